@@ -50,7 +50,7 @@ impl Failure {
     }
 
     /// Converts an error from loading configuration documents.
-    pub fn live_config(error: live_config::Error) -> Self {
+    pub(crate) fn live_config(error: live_config::Error) -> Self {
         match error {
             live_config::Error::NoZooKeeper | live_config::Error::Login(_) => Self::usage(error),
             live_config::Error::Coordination(error) => Self::coordination(error),

@@ -27,7 +27,7 @@ const LOGIN_ENV: &str = "STREAMKEEPER_LOGIN";
 const HEADERS_ENV: &str = "FLINK_REST_CLIENT_HEADERS";
 
 /// The hint that tells the user how to supply credentials when a server requires authentication.
-pub const LOGIN_HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
+pub(crate) const LOGIN_HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
  security.rest.login: file:PATH";
 
 /// Timeout for establishing a connection.
@@ -156,7 +156,7 @@ impl RestClient {
     }
 
     /// The URL of a path on a JobManager.
-    pub fn url(&self, address: &str, path: &str) -> String {
+    pub(crate) fn url(&self, address: &str, path: &str) -> String {
         match address.contains("://") {
             true => format!("{}{path}", address.trim_end_matches('/')),
             false => format!("{}://{address}{path}", self.scheme),

@@ -22,7 +22,11 @@ pub fn connect(servers: &str, session_timeout: Duration) -> Result<Client, Error
 }
 
 /// Opens a short-lived session like [`connect`], with the TLS and authentication settings in `security`.
-pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security) -> Result<Client, Error> {
+pub(crate) fn connect_by(
+    servers: &str,
+    session_timeout: Duration,
+    security: &Security,
+) -> Result<Client, Error> {
     let options = Options {
         timeout: session_timeout,
         connect_timeout: REQUEST_TIMEOUT,
@@ -34,7 +38,7 @@ pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security)
 }
 
 /// Sends a four-letter word and returns the server's response.
-pub fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Result<String> {
+pub(crate) fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Result<String> {
     streamkeeper_zookeeper::four_letter_word_by(server, word, REQUEST_TIMEOUT, tls)
 }
 

@@ -57,7 +57,7 @@ impl PasswordHash {
     }
 
     /// Whether `password` matches this hash. The check is deliberately slow.
-    pub fn is_of(&self, password: &str) -> bool {
+    pub(crate) fn is_of(&self, password: &str) -> bool {
         let prepared = saslprep(password);
         self.matches(&prepared) || prepared != password && self.matches(password)
     }

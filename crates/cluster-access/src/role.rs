@@ -16,7 +16,7 @@ pub enum Role {
 
 impl Role {
     /// All roles, from the least to the most privileged.
-    pub const ALL: [Self; 3] = [Self::See, Self::Operate, Self::Administer];
+    pub(crate) const ALL: [Self; 3] = [Self::See, Self::Operate, Self::Administer];
 
     /// The role's name in the users file and in tokens.
     pub const fn name(self) -> &'static str {

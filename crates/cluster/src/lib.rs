@@ -58,11 +58,12 @@ pub use jobmanager::{
     UpgradeStatus,
 };
 pub use plan_version::plan_record;
+pub(crate) use planner::PLAN_VERSION;
 pub use planner::{JobPlan, PlanError, Planner};
-pub use planner::{PLAN_VERSION, ReplicationSlot, SHADOW_SUFFIX};
+pub use planner::{ReplicationSlot, SHADOW_SUFFIX};
 pub use rest::{RestListener, RestOptions, RestServer};
+pub use rpc::Heartbeat;
 pub use rpc::reencode_frame;
 pub use rpc::version::{PROTOCOL, describe_release};
-pub use rpc::{Heartbeat, TaskProgress};
-pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script, with_supplied_secrets};
+pub use sealed::{has_plain_passwords, is_sealed, opened, shown_script, with_supplied_secrets};
 pub use taskmanager::{TaskManager, TaskManagerOptions};

@@ -23,7 +23,7 @@ use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
 
 /// The key under which a process advertises its newest plan version.
-pub const PLAN_VERSION: &str = "plan_version";
+pub(crate) const PLAN_VERSION: &str = "plan_version";
 
 /// A planned job: its graph and settings.
 pub struct JobPlan {

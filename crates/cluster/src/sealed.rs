@@ -123,7 +123,7 @@ pub(crate) fn open_pipeline(spec: &JobSpec) -> Value {
 
 /// Decrypts the catalog's passwords for planning. Undecryptable values are left unchanged, because they are
 /// needed only to connect.
-pub fn open_catalog(catalog: &Catalog) -> Catalog {
+pub(crate) fn open_catalog(catalog: &Catalog) -> Catalog {
     let sealed =
         catalog.objects().filter(|(_, _, object)| object.value.statement.contains(CIPHERTEXT_PREFIX));
     let changes: Vec<Change> = sealed

@@ -21,7 +21,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use crate::table::{SinkRequest, TableDescriptor};
 
 /// Describes a row for its dead letter. Each of the `values` has one row.
-pub fn describe_row(fields: &[Field], values: &[ArrayRef]) -> BadRow {
+pub(crate) fn describe_row(fields: &[Field], values: &[ArrayRef]) -> BadRow {
     BadRow::Row { json: to_json(fields, values), values: values.to_vec() }
 }
 

@@ -51,29 +51,6 @@ pub fn is_secret(connector: &str, option: &str) -> bool {
     secret::is_secret(option) || declared.into_iter().any(|spec| spec.kind == Kind::Secret && spec.is(option))
 }
 
-/// Whether the source of a table with these options emits updates and deletes. If so, the last column of its
-/// batches is the row kind.
-pub fn gives_changes(options: &BTreeMap<String, String>) -> bool {
-    options
-        .get("connector")
-        .and_then(|name| find(name))
-        .is_some_and(|connector| (connector.gives_changes)(options))
-}
-
-/// Whether the source of a table with these options is an upsert stream: the latest row of each primary key,
-/// and deleted keys.
-pub fn gives_upserts(options: &BTreeMap<String, String>) -> bool {
-    options
-        .get("connector")
-        .and_then(|name| find(name))
-        .is_some_and(|connector| (connector.gives_upserts)(options))
-}
-
-/// The option and value with which a connector reads its table once, instead of following its changes.
-pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> {
-    capabilities(connector).snapshot_option
-}
-
 /// Sets the default quorum of a `zookeeper` table that has no quorum. The table does not inherit the
 /// process's credentials, because they would give any query access to the cluster's znodes.
 pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
@@ -82,19 +59,9 @@ pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     }
 }
 
-/// Whether the connector supports lookup joins through [`create_lookup`].
-pub fn is_lookup_source(connector: &str) -> bool {
-    find(connector).is_some_and(Connector::supports_lookups)
-}
-
 /// The names of the connectors that support lookup joins, for error messages.
-pub fn lookup_sources() -> String {
+pub(crate) fn lookup_sources() -> String {
     names(|connector, _| connector.supports_lookups(), |name| format!("'{name}'"))
-}
-
-/// Whether the connector's sink, if it accepts a full changelog, needs `UPDATE_BEFORE` rows.
-pub fn needs_update_before(connector: &str) -> bool {
-    find(connector).is_none_or(|connector| connector.needs_update_before)
 }
 
 /// Creates the source of a table.

@@ -17,7 +17,7 @@ use crate::layout::validate_name;
 use crate::persistent_map::PersistentMap;
 
 /// Maximum number of objects in one database.
-pub const MAX_OBJECTS: usize = 10_000;
+pub(crate) const MAX_OBJECTS: usize = 10_000;
 
 /// Maximum number of changes in one transaction.
 pub const MAX_CHANGES: usize = 1_000;

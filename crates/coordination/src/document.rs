@@ -18,7 +18,7 @@ pub const VERSION: u32 = 1;
 pub const MAX_BYTES: usize = 256 * 1024;
 
 /// Size above which writing a document logs a warning, in bytes.
-pub const WARN_BYTES: usize = 64 * 1024;
+pub(crate) const WARN_BYTES: usize = 64 * 1024;
 
 /// A document, and the version of its znode.
 #[derive(Debug, Clone, PartialEq, Eq)]

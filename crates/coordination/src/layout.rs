@@ -130,7 +130,7 @@ impl Layout {
     }
 
     /// The znode with the active alerts and their pending notifications.
-    pub fn alerts(&self) -> String {
+    pub(crate) fn alerts(&self) -> String {
         format!("{}/alerts", self.base)
     }
 
@@ -152,12 +152,12 @@ impl Layout {
     }
 
     /// The parent of all configuration documents of a scope kind: `job` or `shared`.
-    pub fn config_kind(&self, kind: &str) -> String {
+    pub(crate) fn config_kind(&self, kind: &str) -> String {
         format!("{}/config/{kind}", self.base)
     }
 
     /// The parent of the revisions of the configuration document of `scope`.
-    pub fn config_history(&self, scope: &Scope) -> String {
+    pub(crate) fn config_history(&self, scope: &Scope) -> String {
         format!("{}/config-history/{scope}", self.base)
     }
 

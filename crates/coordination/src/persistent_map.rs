@@ -89,7 +89,7 @@ impl<K: Ord, V> PersistentMap<K, V> {
     }
 
     /// The keys that only one of the maps has, or whose values differ, in ascending order.
-    pub fn changed_keys<'a>(&'a self, other: &'a Self) -> Vec<&'a K>
+    pub(crate) fn changed_keys<'a>(&'a self, other: &'a Self) -> Vec<&'a K>
     where
         V: PartialEq,
     {

@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// Maximum number of children that are listed per znode.
-pub const MAX_CHILDREN: usize = 1_000;
+pub(crate) const MAX_CHILDREN: usize = 1_000;
 
 /// A znode.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -42,7 +42,7 @@ pub enum RestartStrategy {
 impl RestartStrategy {
     /// Flink's default for a job with checkpoints: an exponential delay from 1 s to 1 min with a multiplier
     /// of 1.5, which is reset after 1 h without a failure.
-    pub fn default_with_checkpoints() -> Self {
+    pub(crate) fn default_with_checkpoints() -> Self {
         Self::ExponentialDelay {
             initial_ms: 1_000,
             max_ms: 60_000,
@@ -55,7 +55,7 @@ impl RestartStrategy {
 
 /// A restart strategy with its failure history.
 #[derive(Debug)]
-pub struct RestartTracker {
+pub(crate) struct RestartTracker {
     strategy: RestartStrategy,
     failures: Vec<Timestamp>,
     count: u32,
@@ -64,13 +64,13 @@ pub struct RestartTracker {
 
 impl RestartTracker {
     /// Creates a tracker with no recorded failures.
-    pub fn new(strategy: RestartStrategy) -> Self {
+    pub(crate) fn new(strategy: RestartStrategy) -> Self {
         Self { strategy, failures: Vec::new(), count: 0, delay_ms: 0 }
     }
 
     /// Records a failure at the monotonic time `now_ms`. Returns the restart delay, or `None` to fail the
     /// job.
-    pub fn on_failure(&mut self, now_ms: Timestamp) -> Option<i64> {
+    pub(crate) fn on_failure(&mut self, now_ms: Timestamp) -> Option<i64> {
         match self.strategy {
             RestartStrategy::None => None,
             RestartStrategy::FixedDelay { attempts, delay_ms } => {

@@ -8,7 +8,7 @@ use streamkeeper_net::failure::{FailureKind, ServiceId};
 
 /// How to recover from a server error, according to the server's documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorRecovery {
+pub(crate) enum ErrorRecovery {
     /// The statement had no effect, and can be retried.
     TryAgain,
     /// The error is transient, but the statement's outcome is unknown. If the statement must not run twice,

@@ -10,7 +10,8 @@ pub mod postgres;
 mod socket;
 mod url;
 
-pub use failure::{DatabaseError, ErrorRecovery};
+pub use failure::DatabaseError;
+pub(crate) use failure::ErrorRecovery;
 pub use hosts::TargetServerType;
 pub use socket::AbortHandle;
 use url::JdbcUrl;

@@ -28,9 +28,6 @@ use crate::responses::{RETRY_POLICY, explain};
 pub(crate) use crate::responses::{await_result, wait};
 use crate::settings::{self, Settings};
 
-/// The client type in the public `RangeReader`.
-pub(crate) type S3Bucket = AmazonS3;
-
 /// The client for one bucket or container.
 #[derive(Clone)]
 pub(crate) enum Bucket {
@@ -117,13 +114,6 @@ pub(crate) fn bucket(path: &Path) -> io::Result<(Bucket, Key)> {
         io::Error::new(error.kind(), format!("{name}: {error}"))
     })?;
     Ok((bucket, key))
-}
-
-pub(crate) fn s3_bucket(path: &Path) -> io::Result<(Arc<S3Bucket>, Key)> {
-    match bucket(path)? {
-        (Bucket::S3(store), key) => Ok((store, key)),
-        _ => Err(io::Error::new(ErrorKind::Unsupported, format!("{} is not in S3", path.display()))),
-    }
 }
 
 /// Returns the client for a path's authority, and creates it on first use.

@@ -25,7 +25,7 @@ fn unsupported_error() -> io::Error {
 ///
 /// # Errors
 /// Always, because this build has no S3 support.
-pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
+pub(crate) fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     s3_bucket(path)
 }
 
@@ -33,7 +33,7 @@ pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
 ///
 /// # Errors
 /// As [`store`].
-pub fn owned_store(directory: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
+pub(crate) fn owned_store(directory: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     store(directory)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn remove_native_directory(_path: &Path, _is_recursive: bool) -> io::
 }
 
 /// The message of an object store error. If an I/O error caused it, that error's message is used.
-pub fn explain(error: &object_store::Error) -> String {
+pub(crate) fn explain(error: &object_store::Error) -> String {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.find(|cause| cause.is::<io::Error>()).map_or_else(|| error.to_string(), ToString::to_string)
 }

@@ -11,7 +11,7 @@ use futures_util::TryStreamExt;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{S3Bucket, await_result, begin, s3_bucket, store, wait};
+use crate::bucket::{await_result, begin, store, wait};
 use crate::metadata::PathMetadata;
 use crate::path::is_remote;
 use crate::responses::explain;
@@ -84,44 +84,6 @@ fn read_local(file: &File, start: u64, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length];
     file.read_exact_at(&mut bytes, start)?;
     Ok(bytes)
-}
-
-/// A local file or an S3 object that supports range reads.
-// The variants are released API and name the S3 client, so the other object stores use `RangeFile` instead.
-#[derive(Debug)]
-pub enum RangeReader {
-    /// A local file.
-    Local(File),
-    /// An S3 object, and its ETag when it was opened.
-    Remote(Arc<S3Bucket>, Key, Option<String>),
-}
-
-impl RangeReader {
-    /// Opens a file, and returns it with its metadata.
-    ///
-    /// # Errors
-    /// When it is missing or cannot be read.
-    pub fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
-        Ok(match RangeFile::open(path)? {
-            (RangeFile::Local(file), metadata) => (Self::Local(file), metadata),
-            (RangeFile::Remote(_, key, version), metadata) => {
-                (Self::Remote(s3_bucket(path)?.0, key, version), metadata)
-            }
-        })
-    }
-
-    /// Reads `length` bytes at the offset `start`.
-    ///
-    /// # Errors
-    /// When the file is too short or cannot be read.
-    pub fn read(&self, start: u64, length: usize) -> io::Result<Vec<u8>> {
-        match self {
-            Self::Local(file) => read_local(file, start, length),
-            Self::Remote(store, key, version) => {
-                RangeFile::Remote(store.clone(), key.clone(), version.clone()).read(start, length)
-            }
-        }
-    }
 }
 
 /// Fills `into` with an object's bytes from `offset` on. The response is copied as it arrives, so it needs no

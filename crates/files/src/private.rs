@@ -75,7 +75,7 @@ pub fn is_open_to_others(path: &Path) -> bool {
 
 /// Always false, because this platform has no Unix permissions to check.
 #[cfg(not(unix))]
-pub fn is_open_to_others(_: &Path) -> bool {
+pub(crate) fn is_open_to_others(_: &Path) -> bool {
     false
 }
 
@@ -129,7 +129,7 @@ pub fn turn(directory: &Path) -> Option<std::fs::File> {
 
 /// Does nothing, because directories are not locked on this platform.
 #[cfg(not(unix))]
-pub fn turn(_: &Path) -> Option<std::fs::File> {
+pub(crate) fn turn(_: &Path) -> Option<std::fs::File> {
     None
 }
 

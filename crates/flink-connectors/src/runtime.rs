@@ -154,7 +154,7 @@ impl JarConnectors {
     }
 
     /// Whether any JARs are configured, in which a connector, format or catalog could be found.
-    pub fn has_jars(&self) -> bool {
+    pub(crate) fn has_jars(&self) -> bool {
         let has_home = || std::env::var_os("FLINK_HOME").is_some_and(|home| !home.is_empty());
         !self.settings.jars.is_empty() || self.settings.flink_jars.is_some() || has_home()
     }

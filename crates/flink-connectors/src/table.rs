@@ -14,9 +14,7 @@ use streamkeeper_connector_api::jar::{
     CATALOG_DATABASE_OPTION, CATALOG_TABLE_OPTION, HostedSink, HostedSinkRequest, HostedTable,
 };
 use streamkeeper_connector_api::lookup::LookupSource;
-use streamkeeper_connector_api::table::{
-    ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor,
-};
+use streamkeeper_connector_api::table::{ChangelogSupport, ScanTable, SinkTable, TableDescriptor};
 use streamkeeper_connectors::upsert::merging_updates;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -242,17 +240,17 @@ impl JarTable {
     }
 
     /// Whether the source updates or deletes rows.
-    pub fn gives_changes(&self) -> bool {
+    pub(crate) fn gives_changes(&self) -> bool {
         self.source_changelog_mode.has_changes
     }
 
     /// Whether the source emits only the new row of each update.
-    pub fn gives_upserts(&self) -> bool {
+    pub(crate) fn gives_upserts(&self) -> bool {
         self.source_changelog_mode.is_upsert
     }
 
     /// Whether the sink uses the old row of each update.
-    pub fn needs_update_before(&self) -> bool {
+    pub(crate) fn needs_update_before(&self) -> bool {
         self.sink.as_ref().is_ok_and(|sink| sink.changes.has_changes && !sink.changes.is_upsert)
     }
 
@@ -260,7 +258,7 @@ impl JarTable {
     ///
     /// # Errors
     /// When the table cannot be written.
-    pub fn sink_accepts(&self) -> Result<ChangelogSupport, ConnectorError> {
+    pub(crate) fn sink_accepts(&self) -> Result<ChangelogSupport, ConnectorError> {
         let sink = self.sink.as_ref().map_err(|cause| self.error("write", cause))?;
         Ok(match sink.changes {
             ChangelogMode { has_changes: false, .. } => ChangelogSupport::InsertOnly,
@@ -272,7 +270,7 @@ impl JarTable {
     }
 
     /// The columns by which rows must be partitioned for the sink, so that the changes of a key stay in order.
-    pub fn sink_keys(&self, table: &TableDescriptor) -> Option<Vec<usize>> {
+    pub(crate) fn sink_keys(&self, table: &TableDescriptor) -> Option<Vec<usize>> {
         let takes_changes = self.sink.as_ref().is_ok_and(|sink| sink.changes.has_changes);
         (takes_changes && !table.primary_key.is_empty()).then(|| table.primary_key.clone())
     }
@@ -283,7 +281,7 @@ impl JarTable {
     ///
     /// # Errors
     /// When the connector rejects the table, or needs a part of Flink's runtime that is not supported.
-    pub fn create_source(
+    pub(crate) fn create_source(
         &self,
         table: &TableDescriptor,
         projection: &[usize],
@@ -305,7 +303,7 @@ impl JarTable {
     ///
     /// # Errors
     /// As for [`JarTable::create_source`], and when the join has no keys that are plain columns.
-    pub fn create_lookup(
+    pub(crate) fn create_lookup(
         &self,
         table: &TableDescriptor,
         projection: &[usize],
@@ -325,20 +323,6 @@ impl JarTable {
         spec.call_planner(tag::CHECK_LOOKUP).map_err(|cause| self.error("look up rows in", cause))?;
         let schema = projected_schema(table, projection, Some(Field::new("$key", TypeKind::Int.into())))?;
         Ok(Arc::new(JarLookup { spec, schema }))
-    }
-
-    /// Creates the sink. `is_batch` is true if the job runs in batch mode.
-    ///
-    /// # Errors
-    /// As for [`JarTable::create_source`].
-    pub fn create_sink(&self, request: &SinkRequest, is_batch: bool) -> Result<SinkTable, ConnectorError> {
-        let request = HostedSinkRequest {
-            insert: request.clone(),
-            is_batch,
-            parallelism: 1,
-            ..HostedSinkRequest::default()
-        };
-        Ok(HostedTable::create_sink(self, &request)?.table)
     }
 
     /// Has the connector validate an INSERT, and returns how its sink must run.
@@ -362,7 +346,6 @@ impl JarTable {
     }
 }
 
-/// Mostly delegates to the inherent methods, which are released API.
 impl HostedTable for JarTable {
     fn gives_changes(&self) -> bool {
         Self::gives_changes(self)

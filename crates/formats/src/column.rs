@@ -89,7 +89,7 @@ impl Bytes {
     }
 
     #[inline]
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.offsets.len() - 1
     }
 

@@ -48,7 +48,7 @@ pub fn all_formats() -> impl Iterator<Item = &'static NamedFormat> + Clone {
 const LATER_FORMATS: &[NamedFormat] = &[avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS])];
 
 /// The formats of release 0.2.0, whose number is part of this type. [`all_formats`] includes the later ones.
-pub const FORMATS: [NamedFormat; 15] = [
+pub(crate) const FORMATS: [NamedFormat; 15] = [
     log_format("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
     avro_format("avro", &[avro::OPTIONS]),
@@ -182,7 +182,7 @@ impl Format {
 
     /// The columns of the format's registered schema, and the names of the fields that have no SQL type. `None`
     /// if the format has no schema registry.
-    pub fn registered_columns(&self) -> Option<OperatorResult<(Vec<Field>, Vec<String>)>> {
+    pub(crate) fn registered_columns(&self) -> Option<OperatorResult<(Vec<Field>, Vec<String>)>> {
         match self {
             Self::Avro(_, options) => options.registered_columns(),
             _ => None,

@@ -155,7 +155,7 @@ impl<'a> Options<'a> {
     }
 
     /// The prefix of each option name.
-    pub fn prefix(&self) -> &str {
+    pub(crate) fn prefix(&self) -> &str {
         &self.prefix
     }
 
@@ -241,7 +241,7 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     /// When the value is not a single ASCII character.
-    pub fn character(&self, name: &str, default: Option<u8>) -> Result<Option<u8>, ConnectorError> {
+    pub(crate) fn character(&self, name: &str, default: Option<u8>) -> Result<Option<u8>, ConnectorError> {
         let Some(text) = self.get(name) else { return Ok(default) };
         let unescaped = match text {
             "\\t" => "\t",

@@ -16,7 +16,7 @@ use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
 use crate::cells::{Column, TypedArray};
 
 /// Converts interval and bitmap columns, which Arrow holds as numbers and bytes, to strings.
-pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
+pub(crate) fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
     stringify_columns(batch, columns, is_printed_as_text)
 }
 

@@ -452,7 +452,7 @@ fn summarize_partition_field(
 }
 
 /// Encodes a snapshot's manifest list in format version 2.
-pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
+pub(crate) fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
     encode_list(snapshot, manifests, None)
 }
 

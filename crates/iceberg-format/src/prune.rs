@@ -7,7 +7,6 @@
 
 use arrow::datatypes::{DataType, TimeUnit};
 use chrono::NaiveDate;
-use streamkeeper_types::filter::Filter;
 use streamkeeper_types::predicate::{Bounds, Domain, Predicate, Value};
 
 use super::literal::{Literal, of_bound};
@@ -268,28 +267,6 @@ impl ReadColumn {
     }
 }
 
-/// A filter on one column.
-#[derive(Debug, Clone)]
-pub struct ColumnRange(Pruner);
-
-impl ColumnRange {
-    /// Derives the range from a filter on this column. Returns `None` if the filter cannot prune.
-    pub fn of(filter: &Filter, column: &Column) -> Option<Self> {
-        let predicate = Predicate::column(0, Domain::compared(filter.comparison, &filter.value)?);
-        Some(Self(Pruner::new(predicate, vec![(column.clone(), filter.value.data_type().clone())])))
-    }
-
-    /// Whether a manifest's files may contain matching rows.
-    pub fn may_be_listed(&self, manifest: &Manifest, spec: &PartitionSpec) -> bool {
-        self.0.may_be_listed(manifest, spec)
-    }
-
-    /// Whether a file may contain matching rows.
-    pub fn may_be_in(&self, file: &ContentFile, spec: &PartitionSpec) -> bool {
-        self.0.may_be_in(file, spec)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -322,9 +299,13 @@ mod tests {
                 for (asked_ms, stored_ms) in
                     times.iter().flat_map(|asked| times.map(|stored| (*asked, stored)))
                 {
-                    let value = Arc::new(TimestampMillisecondArray::from(vec![asked_ms]));
-                    let range = ColumnRange::of(&Filter { column: 0, comparison, value }, &column)
-                        .expect("the filter can prune");
+                    let value: arrow::array::ArrayRef =
+                        Arc::new(TimestampMillisecondArray::from(vec![asked_ms]));
+                    let domain = Domain::compared(comparison, &value).expect("the filter can prune");
+                    let range = Pruner::new(
+                        Predicate::column(0, domain),
+                        vec![(column.clone(), value.data_type().clone())],
+                    );
                     for micros in [0, 999] {
                         let stored = Literal::Long(stored_ms * 1_000 + micros);
                         let partition = vec![

@@ -98,7 +98,7 @@ pub const ROW_ID: i32 = 2_147_483_540;
 pub const LAST_UPDATED_SEQUENCE: i32 = 2_147_483_539;
 
 /// Reads a 32-bit integer member of a JSON object.
-pub fn int(object: &Value, key: &str) -> Result<i32, String> {
+pub(crate) fn int(object: &Value, key: &str) -> Result<i32, String> {
     object[key]
         .as_i64()
         .and_then(|number| number.try_into().ok())

@@ -90,11 +90,6 @@ fn spec_json(spec: &PartitionSpec) -> Value {
 }
 
 impl Update<'_> {
-    /// The `requirements` and `updates` of a REST commit.
-    pub fn to_request(self, base: &Metadata) -> Value {
-        TableUpdate::from(self).to_request(base)
-    }
-
     /// Returns the next metadata document, and the earlier metadata files that it no longer lists. `file` is
     /// the location of `base`.
     pub fn apply(self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {

@@ -57,7 +57,7 @@ impl Partition {
 }
 
 /// A callback that receives the reason for a long wait.
-pub type OnWait = Box<dyn Fn(&str) + Send + Sync>;
+pub(crate) type OnWait = Box<dyn Fn(&str) + Send + Sync>;
 
 /// A client for one Kafka cluster.
 pub struct Client {

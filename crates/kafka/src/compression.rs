@@ -43,7 +43,7 @@ pub enum Compression {
 
 impl Compression {
     /// Parses a value of `compression.type`.
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "none" => Self::None,
             "gzip" => Self::Gzip,

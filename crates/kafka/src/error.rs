@@ -69,7 +69,7 @@ impl Error {
     }
 
     /// Whether a retry may succeed without a change to the job.
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         self.remedy() == Remedy::Retry
     }
 
@@ -101,7 +101,7 @@ pub struct Code(pub i16);
 impl Code {
     pub(crate) const NONE: Self = Self(0);
     /// The offset is before the first record or after the last.
-    pub const OFFSET_OUT_OF_RANGE: Self = Self(1);
+    pub(crate) const OFFSET_OUT_OF_RANGE: Self = Self(1);
     pub(crate) const UNKNOWN_TOPIC_OR_PARTITION: Self = Self(3);
     pub(crate) const LEADER_NOT_AVAILABLE: Self = Self(5);
     pub(crate) const MESSAGE_TOO_LARGE: Self = Self(10);
@@ -125,13 +125,13 @@ impl Code {
     }
 
     /// How to recover from this error code.
-    pub fn remedy(self) -> Remedy {
+    pub(crate) fn remedy(self) -> Remedy {
         // Restart after an unknown code, because the request's outcome is unknown.
         self.table_entry().map_or(Remedy::Restart, |(_, _, remedy, _)| *remedy)
     }
 
     /// Whether a retry may succeed, possibly with another broker.
-    pub fn is_transient(self) -> bool {
+    pub(crate) fn is_transient(self) -> bool {
         self.remedy() == Remedy::Retry
     }
 }

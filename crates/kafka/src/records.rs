@@ -424,7 +424,7 @@ impl Builder {
     }
 
     /// The uncompressed size of the buffered records.
-    pub fn num_bytes(&self) -> usize {
+    pub(crate) fn num_bytes(&self) -> usize {
         self.bytes.len().saturating_sub(HEADER_BYTES)
     }
 

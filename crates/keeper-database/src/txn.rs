@@ -95,7 +95,7 @@ pub enum Txn {
 
 impl Txn {
     /// The opcode that the transaction's header stores.
-    pub fn op(&self) -> i32 {
+    pub(crate) fn op(&self) -> i32 {
         match self {
             Txn::Create(create) => match create.kind {
                 CreateKind::Plain => op::CREATE,

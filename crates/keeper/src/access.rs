@@ -26,7 +26,7 @@ pub struct Access {
 impl Access {
     /// Checks that `acls` grants at least one of the permission bits in `perm` to one of the identities
     /// `ids`.
-    pub fn check(&self, acls: &Acls, perm: i32, ids: &[Id]) -> Result<(), Code> {
+    pub(crate) fn check(&self, acls: &Acls, perm: i32, ids: &[Id]) -> Result<(), Code> {
         if self.skip_acl || acls.is_empty() || ids.iter().any(|id| &*id.scheme == "super") {
             return Ok(());
         }
@@ -43,7 +43,7 @@ impl Access {
 
     /// Validates and normalizes a requested ACL: removes duplicates, and expands `auth` to the client's
     /// authenticated identities.
-    pub fn fixup(&self, acls: &Acls, ids: &[Id]) -> Result<Acls, Code> {
+    pub(crate) fn fixup(&self, acls: &Acls, ids: &[Id]) -> Result<Acls, Code> {
         if *acls == *OPEN_ACL_UNSAFE {
             return Ok(acls.clone());
         }
@@ -78,7 +78,7 @@ impl Access {
     }
 
     /// Whether `scheme` belongs to one of Apache ZooKeeper's authentication providers and is not disabled.
-    pub fn is_known(&self, scheme: &str) -> bool {
+    pub(crate) fn is_known(&self, scheme: &str) -> bool {
         matches!(scheme, "ip" | "digest" | "x509" | "sasl")
             && !self.disabled_schemes.iter().any(|disabled| disabled == scheme)
     }
@@ -102,7 +102,7 @@ impl Access {
 }
 
 /// The user name for `whoAmI` and the audit log, without the password hash. The `super` identity has none.
-pub fn user_of(id: &Id) -> &str {
+pub(crate) fn user_of(id: &Id) -> &str {
     match &*id.scheme {
         "super" => "",
         "digest" => id.id.split(':').next().unwrap_or_default(),
@@ -144,7 +144,7 @@ fn is_in_network(address: &str, network: &str) -> bool {
 }
 
 /// The `ip` identity of a client, in Java's notation (`0:0:0:0:0:0:0:1`). IPv4-mapped addresses become IPv4.
-pub fn ip_identity(address: IpAddr) -> Id {
+pub(crate) fn ip_identity(address: IpAddr) -> Id {
     match address.to_canonical() {
         IpAddr::V4(address) => Id::new("ip", &address.to_string()),
         IpAddr::V6(address) => {

@@ -45,7 +45,7 @@ pub struct SaslSettings {
 
 impl Authentication {
     /// Returns the identities that `auth` proves under `scheme`, like Apache's authentication providers.
-    pub fn authenticate(&self, scheme: &str, auth: &[u8], ids: &[Id]) -> Result<Vec<Id>, Code> {
+    pub(crate) fn authenticate(&self, scheme: &str, auth: &[u8], ids: &[Id]) -> Result<Vec<Id>, Code> {
         if self.disabled_schemes.iter().any(|disabled| disabled == scheme) {
             return Err(Code::AuthFailed);
         }
@@ -77,7 +77,7 @@ impl Authentication {
     }
 
     /// Checks that the client has authenticated with one of the enforced schemes, if there are any.
-    pub fn enforce(&self, ids: &[Id]) -> Result<(), Code> {
+    pub(crate) fn enforce(&self, ids: &[Id]) -> Result<(), Code> {
         let proved = |scheme: &String| ids.iter().any(|id| *id.scheme == **scheme);
         match self.enforced_schemes.is_empty() || self.enforced_schemes.iter().any(proved) {
             true => Ok(()),
@@ -86,12 +86,12 @@ impl Authentication {
     }
 
     /// Whether clients must authenticate with SASL. If so, a failure always closes the connection.
-    pub fn requires_sasl(&self) -> bool {
+    pub(crate) fn requires_sasl(&self) -> bool {
         self.enforced_schemes.iter().any(|scheme| scheme == "sasl")
     }
 
     /// An unpredictable SASL nonce for a connection: a hash of the seed and the connection id.
-    pub fn nonce(&self, connection: u64) -> String {
+    pub(crate) fn nonce(&self, connection: u64) -> String {
         let hash =
             Sha256::new().chain_update(self.nonce_seed).chain_update(connection.to_be_bytes()).finalize();
         STANDARD.encode(hash)
@@ -115,10 +115,10 @@ pub enum DigestAlgorithm {
 
 impl DigestAlgorithm {
     /// The names of the supported algorithms.
-    pub const NAMES: &str = "SHA1, SHA-224, SHA-256, SHA-384, SHA-512, SHA-512/224, SHA-512/256, MD5";
+    pub(crate) const NAMES: &str = "SHA1, SHA-224, SHA-256, SHA-384, SHA-512, SHA-512/224, SHA-512/256, MD5";
 
     /// The algorithm that Java's `MessageDigest` knows by this name.
-    pub fn from_java_name(name: &str) -> Option<DigestAlgorithm> {
+    pub(crate) fn from_java_name(name: &str) -> Option<DigestAlgorithm> {
         Some(match name.to_ascii_uppercase().as_str() {
             "MD5" => DigestAlgorithm::Md5,
             "SHA" | "SHA1" | "SHA-1" => DigestAlgorithm::Sha1,

@@ -200,17 +200,17 @@ pub enum FourLetterWords {
 
 impl FourLetterWords {
     /// All four-letter words that Apache ZooKeeper supports.
-    pub const KNOWN: &[&str] = &[
+    pub(crate) const KNOWN: &[&str] = &[
         "conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro", "mntr", "ruok", "srst",
         "srvr", "stat", "stmk", "wchc", "wchp", "wchs",
     ];
     /// The four-letter words that are enabled by default. They are read-only, and do not list all sessions,
     /// watches or connections in detail. Apache's default is only `srvr`.
-    pub const HARMLESS: &[&str] =
+    pub(crate) const HARMLESS: &[&str] =
         &["conf", "dirs", "envi", "hash", "isro", "mntr", "ruok", "srvr", "stat", "wchs"];
 
     /// Whether a word is enabled.
-    pub fn allows(&self, word: &str) -> bool {
+    pub(crate) fn allows(&self, word: &str) -> bool {
         match self {
             FourLetterWords::All => Self::KNOWN.contains(&word),
             FourLetterWords::These(words) => words.contains(word),

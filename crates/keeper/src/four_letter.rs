@@ -19,7 +19,7 @@ use crate::watch::ConnectionId;
 
 /// The version that clients and tools see: the compatible ZooKeeper release, followed by Streamkeeper's
 /// version.
-pub const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION"));
+pub(crate) const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION"));
 
 /// The version in Cargo.toml and its release time, in seconds since 1970. The time is hard-coded, not read
 /// from a clock or git, so that builds are reproducible.
@@ -27,7 +27,7 @@ const VERSION_AND_RELEASE_TIME: (&str, i64) = ("0.4.0", 1_799_020_800);
 
 /// [`VERSION`] and the build date, in ZooKeeper's format. `SOURCE_DATE_EPOCH`, which packagers set at build
 /// time, overrides the release date.
-pub fn full_version() -> &'static str {
+pub(crate) fn full_version() -> &'static str {
     static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
         let packaged = option_env!("SOURCE_DATE_EPOCH").and_then(|seconds| seconds.parse().ok());
         format!(
@@ -71,7 +71,7 @@ pub fn is_command(word: &[u8; 4]) -> bool {
 }
 
 /// Responds to a command, and closes the connection. `rest` holds the bytes after the command.
-pub fn answer(
+pub(crate) fn answer(
     core: &mut Core,
     id: ConnectionId,
     word: &[u8; 4],
@@ -101,7 +101,7 @@ pub fn answer(
 }
 
 /// Runs a command, and returns its response.
-pub fn text_of(core: &mut Core, word: &str, info: &ServerInfo) -> String {
+pub(crate) fn text_of(core: &mut Core, word: &str, info: &ServerInfo) -> String {
     response_text(core, word, info, None)
 }
 

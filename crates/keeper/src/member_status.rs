@@ -8,7 +8,7 @@ use crate::ensemble::{Members, ServerId, Settings, State};
 
 /// How this server handles writes: it proposes them, forwards them to the leader, or has no leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteRole {
+pub(crate) enum WriteRole {
     /// The server is standalone or the leader, and turns writes into transactions.
     Makes,
     /// The server is a learner, and forwards writes to the leader.
@@ -19,7 +19,7 @@ pub enum WriteRole {
 
 /// The status that an ensemble member reports. It is at most half a tick old.
 #[derive(Debug, Clone)]
-pub struct MemberStatus {
+pub(crate) struct MemberStatus {
     /// The server's id.
     pub id: ServerId,
     /// The server's state in the election protocol.
@@ -44,7 +44,7 @@ pub struct MemberStatus {
 
 /// A follower or observer that replicates from this server.
 #[derive(Debug, Clone)]
-pub struct Learner {
+pub(crate) struct Learner {
     /// The learner's server id.
     pub id: ServerId,
     /// Whether the learner is an observer, which does not vote.
@@ -58,7 +58,7 @@ pub struct Learner {
 /// Traffic counters of a connection to another server, updated by its reader and writer threads.
 #[derive(Debug, Default)]
 #[allow(missing_docs)]
-pub struct LinkTraffic {
+pub(crate) struct LinkTraffic {
     /// The remote address.
     pub peer: Option<SocketAddr>,
     /// When the connection was established, in ms since the Unix epoch.
@@ -79,12 +79,12 @@ pub struct LinkTraffic {
 
 impl LinkTraffic {
     /// Creates the counters for a new connection.
-    pub fn new(peer: Option<SocketAddr>, established_ms: i64) -> Self {
+    pub(crate) fn new(peer: Option<SocketAddr>, established_ms: i64) -> Self {
         LinkTraffic { peer, established_ms, last_zxid: AtomicI64::new(-1), ..LinkTraffic::default() }
     }
 
     /// Resets the packet and request counters, and the last zxid.
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         for count in [&self.sent, &self.received, &self.requests] {
             count.store(0, Ordering::Relaxed);
         }

@@ -58,7 +58,7 @@ impl Sessions {
 
     /// Records client activity on a learner. Extends a local session's deadline, or queues a global session
     /// to be reported to the leader.
-    pub fn hear(&mut self, id: i64, now_ms: i64) {
+    pub(crate) fn hear(&mut self, id: i64, now_ms: i64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         if session.local {
             self.touch(id, now_ms);
@@ -68,7 +68,7 @@ impl Sessions {
     }
 
     /// Takes the sessions that were active since the last call, with their timeouts in ms.
-    pub fn take_heard(&mut self) -> Vec<(i64, i32)> {
+    pub(crate) fn take_heard(&mut self) -> Vec<(i64, i32)> {
         let mut touched = Vec::with_capacity(self.touched.len());
         for id in self.touched.drain(..) {
             if let Some(session) = self.sessions.get_mut(&id) {
@@ -80,7 +80,7 @@ impl Sessions {
     }
 
     /// Allocates an unused session id.
-    pub fn next_id(&mut self) -> i64 {
+    pub(crate) fn next_id(&mut self) -> i64 {
         loop {
             let id = self.next_id;
             self.next_id = self.next_id.wrapping_add(1);
@@ -92,7 +92,7 @@ impl Sessions {
     }
 
     /// Starts tracking a new or recovered session.
-    pub fn track(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
+    pub(crate) fn track(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
         self.sessions.entry(id).or_insert(Session {
             timeout_ms,
             owner: None,
@@ -105,7 +105,7 @@ impl Sessions {
     }
 
     /// Starts tracking a new local session.
-    pub fn track_local(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
+    pub(crate) fn track_local(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
         self.track(id, timeout_ms, now_ms);
         if let Some(session) = self.sessions.get_mut(&id) {
             session.local = true;
@@ -113,14 +113,14 @@ impl Sessions {
     }
 
     /// Upgrades a local session to a global one, and returns its timeout. Returns `None` if it was not local.
-    pub fn make_global(&mut self, id: i64) -> Option<i32> {
+    pub(crate) fn make_global(&mut self, id: i64) -> Option<i32> {
         let session = self.sessions.get_mut(&id).filter(|session| session.local)?;
         session.local = false;
         Some(session.timeout_ms)
     }
 
     /// Extends a session's deadline. Returns false if the session is unknown or closing.
-    pub fn touch(&mut self, id: i64, now_ms: i64) -> bool {
+    pub(crate) fn touch(&mut self, id: i64, now_ms: i64) -> bool {
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.closing) else {
             return false;
         };
@@ -138,7 +138,7 @@ impl Sessions {
     }
 
     /// Checks that `connection` may send requests for the session.
-    pub fn check(&mut self, id: i64, connection: ConnectionId) -> Result<(), Code> {
+    pub(crate) fn check(&mut self, id: i64, connection: ConnectionId) -> Result<(), Code> {
         match self.sessions.get(&id) {
             None => Err(Code::SessionExpired),
             Some(session) if session.closing => Err(Code::SessionExpired),
@@ -156,7 +156,7 @@ impl Sessions {
 
     /// Attaches the session to a connection, or to none, and updates its timeout. Returns the previous
     /// connection.
-    pub fn attach(
+    pub(crate) fn attach(
         &mut self,
         id: i64,
         connection: Option<ConnectionId>,
@@ -168,7 +168,7 @@ impl Sessions {
     }
 
     /// Detaches the session from `connection`, unless it has moved to another connection.
-    pub fn detach(&mut self, id: i64, connection: ConnectionId) {
+    pub(crate) fn detach(&mut self, id: i64, connection: ConnectionId) {
         if let Some(session) = self.sessions.get_mut(&id).filter(|session| session.owner == Some(connection))
         {
             session.owner = None;
@@ -176,14 +176,14 @@ impl Sessions {
     }
 
     /// Marks the session as closing.
-    pub fn set_closing(&mut self, id: i64) {
+    pub(crate) fn set_closing(&mut self, id: i64) {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.closing = true;
         }
     }
 
     /// Clears every session's closing mark, and restarts its timeout.
-    pub fn reopen_all(&mut self, now_ms: i64) {
+    pub(crate) fn reopen_all(&mut self, now_ms: i64) {
         let ids: Vec<i64> = self.sessions.keys().copied().collect();
         for id in ids {
             if let Some(session) = self.sessions.get_mut(&id) {
@@ -201,7 +201,7 @@ impl Sessions {
     }
 
     /// Marks the expired sessions as closing, and returns their sorted ids.
-    pub fn expire(&mut self, now_ms: i64) -> Vec<i64> {
+    pub(crate) fn expire(&mut self, now_ms: i64) -> Vec<i64> {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
             for id in bucket.remove() {
@@ -217,7 +217,7 @@ impl Sessions {
     }
 
     /// Returns the sorted ids of the expired local sessions. The leader expires the global ones.
-    pub fn expire_local(&mut self, now_ms: i64) -> Vec<i64> {
+    pub(crate) fn expire_local(&mut self, now_ms: i64) -> Vec<i64> {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
             for id in bucket.remove() {
@@ -238,7 +238,7 @@ impl Sessions {
     }
 
     /// When the next session may expire.
-    pub fn next_deadline_ms(&self) -> Option<i64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<i64> {
         self.buckets.keys().next().copied()
     }
 
@@ -258,7 +258,7 @@ impl Sessions {
     }
 
     /// The sessions grouped by expiry time, for the `dump` command.
-    pub fn deadlines(&self) -> impl Iterator<Item = (i64, Vec<i64>)> {
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = (i64, Vec<i64>)> {
         self.buckets.iter().map(|(deadline_ms, ids)| {
             let mut ids: Vec<i64> = ids.iter().copied().collect();
             ids.sort_unstable();

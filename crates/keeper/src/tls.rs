@@ -58,7 +58,7 @@ impl ServerTls {
     ///
     /// # Errors
     /// As [`Self::of_clients`].
-    pub fn of_admin(settings: &Settings) -> Result<ServerTls, Error> {
+    pub(crate) fn of_admin(settings: &Settings) -> Result<ServerTls, Error> {
         Self::new("TLS of the AdminServer", ADMIN_SETTING_NAMES, settings)
     }
 
@@ -66,7 +66,7 @@ impl ServerTls {
     ///
     /// # Errors
     /// As [`Self::of_clients`].
-    pub fn of_metrics(settings: &Settings) -> Result<ServerTls, Error> {
+    pub(crate) fn of_metrics(settings: &Settings) -> Result<ServerTls, Error> {
         Self::new("TLS of the Prometheus endpoint", METRICS_SETTING_NAMES, settings)
     }
 
@@ -83,7 +83,7 @@ impl ServerTls {
     }
 
     /// Adapts the configuration for an HTTP listener. With `takes_plain`, it also accepts plain HTTP.
-    pub fn secured(&self, takes_plain: bool) -> ListenerTls {
+    pub(crate) fn secured(&self, takes_plain: bool) -> ListenerTls {
         let reloadable = self.0.clone();
         ListenerTls { config: Arc::new(move || reloadable.current()), takes_plain }
     }

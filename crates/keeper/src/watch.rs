@@ -15,13 +15,13 @@ use streamkeeper_zk_client::proto::{EventType, WatcherType};
 pub type ConnectionId = u64;
 
 /// The bit of a one-shot watch on a znode's data, creation or deletion (`getData`, `exists`).
-pub const DATA: u8 = 1;
+pub(crate) const DATA: u8 = 1;
 /// The bit of a one-shot watch on a znode's children or deletion (`getChildren`).
-pub const CHILD: u8 = 1 << 1;
+pub(crate) const CHILD: u8 = 1 << 1;
 /// The bit of a persistent watch on all data and child events of a znode.
-pub const PERSISTENT: u8 = 1 << 2;
+pub(crate) const PERSISTENT: u8 = 1 << 2;
 /// The bit of a persistent watch on creations, data changes and deletions in a znode's subtree.
-pub const RECURSIVE: u8 = 1 << 3;
+pub(crate) const RECURSIVE: u8 = 1 << 3;
 
 /// The watch kinds that data events trigger, and that reports count as data watches.
 const DATA_WATCH_KINDS: u8 = DATA | PERSISTENT | RECURSIVE;
@@ -100,7 +100,7 @@ fn cost_bytes(path: &str) -> usize {
 
 /// The totals of the data watches, as `wchs` prints them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WatchesSummary {
+pub(crate) struct WatchesSummary {
     /// The number of connections with a data watch.
     pub connections: usize,
     /// The number of paths with a data watch.
@@ -117,7 +117,13 @@ impl Watches {
 
     /// Adds watches of the kinds `bits`. Returns false instead if the connection's watches would exceed
     /// `limit_bytes`.
-    pub fn add_within(&mut self, path: &str, connection: ConnectionId, bits: u8, limit_bytes: usize) -> bool {
+    pub(crate) fn add_within(
+        &mut self,
+        path: &str,
+        connection: ConnectionId,
+        bits: u8,
+        limit_bytes: usize,
+    ) -> bool {
         let existing = self.by_connection.get(&connection);
         if existing
             .is_some_and(|existing| existing.memory_bytes.saturating_add(cost_bytes(path)) > limit_bytes)
@@ -157,7 +163,7 @@ impl Watches {
     }
 
     /// Removes all watches of a connection.
-    pub fn remove_connection(&mut self, connection: ConnectionId) {
+    pub(crate) fn remove_connection(&mut self, connection: ConnectionId) {
         let Some(mut watched) = self.by_connection.remove(&connection) else { return };
         for path in watched.paths {
             let Some(on_path) = self.by_path.get_mut(&path) else { continue };
@@ -220,7 +226,7 @@ impl Watches {
     }
 
     /// The totals of the data watches.
-    pub fn summary(&self) -> WatchesSummary {
+    pub(crate) fn summary(&self) -> WatchesSummary {
         WatchesSummary {
             connections: self.totals.connections_with_data_watches,
             paths: self.totals.paths_with_data_watches,
@@ -229,7 +235,7 @@ impl Watches {
     }
 
     /// The paths with data watches, and their connections, sorted.
-    pub fn data_watchers(&self) -> Vec<(&str, Vec<ConnectionId>)> {
+    pub(crate) fn data_watchers(&self) -> Vec<(&str, Vec<ConnectionId>)> {
         let mut all: Vec<_> = self
             .by_path
             .iter()

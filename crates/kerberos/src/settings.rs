@@ -23,7 +23,7 @@ pub const CONTEXTS: &str = "security.kerberos.login.contexts";
 /// Flink's and Java's key of the path of `krb5.conf`.
 pub const KRB5_CONF: [&str; 2] = ["security.kerberos.krb5-conf.path", "java.security.krb5.conf"];
 /// Java's key of the path of the JAAS file.
-pub const JAAS_FILE: &str = "java.security.auth.login.config";
+pub(crate) const JAAS_FILE: &str = "java.security.auth.login.config";
 
 /// Whether a key configures the Kerberos credentials of a process.
 pub fn is_setting(key: &str) -> bool {

@@ -19,7 +19,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// If the system rejects the keepalive options.
-pub fn monitor<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {
+pub(crate) fn monitor<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {
     let socket = socket.into();
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive)?;

@@ -23,7 +23,7 @@ pub enum ResponseClass {
 }
 
 /// Classifies a response by its status, following RFC 9110 section 15 and RFC 6585 section 4.
-pub fn meaning(status: StatusCode, headers: &HeaderMap) -> ResponseClass {
+pub(crate) fn meaning(status: StatusCode, headers: &HeaderMap) -> ResponseClass {
     match status.as_u16() {
         200..=299 => ResponseClass::Done,
         401 | 403 | 407 => ResponseClass::Refused,

@@ -84,12 +84,12 @@ impl Hosts {
     }
 
     /// The ensemble's connect string.
-    pub fn quorum(&self, port: u16) -> String {
+    pub(crate) fn quorum(&self, port: u16) -> String {
         self.names.iter().map(|name| format!("{}:{port}", bracket_ipv6(name))).collect::<Vec<_>>().join(",")
     }
 
     /// The `zoo.cfg` entries and the server id of this host's keeper.
-    pub fn ensemble(&self) -> (Vec<(String, String)>, usize) {
+    pub(crate) fn ensemble(&self) -> (Vec<(String, String)>, usize) {
         let server = |(index, name): (usize, &String)| {
             let address = format!("{}:{QUORUM_PORT}:{ELECTION_PORT}", bracket_ipv6(name));
             (format!("server.{}", index + 1), address)
@@ -98,7 +98,7 @@ impl Hosts {
     }
 
     /// The bind address: all interfaces, unless this host's name is a loopback address.
-    pub fn bind(&self) -> String {
+    pub(crate) fn bind(&self) -> String {
         if is_loopback_host(self.own()) { self.own().to_owned() } else { "0.0.0.0".to_owned() }
     }
 
@@ -106,7 +106,7 @@ impl Hosts {
     ///
     /// # Errors
     /// When a value is invalid for its key.
-    pub fn configure(&self, config: &mut Config) -> Result<(), Error> {
+    pub(crate) fn configure(&self, config: &mut Config) -> Result<(), Error> {
         let own = self.own().to_owned();
         let bind = self.bind();
         for (key, value) in [

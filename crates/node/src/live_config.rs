@@ -151,7 +151,7 @@ impl LiveConfig {
     ///
     /// # Errors
     /// When the forwarding thread cannot be spawned.
-    pub fn follow_and_tell(
+    pub(crate) fn follow_and_tell(
         self,
         job: Reconfigurer,
         report: impl Fn(&str, Result<String, &str>) + Send + 'static,

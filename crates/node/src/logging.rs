@@ -39,12 +39,12 @@ pub fn start() {
 }
 
 /// Logs to this file as well from now on.
-pub fn to_file(file: RotatingFile) {
+pub(crate) fn to_file(file: RotatingFile) {
     *LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
 }
 
 /// Switches JSON log lines on or off.
-pub fn set_json(json: bool) {
+pub(crate) fn set_json(json: bool) {
     USE_JSON.store(json, Ordering::Relaxed);
 }
 

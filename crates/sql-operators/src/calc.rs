@@ -89,7 +89,7 @@ impl Calc {
     }
 
     /// The output schema.
-    pub fn schema(&self) -> SchemaRef {
+    pub(crate) fn schema(&self) -> SchemaRef {
         Arc::clone(&self.schema)
     }
 

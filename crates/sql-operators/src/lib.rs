@@ -60,4 +60,4 @@ pub mod write_ahead;
 mod write_times;
 
 /// Name of the row-kind column.
-pub const ROW_KIND: &str = streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+const ROW_KIND: &str = streamkeeper_types::row_kind::ROW_KIND_COLUMN;

@@ -1,9 +1,8 @@
 //! Filters pushed down to a source. The source may use them to skip rows; the query evaluates them again.
 
-use arrow::array::{Array, ArrayRef};
+use arrow::array::ArrayRef;
 
 use crate::comparison::Comparison;
-use crate::predicate::{Bounds, Domain};
 
 /// A predicate that every row of the query's result satisfies: `column < value`.
 #[derive(Debug, Clone)]
@@ -16,19 +15,6 @@ pub struct Filter {
     pub value: ArrayRef,
 }
 
-impl Filter {
-    /// Whether a value between `min` and `max`, both one-element arrays, can satisfy the filter. A NULL bound
-    /// is unknown. Always true for floats, because bounds do not cover NaN.
-    pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
-        if [min, max].iter().any(|bound| bound.data_type() != self.value.data_type()) {
-            return true;
-        }
-
-        let domain = Domain::compared(self.comparison, &self.value);
-        domain.is_none_or(|domain| domain.may_overlap(&Bounds::between(min, max)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -36,6 +22,14 @@ mod tests {
     use arrow::array::{Float64Array, Int64Array};
 
     use super::*;
+    use crate::predicate::{Bounds, Domain};
+
+    impl Filter {
+        fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
+            let domain = Domain::compared(self.comparison, &self.value);
+            domain.is_none_or(|domain| domain.may_overlap(&Bounds::between(min, max)))
+        }
+    }
 
     #[test]
     fn only_ranges_that_cannot_match_are_pruned() {

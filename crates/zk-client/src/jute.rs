@@ -98,7 +98,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a signed byte.
     #[inline]
-    pub fn byte(&mut self) -> Result<i8> {
+    pub(crate) fn byte(&mut self) -> Result<i8> {
         Ok(i8::from_be_bytes(self.array()?))
     }
 
@@ -135,7 +135,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a string, or `None` for null. Bytes that are not UTF-8 become U+FFFD, as in Java.
     #[inline]
-    pub fn string_or_null(&mut self) -> Result<Option<Cow<'a, str>>> {
+    pub(crate) fn string_or_null(&mut self) -> Result<Option<Cow<'a, str>>> {
         Ok(self.buffer()?.map(String::from_utf8_lossy))
     }
 

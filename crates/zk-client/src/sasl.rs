@@ -10,9 +10,9 @@ use md5::{Digest, Md5};
 use streamkeeper_tls::Secret;
 
 /// The realm, which is the name of the server as well.
-pub const REALM: &str = "zk-sasl-md5";
+pub(crate) const REALM: &str = "zk-sasl-md5";
 /// The `digest-uri` that clients request: the service and the server name.
-pub const DIGEST_URI: &str = "zookeeper/zk-sasl-md5";
+pub(crate) const DIGEST_URI: &str = "zookeeper/zk-sasl-md5";
 
 /// The realm and `digest-uri` of a service that a peer authenticates to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

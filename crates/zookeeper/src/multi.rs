@@ -58,7 +58,7 @@ impl Multi {
     }
 
     /// An upper bound of the length of the request, in bytes.
-    pub fn request_bytes(&self) -> usize {
+    pub(crate) fn request_bytes(&self) -> usize {
         self.bytes + OPERATION_OVERHEAD_BYTES
     }
 

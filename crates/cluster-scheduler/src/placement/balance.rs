@@ -45,7 +45,7 @@ pub struct BalanceHost<'a> {
 
 impl BalanceHost<'_> {
     /// The fraction of the TaskManager's cores that its slots use.
-    pub fn utilization(&self) -> f64 {
+    pub(crate) fn utilization(&self) -> f64 {
         self.used_cores / self.cores
     }
 }

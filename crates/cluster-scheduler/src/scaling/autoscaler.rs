@@ -137,12 +137,6 @@ impl Autoscaler {
         (self.target_parallelism, self.generation, self.scale_up) = (parallelism, None, None);
     }
 
-    /// Records a sample, and returns any resulting decision. `limits` are the job's parallelism bounds, which
-    /// apply in addition to the autoscaler's own.
-    pub fn observe(&mut self, sample: JobSample, limits: Bounds) -> Option<Decision> {
-        self.observe_with_operators(sample, Vec::new(), limits)
-    }
-
     /// Like [`Self::observe`], with the metrics of the chained operators, always in the same order.
     pub fn observe_with_operators(
         &mut self,

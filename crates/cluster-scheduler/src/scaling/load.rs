@@ -280,7 +280,7 @@ impl JobLoad {
     }
 
     /// Describes the measurements behind a scaling decision, for the journal.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let name = self.busiest_vertex().map_or("", |vertex| &vertex.name);
         let operator = self.slowest_operator();
         let detail = operator.map(|slow| format!(", mostly in {} at {:.0} records/s", slow.name, slow.rate));

@@ -46,7 +46,7 @@ pub struct SchedulerSettings {
 
 /// How the busy times of a vertex's subtasks are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BusyAggregator {
+pub(crate) enum BusyAggregator {
     /// Uses the busy time of the busiest subtask.
     Max,
     /// Uses the mean busy time of all subtasks.

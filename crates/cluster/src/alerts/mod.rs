@@ -118,7 +118,7 @@ impl Alerts {
     ///
     /// # Errors
     /// When the action cannot be applied or persisted.
-    pub fn act(
+    pub(crate) fn act(
         &self,
         action: AlertAction,
         selector: AlertSelector,
@@ -140,7 +140,7 @@ impl Alerts {
     }
 
     /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.
-    pub fn test(&self, receiver: Option<&str>) -> BTreeMap<String, std::result::Result<(), String>> {
+    pub(crate) fn test(&self, receiver: Option<&str>) -> BTreeMap<String, std::result::Result<(), String>> {
         let settings = self.lock().settings.clone();
         let chosen =
             settings.receivers.iter().filter(|(name, _)| receiver.is_none_or(|only| only == name.as_str()));

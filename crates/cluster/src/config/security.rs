@@ -330,7 +330,7 @@ impl ClusterConfig {
     }
 
     /// Whether the REST API requires client certificates.
-    pub fn rest_asks_for_certificates(&self) -> bool {
+    pub(crate) fn rest_asks_for_certificates(&self) -> bool {
         self.rest_is_secure() && self.is_true("security.ssl.rest.authentication-enabled")
     }
 

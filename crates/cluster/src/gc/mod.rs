@@ -34,7 +34,7 @@ use streamkeeper_zookeeper::block_on;
 
 pub use self::claims::NeededCheckpoints;
 pub use self::decide::{GcFinding, GcVerdict};
-pub use self::restorable::{RestorePoint, restorable};
+pub(crate) use self::restorable::{RestorePoint, restorable};
 pub(crate) use self::sweep::sweep;
 
 /// Maximum number of attempts to read the needed checkpoints while some of their manifests are unreadable.

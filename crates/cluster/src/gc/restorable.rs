@@ -15,7 +15,7 @@ const METADATA_FILE_NAME: &str = "_metadata";
 
 /// A complete savepoint or checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RestorePoint {
+pub(crate) struct RestorePoint {
     /// The directory of the savepoint or checkpoint.
     pub path: PathBuf,
     /// Whether it is a savepoint.
@@ -30,7 +30,7 @@ pub struct RestorePoint {
 ///
 /// # Errors
 /// When a directory cannot be listed.
-pub fn restorable(
+pub(crate) fn restorable(
     checkpoints: Option<&Path>,
     savepoints: Option<&Path>,
     limit: usize,

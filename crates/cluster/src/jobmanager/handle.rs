@@ -372,7 +372,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub fn leadership(&self) -> Result<(bool, Option<LeaderDocument>)> {
+    pub(crate) fn leadership(&self) -> Result<(bool, Option<LeaderDocument>)> {
         self.query_main_thread(Event::Leadership)
     }
 
@@ -389,7 +389,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
+    pub(crate) fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
         if let OperationKind::Trigger(job, Trigger::Stop { .. }) = &asked {
             self.check_not_plain_table_job(*job)?;
         }
@@ -400,7 +400,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub fn dispose(&self, id: &str, savepoint: &Path) -> Result<bool> {
+    pub(crate) fn dispose(&self, id: &str, savepoint: &Path) -> Result<bool> {
         if !self.begin(id, OperationKind::Disposal)? {
             return Ok(false);
         }
@@ -420,7 +420,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub fn operation(&self, id: &str) -> Result<Option<Operation>> {
+    pub(crate) fn operation(&self, id: &str) -> Result<Option<Operation>> {
         self.query_main_thread(|reply| Event::Operation(id.to_owned(), reply))
     }
 

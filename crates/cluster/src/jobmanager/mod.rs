@@ -93,7 +93,7 @@ use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use self::catalog::CatalogCache;
-pub use self::dispatcher::operations::{Operation, OperationKind};
+pub(crate) use self::dispatcher::operations::{Operation, OperationKind};
 pub use self::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus};
 use self::event::Event;
 pub use self::handle::JobManagerHandle;

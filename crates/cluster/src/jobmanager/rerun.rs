@@ -31,15 +31,6 @@ const PARALLELISM_KEY: &str = "parallelism.default";
 type Resumption = (SubmitOutcome, Option<String>);
 
 impl JobManagerHandle {
-    /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
-    /// call is idempotent for the same `id`. Also returns the path of that checkpoint.
-    ///
-    /// # Errors
-    /// [`Error::StillRuns`]; [`Error::InvalidJob`] when it cannot be run again; those of [`JobManagerHandle::submit`].
-    pub fn rerun(&self, job: JobId, id: JobId) -> Result<(SubmitOutcome, Option<String>)> {
-        self.rerun_ended(job, id, None)
-    }
-
     /// Like [`Self::rerun`], with an optional value for the key that resets event time.
     pub(crate) fn rerun_ended(&self, job: JobId, id: JobId, reset: Option<&str>) -> Result<Resumption> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;

@@ -57,16 +57,8 @@ pub struct TableReport {
 }
 
 impl JobManagerHandle {
-    /// The status of each materialized table.
-    ///
-    /// # Errors
-    /// When the catalog is not loaded yet, or the JobManager has stopped.
-    pub fn tables(&self) -> Result<Vec<TableStatus>> {
-        Ok(self.table_reports()?.into_iter().map(|report| report.status).collect())
-    }
-
     /// The status of each materialized table, with the reasons for its state.
-    pub fn table_reports(&self) -> Result<Vec<TableReport>> {
+    pub(crate) fn table_reports(&self) -> Result<Vec<TableReport>> {
         let catalog = self.catalog()?;
         let started = Instant::now();
         let mut reports = Vec::new();

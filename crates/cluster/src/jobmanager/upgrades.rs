@@ -206,7 +206,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// As [`JobManagerHandle::upgrade`], except that incompatible state is not an error.
-    pub fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
+    pub(crate) fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
         let store = JobStore::new(self.cluster().clone());
         let id = job.to_string();
         let fail = |reason: String| Error::invalid_job(wanted.spec.name.clone(), reason);

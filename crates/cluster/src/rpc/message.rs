@@ -224,7 +224,7 @@ pub(crate) struct Registration {
 
 /// A task's status, metrics and diagnostics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TaskProgress {
+pub(crate) struct TaskProgress {
     /// The task's id.
     pub task: TaskId,
     /// The task's metric values, in the order of `TaskMetrics::values`.

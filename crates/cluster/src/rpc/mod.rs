@@ -25,7 +25,7 @@ pub(crate) mod stream;
 pub(crate) mod version;
 
 pub use connection::Heartbeat;
-pub use message::TaskProgress;
+pub(crate) use message::TaskProgress;
 
 /// Decodes a frame as each type of message, for the fuzz target. Returns the re-encoded frame for each type
 /// that decodes.

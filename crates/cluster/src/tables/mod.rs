@@ -27,4 +27,5 @@ pub(crate) use self::documents::table_name;
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of, table_path};
 pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::documents::{is_materialized, pending_definition};
-pub use self::staleness::{stale_reason, stale_tables};
+pub use self::staleness::stale_reason;
+pub(crate) use self::staleness::stale_tables;

@@ -12,7 +12,7 @@ use super::{TableDetails, plain};
 
 /// Returns the stale tables among a catalog's objects, each with the reason. Each item of `objects` is a
 /// database name, an object name and the object.
-pub fn stale_tables<'a>(
+pub(crate) fn stale_tables<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,
 ) -> BTreeMap<TableName, String> {
     let table_entry = |(database, name, object): (&str, &str, &CatalogObject)| {

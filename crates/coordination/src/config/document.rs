@@ -11,7 +11,7 @@ use super::secret;
 use crate::document::{MAX_BYTES, VERSION};
 
 /// The largest revision number (ten digits).
-pub const MAX_REVISION: u64 = 9_999_999_999;
+pub(crate) const MAX_REVISION: u64 = 9_999_999_999;
 
 /// One revision of a configuration document.
 ///
@@ -58,7 +58,7 @@ impl Document {
     ///
     /// # Errors
     /// Returns the validation errors, one per line.
-    pub fn encode(&self) -> Result<Vec<u8>, String> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
         self.check()?;
         let text = serde_json::to_vec(self).map_err(|e| e.to_string())?;
         check_size(text.len())?;
@@ -69,7 +69,7 @@ impl Document {
     ///
     /// # Errors
     /// Describes why the document is invalid. The message contains no value of the document.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         check_size(bytes.len())?;
 
         // Check the version first, because a later format may have different fields.

@@ -98,7 +98,7 @@ pub struct WritePlan {
 /// # Errors
 /// [`Error::Conflict`] if the expected revision is not in effect; [`Error::InvalidDocument`] if the new
 /// revision is invalid.
-pub fn plan(
+pub(crate) fn plan(
     scope: &Scope,
     stored: &StoredRevisions,
     edit: Edit,

@@ -46,7 +46,7 @@ impl WatchedDocument {
     }
 
     /// Processes the znode's current content, which is `None` if the znode does not exist.
-    pub fn observe(&mut self, text: Option<&[u8]>) -> UpdateOutcome {
+    pub(crate) fn observe(&mut self, text: Option<&[u8]>) -> UpdateOutcome {
         let outcome = match (text, &self.current_document) {
             (None, None) => UpdateOutcome::Unchanged,
             (None, Some(current)) => UpdateOutcome::Ignored(format!(

@@ -28,7 +28,7 @@ const TYPES: [&str; 7] = ["object", "array", "string", "number", "integer", "boo
 
 /// A parsed and validated schema.
 #[derive(Debug, Default)]
-pub struct Schema {
+pub(crate) struct Schema {
     /// The allowed types. If empty, any type is allowed.
     types: Vec<&'static str>,
     properties: BTreeMap<String, Schema>,
@@ -55,7 +55,7 @@ impl Schema {
     ///
     /// # Errors
     /// Names the keyword that is wrong or unknown, and where it is.
-    pub fn parse(schema: &Value) -> Result<Self, String> {
+    pub(crate) fn parse(schema: &Value) -> Result<Self, String> {
         Self::parse_at(schema, "", 0)
     }
 
@@ -131,7 +131,7 @@ impl Schema {
     }
 
     /// Validates `data`. Returns one message per violation, as `/path: reason`.
-    pub fn validate(&self, data: &Value) -> Vec<String> {
+    pub(crate) fn validate(&self, data: &Value) -> Vec<String> {
         let mut errors = Vec::new();
         self.check(data, &mut String::new(), &mut errors);
         if errors.len() > MAX_VALIDATION_ERRORS {

@@ -294,7 +294,7 @@ fn key_from_environment() -> Result<Option<String>> {
 }
 
 /// Whether a JSON value represents a secret.
-pub fn is_secret(value: &Value) -> bool {
+pub(crate) fn is_secret(value: &Value) -> bool {
     value.as_object().is_some_and(|object| object.contains_key(SECRET_MARKER))
 }
 

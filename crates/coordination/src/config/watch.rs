@@ -20,7 +20,7 @@ use super::store::ConfigStore;
 use crate::error::{Error, Result};
 
 /// Maximum number of documents per watcher.
-pub const MAX_DOCUMENTS: usize = 256;
+pub(crate) const MAX_DOCUMENTS: usize = 256;
 
 /// Maximum number of read rounds that concurrent changes may interrupt. After that, the documents are
 /// published as read, so that constant changes cannot starve the watcher.

@@ -32,7 +32,6 @@ pub use document::{
     RegionAssignment,
 };
 pub use lead::{JobUpdate, PointerUpdate};
-pub use results::MAX_RESULTS;
 pub(crate) use results::ResultCache;
-pub use store::{JobStore, MAX_JOBS, SubmitOutcome};
+pub use store::{JobStore, SubmitOutcome};
 pub use view::{Job, JobsView};

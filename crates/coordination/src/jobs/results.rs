@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 /// Maximum number of retained job results.
-pub const MAX_RESULTS: usize = 1000;
+pub(crate) const MAX_RESULTS: usize = 1000;
 
 /// Maximum number of results that one transaction removes. Later transactions remove the rest.
 const MAX_REMOVALS_PER_TRANSACTION: usize = 20;

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::layout::{JobPart, validate_name};
 
 /// Maximum number of jobs, including ended ones.
-pub const MAX_JOBS: usize = 10_000;
+pub(crate) const MAX_JOBS: usize = 10_000;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
 const MAX_WRITE_ATTEMPTS: usize = 20;

@@ -206,7 +206,7 @@ impl Notices {
     }
 
     /// Reports lost rows for this handle's job, like [`lost`].
-    pub fn lost(&self, rows: u64, text: impl fmt::Display) {
+    pub(crate) fn lost(&self, rows: u64, text: impl fmt::Display) {
         let kind = if IS_COMMITTING.get() { Kind::Uncommitted } else { Kind::RowsLost };
         self.raise(kind, rows, &text.to_string());
     }

@@ -121,18 +121,9 @@ impl SharedFile {
     ///
     /// # Errors
     /// When the file is too short or cannot be read.
-    pub fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.check_bounds(&(offset..offset.saturating_add(into.len() as u64)))?;
         self.content().read_at(offset, into)
-    }
-
-    /// Reads several ranges. Requests to an object store overlap, but are not coalesced.
-    ///
-    /// # Errors
-    /// As [`Self::read_at`].
-    pub fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
-        ranges.iter().try_for_each(|range| self.check_bounds(range))?;
-        self.content().read_ranges(ranges)
     }
 
     fn check_bounds(&self, range: &Range<u64>) -> io::Result<()> {
@@ -148,7 +139,7 @@ impl SharedFile {
     }
 
     /// Whether reads are independent of checkpoint storage.
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         lock(&self.0.source).is_local
     }
 
@@ -161,7 +152,7 @@ impl SharedFile {
     }
 
     /// Drops the local copy if the file is uploaded. Returns whether reads now go to checkpoint storage.
-    pub fn release_local(&self) -> bool {
+    pub(crate) fn release_local(&self) -> bool {
         let mut source = lock(&self.0.source);
         if let Some(stored) = source.stored.clone() {
             source.content = stored;
@@ -187,7 +178,7 @@ impl SharedFile {
     }
 
     /// Whether a background upload is queued or running. A checkpoint that lists the file would wait for it.
-    pub fn is_upload_pending(&self) -> bool {
+    pub(crate) fn is_upload_pending(&self) -> bool {
         self.0.is_upload_pending.load(Ordering::Acquire)
     }
 
@@ -229,8 +220,6 @@ pub struct ListedFile {
 /// The background uploads of one job in this process.
 pub(crate) trait UploadQueue: Debug + Send + Sync {
     fn push(&self, file: &SharedFile);
-
-    fn pending_bytes(&self) -> u64;
 }
 
 /// Uploads files before a checkpoint lists them. The default uploads nothing.
@@ -240,14 +229,9 @@ pub struct Uploader(pub(crate) Option<Arc<dyn UploadQueue>>);
 impl Uploader {
     /// Starts a background upload, if the file is large and the job's checkpoints list files. If the upload
     /// fails, the first checkpoint that lists the file retries it.
-    pub fn upload(&self, file: &SharedFile) {
+    pub(crate) fn upload(&self, file: &SharedFile) {
         if let Some(queue) = &self.0 {
             queue.push(file);
         }
-    }
-
-    /// The size of the job's queued and running uploads in this process.
-    pub fn pending_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |queue| queue.pending_bytes())
     }
 }

@@ -194,7 +194,7 @@ impl CheckpointCoordinator {
 
     /// Sets whether the job keeps running after its input has ended.
     #[must_use]
-    pub fn staying(self, stays: bool) -> Self {
+    pub(crate) fn staying(self, stays: bool) -> Self {
         Self { stays, ..self }
     }
 

@@ -21,7 +21,7 @@ use crate::snapshot::manifest::Manifest;
 impl CheckpointStorage {
     /// Deletes `checkpoints`, except the files that `others` refer to. If `with_claimed` is set, the
     /// savepoints that the deleted checkpoints have claimed are deleted too.
-    pub fn delete_but_for(
+    pub(crate) fn delete_but_for(
         &self,
         checkpoints: &[CheckpointId],
         others: impl Iterator<Item = CheckpointId>,

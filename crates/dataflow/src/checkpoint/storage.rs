@@ -203,7 +203,7 @@ impl CheckpointStorage {
     }
 
     /// Whether checkpoints outlive the process.
-    pub fn is_durable(&self) -> bool {
+    pub(crate) fn is_durable(&self) -> bool {
         self.durable
     }
 

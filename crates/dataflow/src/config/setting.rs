@@ -87,7 +87,7 @@ impl Setting {
     /// # Errors
     /// Fails if the value is invalid. The message names the key, the accepted values, and the value unless it
     /// is a secret.
-    pub fn check(&self, key: &str, value: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, key: &str, value: &str) -> Result<(), String> {
         self.kind.check(value).map_err(|reason| match self.kind {
             Kind::Secret => format!("Invalid value for '{key}': {reason}"),
             _ => format!("Invalid value '{value}' for '{key}': {reason}"),

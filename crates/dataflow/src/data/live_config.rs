@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::base::error::{OperatorError, OperatorResult};
 
 /// Maximum total size of a job's documents, in bytes of JSON. Every checkpoint stores them.
-pub const MAX_BYTES: usize = 4 << 20;
+pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 /// A revision of a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,4 +14,4 @@ pub mod element;
 mod interleave;
 pub mod key_group;
 pub mod live_config;
-pub mod transaction_marker;
+pub(crate) mod transaction_marker;

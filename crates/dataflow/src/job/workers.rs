@@ -102,7 +102,7 @@ pub struct Adoption {
 
 impl Adoption {
     /// The highest checkpoint id that any worker knows, or 0 if there is none.
-    pub fn highest_checkpoint(&self) -> CheckpointId {
+    pub(crate) fn highest_checkpoint(&self) -> CheckpointId {
         self.inventories.values().map(|inventory| inventory.highest_checkpoint).max().unwrap_or(0)
     }
 

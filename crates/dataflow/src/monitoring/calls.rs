@@ -79,7 +79,7 @@ impl Default for CallTracker {
 
 /// An operator and the purpose of its call. It is saved during a nested call, and restored afterwards.
 #[derive(Debug, Clone, Copy)]
-pub struct CallSite(u64);
+pub(crate) struct CallSite(u64);
 
 const CALL_SITE_BITS: u32 = 20;
 
@@ -96,14 +96,14 @@ impl CallTracker {
     }
 
     /// Records a call to an operator, and returns the previous call site. Only the task's thread may call it.
-    pub fn enter(&self, operator: u16, purpose: CallPurpose) -> CallSite {
+    pub(crate) fn enter(&self, operator: u16, purpose: CallPurpose) -> CallSite {
         let previous_call = self.current_call.load(Ordering::Relaxed);
         self.switch_to(previous_call, u64::from(operator) | (purpose as u64) << 16);
         CallSite(previous_call)
     }
 
     /// Like [`Self::enter`], but does nothing if the operator and purpose are unchanged.
-    pub fn stay(&self, operator: u16, purpose: CallPurpose) {
+    pub(crate) fn stay(&self, operator: u16, purpose: CallPurpose) {
         let previous_call = self.current_call.load(Ordering::Relaxed);
         let call_site = u64::from(operator) | (purpose as u64) << 16;
         if previous_call & ((1 << CALL_SITE_BITS) - 1) != call_site {
@@ -112,7 +112,7 @@ impl CallTracker {
     }
 
     /// Records the return to the calling operator.
-    pub fn back_to(&self, call_site: CallSite) {
+    pub(crate) fn back_to(&self, call_site: CallSite) {
         self.switch_to(self.current_call.load(Ordering::Relaxed), call_site.0 & ((1 << CALL_SITE_BITS) - 1));
     }
 

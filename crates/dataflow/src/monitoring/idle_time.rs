@@ -46,7 +46,7 @@ impl Drop for MeteredTask {
 
 /// Samples the idle time of a job's tasks in this process.
 #[derive(Debug, Default)]
-pub struct IdleTimeMeter {
+pub(crate) struct IdleTimeMeter {
     lineage: String,
     /// The total idle time of each task at the previous sample.
     totals: BTreeMap<u64, Duration>,
@@ -54,12 +54,12 @@ pub struct IdleTimeMeter {
 
 impl IdleTimeMeter {
     /// Creates a meter for the job whose run is identified by `lineage`.
-    pub fn new(lineage: &str) -> Self {
+    pub(crate) fn new(lineage: &str) -> Self {
         Self { lineage: lineage.to_owned(), totals: BTreeMap::new() }
     }
 
     /// The minimum idle time of any task since the previous sample. `None` if the job has no tasks.
-    pub fn sample(&mut self) -> Option<Duration> {
+    pub(crate) fn sample(&mut self) -> Option<Duration> {
         let previous = std::mem::take(&mut self.totals);
         let job_keys = (self.lineage.clone(), 0)..=(self.lineage.clone(), u64::MAX);
         let tasks = lock(&TASKS);

@@ -48,7 +48,7 @@ impl ActivityTotals {
 
 impl TimeSpent {
     /// Switches to another activity. `None` stops the accounting.
-    pub fn turn_to(&self, activity: Option<TaskActivity>) {
+    pub(crate) fn turn_to(&self, activity: Option<TaskActivity>) {
         let now = Instant::now();
         let mut spent = lock(&self.0);
         *spent = ActivityTotals {
@@ -192,7 +192,7 @@ impl TaskMetrics {
     }
 
     /// The index of the operator `uid` in the chain. Returns 0 for the first operator, or an unknown uid.
-    pub fn place_of(&self, uid: &str) -> u16 {
+    pub(crate) fn place_of(&self, uid: &str) -> u16 {
         let index = self.chained.iter().position(|metrics| metrics.uid == uid);
         index.and_then(|index| u16::try_from(index + 1).ok()).unwrap_or(0)
     }

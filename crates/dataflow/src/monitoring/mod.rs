@@ -7,7 +7,7 @@
 pub mod calls;
 pub(crate) mod counter;
 pub mod hot_key;
-pub mod idle_time;
+pub(crate) mod idle_time;
 pub mod metrics;
 pub mod process;
 pub mod resource_usage;

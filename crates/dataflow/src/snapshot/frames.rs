@@ -9,7 +9,7 @@ use crate::spill::reservation::try_buffer;
 ///
 /// # Errors
 /// When a frame is longer than 4 GiB.
-pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
+pub(crate) fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
     let length = segment.frames.iter().map(|(_, bytes)| bytes.len() + 6).sum();
     let mut out = try_buffer(length, "a checkpoint").map_err(|error| error.to_string())?;
     for (key_group, bytes) in &segment.frames {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use super::entry::StateEntry;
 use super::entry::StateSemantics;
 use super::fingerprints;
-pub use super::frames::{decode_frames, encode_frames};
+pub use super::frames::decode_frames;
 use super::plan::{CanonicalState, PlanRecord};
 use super::sink_results::SinkResult;
 use crate::base::ids::CheckpointId;

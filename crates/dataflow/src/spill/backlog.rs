@@ -44,7 +44,7 @@ struct Reports {
 
 impl JobBacklog {
     /// Calls `listener` with `true` at intervals while an operator has a backlog, and then with `false`.
-    pub fn set_listener(&self, listener: impl Fn(bool) + Send + 'static) {
+    pub(crate) fn set_listener(&self, listener: impl Fn(bool) + Send + 'static) {
         lock(&self.reports).listener = Some(Box::new(listener));
     }
 

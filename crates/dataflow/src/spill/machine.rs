@@ -25,7 +25,7 @@ pub fn scarcest() -> Option<MemoryLimit> {
 }
 
 /// The given fraction of this process's memory limit, in bytes.
-pub fn part_of_machine(fraction: f64) -> usize {
+pub(crate) fn part_of_machine(fraction: f64) -> usize {
     // If no limit can be read, memory counts as unlimited.
     (scarcest().map_or(u64::MAX, |limit| limit.all) as f64 * fraction) as usize
 }
@@ -68,7 +68,7 @@ pub fn number(text: &str, name: &str) -> u64 {
 }
 
 /// Parses the KiB value after `name` in a `/proc` file, and returns it in bytes.
-pub fn kib(text: &str, name: &str) -> u64 {
+pub(crate) fn kib(text: &str, name: &str) -> u64 {
     number(text, name) << 10
 }
 

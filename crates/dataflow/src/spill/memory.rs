@@ -19,7 +19,7 @@ use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
-pub const DEFAULT_FRACTION: f64 = 0.4;
+pub(crate) const DEFAULT_FRACTION: f64 = 0.4;
 
 /// State leaves this fraction (1/n) of the process's memory for other uses, such as rows in flight and file
 /// buffers.
@@ -69,7 +69,7 @@ pub fn when_scarce(hook: fn()) {
 impl StateMemory {
     /// Like [`StateMemory::new`], but logs a warning if the directory is not writable. Spilling starts once
     /// the directory is repaired.
-    pub fn checked(limit: usize, directory: PathBuf) -> Self {
+    pub(crate) fn checked(limit: usize, directory: PathBuf) -> Self {
         if let Err(error) = super::directory::prepare(&directory)
             && limit < usize::MAX
         {
@@ -98,7 +98,7 @@ impl StateMemory {
     }
 
     /// The budget and the threads of one job, whose state also counts towards this budget of its process.
-    pub fn for_job(self: &Arc<Self>, limits: StateLimits) -> Arc<Self> {
+    pub(crate) fn for_job(self: &Arc<Self>, limits: StateLimits) -> Arc<Self> {
         Arc::new(Self {
             process: self.process.clone(),
             job: limits.memory_bytes.map(|bytes| Ledger::new(usize::try_from(bytes).unwrap_or(usize::MAX))),
@@ -169,7 +169,7 @@ impl StateMemory {
     }
 
     /// The default spill directory. It prefers `/var/tmp`, because `/tmp` is often in memory.
-    pub fn usual_directory() -> PathBuf {
+    pub(crate) fn usual_directory() -> PathBuf {
         let on_disk = Path::new("/var/tmp");
         if std::env::var_os("TMPDIR").is_none() && tempfile::tempfile_in(on_disk).is_ok() {
             on_disk.into()

@@ -50,7 +50,6 @@ mod run;
 pub mod runs;
 pub mod wide;
 
-use std::cmp::Reverse;
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
@@ -109,14 +108,6 @@ pub fn place(hash: u64, max_parallelism: u16) -> u64 {
 /// The key group of a sort position.
 pub fn key_group_of(position: u64) -> u16 {
     (position >> 48) as u16
-}
-
-/// Returns a membership test for sorted positions. It must be queried in ascending order.
-pub fn is_among(mut positions: &[u64]) -> impl FnMut(u64) -> bool {
-    move |position| {
-        positions = &positions[positions.iter().take_while(|member| **member < position).count()..];
-        positions.first() == Some(&position)
-    }
 }
 
 /// The range of positions that these key groups cover.
@@ -205,11 +196,6 @@ impl SpilledRows {
         self.runs.iter().map(LiveRun::live_row_count).sum()
     }
 
-    /// The number of rows in the runs that were written after the [turn](self) `since`.
-    pub fn rows_since(&self, since: u32) -> u64 {
-        self.runs.iter().filter(|live| live.turn > since).map(LiveRun::live_row_count).sum()
-    }
-
     /// The memory in bytes of indexes, filters and bitmaps, including a pending merge and room for a
     /// [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
@@ -250,7 +236,7 @@ impl SpilledRows {
     ///
     /// # Errors
     /// As [`SpilledRows::add`].
-    pub fn add_unmerged(
+    pub(crate) fn add_unmerged(
         &mut self,
         memory: usize,
         rows: u64,
@@ -316,39 +302,6 @@ impl SpilledRows {
     /// When a file cannot be read, or is corrupt.
     pub fn take(&mut self, positions: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
         self.take_with_positions(positions, |_, row| each(row))
-    }
-
-    /// Like [`SpilledRows::take`], but skips older runs once a position has matched. That saves a read for
-    /// each run that held the key before.
-    ///
-    /// Returns the matched positions in order. If a match was a hash collision, the key may be in an older
-    /// run.
-    ///
-    /// # Errors
-    /// As [`SpilledRows::take`].
-    pub fn take_latest(
-        &mut self,
-        positions: &[u64],
-        mut each: impl FnMut(&[u8]),
-    ) -> OperatorResult<Vec<u64>> {
-        let Self { runs, merging, buffer, .. } = self;
-        runs.sort_by_key(|live| Reverse(live.number));
-        let mut unmatched = positions.to_vec();
-        let mut found = Vec::new();
-        let taken = runs.chunk_by_mut(|a, b| a.number == b.number).try_for_each(|runs| {
-            let before = found.len();
-            take(runs, merging, &unmatched, buffer, |position, row| {
-                found.extend((found[before..].last() != Some(&position)).then_some(position));
-                each(row);
-            })?;
-            found[before..].sort_unstable();
-            let mut is_found = is_among(&found[before..]);
-            unmatched.retain(|position| !is_found(*position));
-            Ok(())
-        });
-        self.finish_take(taken)?;
-        found.sort_unstable();
-        Ok(found)
     }
 
     /// Like [`SpilledRows::take`], but also passes each row's position.
@@ -422,22 +375,10 @@ impl SpilledRows {
         Ok(())
     }
 
-    /// Drops the runs whose rows have all expired. Other expired rows are dropped by merges.
-    pub fn expire(&mut self, now: Timestamp) {
-        self.now = now;
-        self.runs.retain(|live| live.run.latest_expiry() > now);
-    }
-
     /// Takes a snapshot for another thread, of all runs or of those written after the [turn](self) `since`.
     pub fn snapshot(&self, since: Option<u32>) -> Snapshot {
         let runs = self.runs.iter().filter(|live| since.is_none_or(|since| live.turn > since));
         Snapshot { runs: runs.cloned().collect(), directory: self.directory.clone() }
-    }
-
-    /// Records the highest [turn](self) that the latest checkpoint includes. Pass `None` if the next
-    /// checkpoint is a full one.
-    pub fn saved(&mut self, turn: Option<u32>) {
-        self.last_checkpointed_turn = turn;
     }
 
     fn spill_error(&self, error: &io::Error) -> OperatorError {

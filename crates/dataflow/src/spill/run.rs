@@ -58,10 +58,6 @@ impl Run {
         self.blocks.get(block).map(|(position, _)| *position)
     }
 
-    pub(super) fn latest_expiry(&self) -> Timestamp {
-        self.latest_expiry
-    }
-
     /// The memory that the block index and the Bloom filter use, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.blocks.capacity() * INDEX_ENTRY_BYTES + self.filter().memory_bytes()

@@ -96,33 +96,6 @@ fn rows_are_reloaded_exactly_once_despite_merges() {
 }
 
 #[test]
-fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
-    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
-    // Each run has a different row at position 5. The second run is too large to be merged with the others.
-    let add = |spilled: &mut SpilledRows, run: u8| {
-        let places = if run == 1 { 5..1_000 } else { 5..6 };
-        let write = |out: &mut SpillWriter<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
-        spilled.add(1 << 20, places.end - places.start, 0, write).expect("the disk has space");
-    };
-    let latest = |spilled: &mut SpilledRows| {
-        let mut runs = Vec::new();
-        let found =
-            spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("the spill files are readable");
-        assert_eq!(found.is_empty(), runs.is_empty());
-        runs.sort_unstable();
-        runs
-    };
-
-    (0..=MERGE_FAN_IN as u8).for_each(|run| add(&mut spilled, run));
-    assert!(spilled.merging.is_some());
-    assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
-
-    spilled.finish_merge(true).expect("the disk has space");
-    add(&mut spilled, 9);
-    assert_eq!([(); 3].map(|()| latest(&mut spilled)), [vec![9], vec![1], vec![]]);
-}
-
-#[test]
 fn dropping_key_groups_removes_their_rows() {
     let mut store = RowsWithModel::new(0);
     store.add(0..9_000, "a");

@@ -91,7 +91,7 @@ pub trait Sender<B>: Send {
 }
 
 /// The consumer's end of a channel.
-pub trait Receiver<B>: Send {
+pub(crate) trait Receiver<B>: Send {
     /// Returns the next element, if there is one.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ struct SharedChannel<B> {
 }
 
 /// Creates an in-process channel, which moves batches without serializing them.
-pub fn in_memory<B: Rows + Send>(
+pub(crate) fn in_memory<B: Rows + Send>(
     capacity_bytes: usize,
     producer: Arc<Signal>,
     consumer: Arc<Signal>,

@@ -26,7 +26,7 @@ use crate::declared::{OptionSpec, fixed, flag, text};
 use crate::file::workbook::SheetName;
 use crate::infinity::InfinityMode;
 use crate::options::Options;
-pub use decode::CsvDecoder;
+pub(crate) use decode::CsvDecoder;
 pub use encode::CsvEncoder;
 pub(crate) use encode::FormulaPolicy;
 pub(crate) use header::{MAX_HEADER_SEARCH_RECORDS, column_names, count_titles, matches_column_names};

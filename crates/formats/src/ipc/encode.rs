@@ -64,7 +64,7 @@ impl IpcEncoder {
     ///
     /// # Errors
     /// When a column has a type that cannot be written.
-    pub fn begin(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub(crate) fn begin(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         if self.writer.is_none() {
             self.writer = Some(match self.form {
                 IpcForm::File => Writer::File(FileWriter::try_new(Vec::new(), &self.schema)?),
@@ -81,7 +81,7 @@ impl IpcEncoder {
     ///
     /// # Errors
     /// When a value cannot be written.
-    pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub(crate) fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         self.begin(out)?;
         let batch = self.coerce(batch)?;
         match &mut self.writer {
@@ -97,7 +97,7 @@ impl IpcEncoder {
     ///
     /// # Errors
     /// As for [`IpcEncoder::begin`].
-    pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub(crate) fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         self.begin(out)?;
         match &mut self.writer {
             Some(Writer::File(writer)) => writer.finish()?,

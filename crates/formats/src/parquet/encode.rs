@@ -135,7 +135,7 @@ impl ParquetEncoder {
     ///
     /// # Errors
     /// When a file cannot hold a value.
-    pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub(crate) fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         let mut file = match self.file.take() {
             Some(file) => file,
             None => self.open_file()?,
@@ -147,7 +147,7 @@ impl ParquetEncoder {
     }
 
     /// The memory of the unfinished row group, in bytes.
-    pub fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         let Some(file) = &self.file else { return 0 };
         let scratch_bytes = file.compressor.as_ref().map_or(0, PageCompressor::memory_bytes);
         scratch_bytes + file.columns.iter().map(ColumnWriter::memory_bytes).sum::<usize>()
@@ -166,7 +166,7 @@ impl ParquetEncoder {
     ///
     /// # Errors
     /// When a value could not be written.
-    pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub(crate) fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let Some(mut file) = self.file.take() else { return Ok(()) };
         file.end_row_group().and_then(|()| file.writer.finish().map(drop)).map_err(|e| operator_error(&e))?;
         self.emit(out);

@@ -64,7 +64,7 @@ impl ProtobufOptions {
     }
 
     /// Rejects columns that the message lacks, or has with another type.
-    pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
+    pub(crate) fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
         MessagePlan::new(&self.message, columns)
             .map(drop)
             .map_err(|why| ConnectorError::invalid(format!("format 'protobuf': {why}")))

@@ -246,7 +246,13 @@ impl Consumer {
     }
 
     /// Resumes reading a partition, given the topic id and the end offset from when it was last read.
-    pub fn go_on(&self, partition: TopicPartition, offset: i64, topic_id: Option<TopicId>, end: Option<i64>) {
+    pub(crate) fn go_on(
+        &self,
+        partition: TopicPartition,
+        offset: i64,
+        topic_id: Option<TopicId>,
+        end: Option<i64>,
+    ) {
         self.resume(partition, offset, topic_id, end, None);
     }
 

@@ -190,11 +190,6 @@ impl Backup {
         Ok(Backup { path: path.into(), dirs: existing_dirs(path, None)?, contents })
     }
 
-    /// The backup's manifest.
-    pub fn contents(&self) -> BackupManifest {
-        self.contents
-    }
-
     /// Reads the database state at a restore point, and verifies it.
     pub fn state(&self, restore_point: RestorePoint) -> Result<RecoveredState> {
         let BackupManifest { zxid, digest, since, .. } = self.contents;

@@ -37,16 +37,6 @@ impl Compression {
         }
     }
 
-    /// Parses a value of `snapshot.compression.method`. Returns `None` for an unknown method.
-    pub fn of_method(method: &str) -> Option<Self> {
-        match method.to_ascii_lowercase().as_str() {
-            "" | "checked" => Some(Compression::None),
-            "gz" => Some(Compression::Gzip),
-            "snappy" => Some(Compression::Snappy),
-            _ => None,
-        }
-    }
-
     /// The magic bytes at the start of a file with this compression.
     pub(super) fn magic(self) -> &'static [u8] {
         match self {

@@ -183,11 +183,6 @@ impl TxnLog {
         self.committed_zxid
     }
 
-    /// Whether there are appended transactions that are not committed.
-    pub fn is_dirty(&self) -> bool {
-        !self.buffer.is_empty()
-    }
-
     /// The size of the entries that are appended but not yet committed.
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
@@ -196,11 +191,6 @@ impl TxnLog {
     /// The length of the current file, excluding preallocated space.
     pub fn file_bytes(&self) -> u64 {
         self.file.as_ref().map_or(0, |open| open.end_offset)
-    }
-
-    /// Bytes written since the log was opened.
-    pub fn written_bytes(&self) -> u64 {
-        self.written_bytes
     }
 
     /// The duration of the last commit's sync.

@@ -45,7 +45,7 @@ pub struct LogReader {
 
 /// An incomplete tail of a log, which was never committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TornTail {
+pub(crate) struct TornTail {
     /// The file.
     pub path: PathBuf,
     /// The end offset of the file's last valid entry, or `None` if it has no valid entry.
@@ -154,11 +154,6 @@ impl LogReader {
     /// `None`.
     pub(super) fn range_end(&self) -> Option<&RangeEnd> {
         self.range_end.as_ref()
-    }
-
-    /// The torn tails that were skipped. The list is complete once [`LogReader::next`] has returned `None`.
-    pub fn torn(&self) -> &[TornTail] {
-        &self.torn
     }
 
     /// The number of gaps between zxids. Either the server failed to log transactions, or files are missing.

@@ -10,7 +10,7 @@ use super::snapshot::Compression;
 use super::{install, names};
 
 /// The minimum number of snapshots that ZooKeeper retains.
-pub const MIN_RETAINED_SNAPSHOTS: usize = 3;
+pub(crate) const MIN_RETAINED_SNAPSHOTS: usize = 3;
 
 /// Retains the newest `keep` snapshots (at least [`MIN_RETAINED_SNAPSHOTS`]) and the logs since the oldest of
 /// them, including the log that starts before it. Returns the removed paths.

@@ -118,7 +118,8 @@ impl SimDisk {
     }
 
     /// Number of bytes read so far.
-    pub fn bytes_read(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.lock().bytes_read
     }
 

@@ -36,7 +36,7 @@ impl FrozenTree {
     }
 
     /// The tree's digest.
-    pub fn digest(&self) -> i64 {
+    pub(crate) fn digest(&self) -> i64 {
         self.digest
     }
 
@@ -51,12 +51,12 @@ impl FrozenTree {
     }
 
     /// The ACLs and their numbers.
-    pub fn acls(&self) -> impl Iterator<Item = (i64, &Acls)> {
+    pub(crate) fn acls(&self) -> impl Iterator<Item = (i64, &Acls)> {
         self.acls.iter()
     }
 
     /// All znodes, parents before children, as path (empty for the root), data, ACL number and stat.
-    pub fn nodes(&self) -> impl Iterator<Item = (&str, Option<&[u8]>, i64, &StatPersisted)> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (&str, Option<&[u8]>, i64, &StatPersisted)> {
         self.slab.subtree(Nodes::ROOT).map(|id| {
             let node = &self.slab[id];
             let path = if &*node.path == "/" { "" } else { &*node.path };
@@ -67,7 +67,7 @@ impl FrozenTree {
 
 /// Why a snapshot's contents do not form a valid tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LoadError {
+pub(crate) enum LoadError {
     /// A znode precedes its parent, or has none.
     #[error("znode {0:?} has no parent")]
     NoParent(String),
@@ -84,25 +84,25 @@ pub enum LoadError {
 
 /// Builds a tree from a snapshot's contents.
 #[derive(Debug)]
-pub struct Loader {
+pub(crate) struct Loader {
     tree: Tree,
     acls: HashMap<i64, Acls>,
 }
 
 impl Loader {
     /// Starts with an empty tree.
-    pub fn new(extended_types: bool) -> Self {
+    pub(crate) fn new(extended_types: bool) -> Self {
         let acls = HashMap::from([(-1, OPEN_ACL_UNSAFE.clone())]);
         Loader { tree: Tree::empty(extended_types), acls }
     }
 
     /// Defines an ACL.
-    pub fn acl(&mut self, number: i64, acls: Acls) {
+    pub(crate) fn acl(&mut self, number: i64, acls: Acls) {
         self.acls.insert(number, acls);
     }
 
     /// Adds a znode; the root comes first, with the empty path.
-    pub fn node(
+    pub(crate) fn node(
         &mut self,
         path: &str,
         data: Option<&[u8]>,
@@ -125,7 +125,7 @@ impl Loader {
     }
 
     /// Returns the tree as of transaction `zxid`. Quota usage is recomputed, as in ZooKeeper.
-    pub fn finish(mut self, zxid: i64) -> Result<Tree, LoadError> {
+    pub(crate) fn finish(mut self, zxid: i64) -> Result<Tree, LoadError> {
         if self.tree.is_empty() {
             return Err(LoadError::NoRoot);
         }

@@ -11,7 +11,8 @@ mod nodes;
 mod quota;
 
 pub use apply::{Change, TxnResult};
-pub use frozen::{FrozenTree, LoadError, Loader};
+pub use frozen::FrozenTree;
+pub(crate) use frozen::{LoadError, Loader};
 pub use quota::StatsTrack;
 
 use std::collections::HashMap;

@@ -69,7 +69,7 @@ impl fmt::Display for StatsTrack {
 
 impl Tree {
     /// The path of the nearest znode at or above `path` that has a quota.
-    pub fn quota_around<'a>(&self, path: &'a str) -> Option<&'a str> {
+    pub(crate) fn quota_around<'a>(&self, path: &'a str) -> Option<&'a str> {
         if self.quotas.is_empty() {
             return None;
         }

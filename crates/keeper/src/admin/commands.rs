@@ -13,7 +13,7 @@ use crate::metrics::{self, Number};
 
 /// The names of each command, with the primary name first.
 #[rustfmt::skip]
-pub const COMMANDS: [&[&str]; 28] = [
+pub(crate) const COMMANDS: [&[&str]; 28] = [
     &["connection_stat_reset", "crst"],
     &["configuration", "conf", "config"],
     &["connections", "cons"],
@@ -49,7 +49,7 @@ const ALWAYS_AVAILABLE_COMMANDS: [&str; 6] =
     ["environment", "get_trace_mask", "monitor", "set_trace_mask", "system_properties", "zabstate"];
 
 /// Resolves a command's name or alias to its primary name.
-pub fn primary_name(name: &str) -> Option<&'static str> {
+pub(crate) fn primary_name(name: &str) -> Option<&'static str> {
     COMMANDS.iter().find(|names| names.contains(&name)).map(|names| names[0])
 }
 
@@ -210,7 +210,7 @@ pub fn run(
 }
 
 /// Builds a command's error response.
-pub fn failure(command: &str, error: &str) -> Map<String, Value> {
+pub(crate) fn failure(command: &str, error: &str) -> Map<String, Value> {
     Map::from_iter([("command".to_owned(), command.into()), ("error".to_owned(), error.into())])
 }
 

@@ -69,7 +69,7 @@ pub struct AdminOptions {
 
 impl AdminOptions {
     /// The default of `max_restore_bytes`.
-    pub const MAX_RESTORE_BYTES: u64 = 16 << 30;
+    pub(crate) const MAX_RESTORE_BYTES: u64 = 16 << 30;
 }
 
 /// The options of the Prometheus endpoint.
@@ -188,7 +188,7 @@ pub fn serve_metrics(options: &MetricsOptions, core: CoreHandle) -> Result<HttpS
 ///
 /// # Errors
 /// The address cannot be listened on.
-pub fn serve_admin(
+pub(crate) fn serve_admin(
     options: AdminOptions,
     core: CoreHandle,
     info: ServerInfo,

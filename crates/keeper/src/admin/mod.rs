@@ -12,4 +12,5 @@ mod http;
 mod json;
 mod login;
 
-pub use http::{AdminOptions, HttpServer, MetricsOptions, serve_admin, serve_metrics};
+pub(crate) use http::serve_admin;
+pub use http::{AdminOptions, HttpServer, MetricsOptions, serve_metrics};

@@ -44,7 +44,12 @@ impl DynamicFiles {
     ///
     /// # Errors
     /// Fails if a file cannot be written. The error names the file and the cause.
-    pub fn store(&self, id: ServerId, current: &Members, proposed: Option<&Members>) -> io::Result<()> {
+    pub(crate) fn store(
+        &self,
+        id: ServerId,
+        current: &Members,
+        proposed: Option<&Members>,
+    ) -> io::Result<()> {
         if current.version > 0 {
             let path = self.path_with_suffix(&format!(".dynamic.{:x}", current.version));
             if !path.exists() {

@@ -18,7 +18,7 @@ pub struct ListenAddress {
 
 impl ListenAddress {
     /// The addresses to try, in order. The IPv6 wildcard comes first, because it usually accepts IPv4 too.
-    pub fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match &self.host {
             None => Ok([IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()]
                 .map(|address| SocketAddr::new(address, self.port))

@@ -52,7 +52,7 @@ pub struct Traffic {
 
 impl Traffic {
     /// Records the latency of a completed request.
-    pub fn answered(&mut self, latency_ms: u64) {
+    pub(crate) fn answered(&mut self, latency_ms: u64) {
         self.requests += 1;
         self.latency_total_ms += latency_ms;
         self.latency_min_ms = Some(self.latency_min_ms.map_or(latency_ms, |min| min.min(latency_ms)));
@@ -60,12 +60,12 @@ impl Traffic {
     }
 
     /// The mean latency, rounded to four decimal places as in ZooKeeper.
-    pub fn latency_rounded_ms(&self) -> f64 {
+    pub(crate) fn latency_rounded_ms(&self) -> f64 {
         (self.latency_avg_ms() * 10_000.0).round() / 10_000.0
     }
 
     /// The mean latency.
-    pub fn latency_avg_ms(&self) -> f64 {
+    pub(crate) fn latency_avg_ms(&self) -> f64 {
         if self.requests == 0 { 0.0 } else { self.latency_total_ms as f64 / self.requests as f64 }
     }
 }

@@ -41,13 +41,13 @@ fn learner_connection_id(link: LinkId) -> ConnectionId {
 
 impl Core {
     /// How this server handles writes.
-    pub fn part(&self) -> WriteRole {
+    pub(crate) fn part(&self) -> WriteRole {
         self.write_role
     }
 
     /// Enters the leaderless role (ZooKeeper's LOOKING state), and closes all connections. Proposals that
     /// were handed to the log can still be applied ([`Core::committed`]); the others are discarded.
-    pub fn look(&mut self) {
+    pub(crate) fn look(&mut self) {
         let unlogged = std::mem::take(&mut self.proposals).ends.len();
         let mut logged = self.proposed_txns.len() - unlogged;
         if let Some(epoch) = self.leader_epoch.take() {
@@ -68,7 +68,7 @@ impl Core {
     }
 
     /// Enters the leader role for `epoch`. Every session gets a full timeout to reconnect.
-    pub fn lead(&mut self, epoch: i64) {
+    pub(crate) fn lead(&mut self, epoch: i64) {
         debug_assert!(self.proposed_txns.is_empty(), "a leader has not applied its initial history");
         self.close_all();
         self.write_role = WriteRole::Makes;
@@ -83,41 +83,41 @@ impl Core {
     }
 
     /// Enters the learner role, and closes all connections.
-    pub fn follow(&mut self) {
+    pub(crate) fn follow(&mut self) {
         self.close_all();
         self.write_role = WriteRole::Learns;
         self.sessions.clear();
     }
 
     /// This server's status in its ensemble, or `None` if it is standalone.
-    pub fn standing(&self) -> Option<&MemberStatus> {
+    pub(crate) fn standing(&self) -> Option<&MemberStatus> {
         self.member_status.as_ref()
     }
 
     /// Whether the server serves clients: it is standalone, is a leader, has a leader, or is in read-only
     /// mode.
-    pub fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.member_status.as_ref().is_none_or(|member_status| member_status.leader.is_some())
             || self.serves_readers()
     }
 
     /// For how long this member has been serving clients as leader or learner, in ms.
-    pub fn serving_ms(&self) -> i64 {
+    pub(crate) fn serving_ms(&self) -> i64 {
         self.member_status.as_ref().map_or(0, |member_status| self.now.monotonic_ms - member_status.since_ms)
     }
 
     /// All sessions of the ensemble with their timeouts in ms, as of the applied transactions.
-    pub fn global_sessions(&self) -> &BTreeMap<i64, i32> {
+    pub(crate) fn global_sessions(&self) -> &BTreeMap<i64, i32> {
         &self.durable_sessions
     }
 
     /// Updates this server's status in its ensemble.
-    pub fn set_standing(&mut self, standing: MemberStatus) {
+    pub(crate) fn set_standing(&mut self, standing: MemberStatus) {
         self.member_status = Some(standing);
     }
 
     /// Publishes the membership in `/zookeeper/config`.
-    pub fn set_members(&mut self, members: &Members) {
+    pub(crate) fn set_members(&mut self, members: &Members) {
         let text = members.to_string();
         // Skip the write if a reconfig transaction has already made it, to preserve the znode's timestamp.
         if self.tree.get(reconfig::CONFIG).and_then(|node| node.data()) != Some(text.as_bytes()) {
@@ -133,12 +133,12 @@ impl Core {
     }
 
     /// Takes the packets that this learner must send to its leader, in order.
-    pub fn take_packets(&mut self) -> Vec<Packet> {
+    pub(crate) fn take_packets(&mut self) -> Vec<Packet> {
         std::mem::take(&mut self.to_leader.packets)
     }
 
     /// Takes the sessions that were active since the last call, with their timeouts in ms.
-    pub fn take_touched(&mut self) -> Vec<(i64, i32)> {
+    pub(crate) fn take_touched(&mut self) -> Vec<(i64, i32)> {
         let mut touched = self.sessions.take_heard();
         touched.extend(std::mem::take(&mut self.to_leader.touched_sessions));
         touched
@@ -148,7 +148,7 @@ impl Core {
     ///
     /// # Errors
     /// Fails if a transaction cannot be decoded. No transaction is queued in that case.
-    pub fn learn(&mut self, txns: &Txns) -> Result<(), JuteError> {
+    pub(crate) fn learn(&mut self, txns: &Txns) -> Result<(), JuteError> {
         let decoded = txns
             .iter()
             .map(|(_, bytes)| LoggedTxn::read(bytes).map(|logged| (logged, bytes.len())))
@@ -262,7 +262,7 @@ impl Core {
 
     /// Handles the leader's response to a session revalidation. If an observer requested it, returns the link
     /// to which the response must be relayed.
-    pub fn revalidated(&mut self, session_id: i64, valid: bool) -> Option<LinkId> {
+    pub(crate) fn revalidated(&mut self, session_id: i64, valid: bool) -> Option<LinkId> {
         let revalidations = &mut self.to_leader.revalidations;
         if revalidations.front().is_some_and(|(pending_session, _)| *pending_session == session_id)
             && let Some((_, link)) = revalidations.pop_front()
@@ -287,7 +287,7 @@ impl Core {
 
     /// Completes the oldest pending `sync`, now that all earlier commits are applied. If an observer
     /// requested it, returns the link to which the response must be relayed.
-    pub fn synced(&mut self) -> Option<LinkId> {
+    pub(crate) fn synced(&mut self) -> Option<LinkId> {
         let id = self.to_leader.pending_syncs.pop_front()?;
         if id & LEARNER_CONNECTION_BIT != 0 {
             return Some(id & !LEARNER_CONNECTION_BIT);
@@ -308,7 +308,7 @@ impl Core {
 
     /// Handles a request that a learner has forwarded. A leader proposes a transaction, which also serves as
     /// the response. A follower relays its observer's request to the leader.
-    pub fn requested(&mut self, link: LinkId, forwarded: &ForwardedRequest) {
+    pub(crate) fn requested(&mut self, link: LinkId, forwarded: &ForwardedRequest) {
         let ForwardedRequest { session_id, cxid, op, request, ids } = forwarded;
         let session_id = *session_id;
         let learner = learner_connection_id(link);
@@ -361,7 +361,7 @@ impl Core {
 
     /// Checks a session that has reconnected to a learner, and makes the learner its owner if it is valid. A
     /// follower asks the leader and returns `None`; the result then arrives through [`Core::revalidated`].
-    pub fn revalidate(&mut self, link: LinkId, session_id: i64, timeout_ms: i32) -> Option<bool> {
+    pub(crate) fn revalidate(&mut self, link: LinkId, session_id: i64, timeout_ms: i32) -> Option<bool> {
         if self.write_role == WriteRole::Learns {
             self.to_leader.revalidations.push_back((session_id, link));
             self.to_leader.packets.push(Packet::Revalidate { session_id, timeout_ms });
@@ -376,7 +376,7 @@ impl Core {
     }
 
     /// Keeps alive the sessions that a learner has reported as active.
-    pub fn touch_all(&mut self, sessions: &[(i64, i32)]) {
+    pub(crate) fn touch_all(&mut self, sessions: &[(i64, i32)]) {
         if self.write_role == WriteRole::Learns {
             return self.to_leader.touched_sessions.extend(sessions.iter().copied());
         }

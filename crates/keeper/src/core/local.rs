@@ -14,7 +14,7 @@ const READ_ONLY_DELAY_MS: i64 = 2000;
 
 impl Core {
     /// Whether this server has no leader and serves read-only clients.
-    pub fn serves_readers(&self) -> bool {
+    pub(crate) fn serves_readers(&self) -> bool {
         self.write_role == WriteRole::Waits
             && self.read_only_mode_at_ms.is_some_and(|from_ms| from_ms <= self.now.monotonic_ms)
     }

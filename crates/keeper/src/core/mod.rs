@@ -235,7 +235,7 @@ impl Core {
     }
 
     /// Marks a connection as using TLS, and adds the identities of its client certificate.
-    pub fn secured(&mut self, id: ConnectionId, identities: Vec<Id>) {
+    pub(crate) fn secured(&mut self, id: ConnectionId, identities: Vec<Id>) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.secure = true;
             for identity in identities {
@@ -270,7 +270,7 @@ impl Core {
     }
 
     /// Counts a four-letter command as received traffic.
-    pub fn command_received(&mut self, id: ConnectionId) {
+    pub(crate) fn command_received(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.traffic.received += 1;
             self.counters.traffic.received += 1;
@@ -386,7 +386,7 @@ impl Core {
     }
 
     /// When [`Core::tick`] is due, on the monotonic clock in ms.
-    pub fn next_tick_ms(&self) -> i64 {
+    pub(crate) fn next_tick_ms(&self) -> i64 {
         if self.write_role != WriteRole::Makes {
             return self.next_local_tick_ms();
         }
@@ -412,7 +412,7 @@ impl Core {
 
     /// A connection's output buffer, and the number of its bytes already sent. The I/O layer sends and drains
     /// it.
-    pub fn outgoing(&mut self, id: ConnectionId) -> Option<(&mut Vec<u8>, &mut usize)> {
+    pub(crate) fn outgoing(&mut self, id: ConnectionId) -> Option<(&mut Vec<u8>, &mut usize)> {
         self.connections.get_mut(&id).map(|connection| (&mut connection.out, &mut connection.sent))
     }
 
@@ -452,22 +452,22 @@ impl Core {
     }
 
     /// Counts a connection that the I/O layer rejected at the connection limit.
-    pub fn count_rejected(&mut self) {
+    pub(crate) fn count_rejected(&mut self) {
         self.counters.connections_rejected += 1;
     }
 
     /// Counts a connection that the I/O layer closed because it requested no session in time.
-    pub fn count_sessionless(&mut self) {
+    pub(crate) fn count_sessionless(&mut self) {
         self.counters.sessionless_expired += 1;
     }
 
     /// The monitoring counters, for the I/O layer to update.
-    pub fn counters_mut(&mut self) -> &mut Counters {
+    pub(crate) fn counters_mut(&mut self) -> &mut Counters {
         &mut self.counters
     }
 
     /// Resets the counters (`srst`). As in ZooKeeper, the count of authentication failures is retained.
-    pub fn reset_counters(&mut self) {
+    pub(crate) fn reset_counters(&mut self) {
         let mut figures = std::mem::take(&mut self.counters.figures);
         figures.reset();
         self.prep.change_counts = (0, 0);
@@ -477,27 +477,27 @@ impl Core {
 
     /// The total number of outstanding znode changes that were queued, and the total number that were
     /// removed.
-    pub fn outstanding_changes(&self) -> (u64, u64) {
+    pub(crate) fn outstanding_changes(&self) -> (u64, u64) {
         self.prep.change_counts
     }
 
     /// The tree's digests after a sample of the transactions.
-    pub fn digests(&self) -> &DigestLog {
+    pub(crate) fn digests(&self) -> &DigestLog {
         &self.digests
     }
 
     /// The trace mask. It is only reported, and has no effect.
-    pub fn trace_mask(&self) -> i64 {
+    pub(crate) fn trace_mask(&self) -> i64 {
         self.trace_mask
     }
 
     /// Sets the trace mask.
-    pub fn set_trace_mask(&mut self, mask: i64) {
+    pub(crate) fn set_trace_mask(&mut self, mask: i64) {
         self.trace_mask = mask;
     }
 
     /// Resets every connection's latencies, packet counts and last request (`crst`).
-    pub fn reset_connection_counters(&mut self) {
+    pub(crate) fn reset_connection_counters(&mut self) {
         for connection in self.connections.values_mut() {
             connection.traffic = Traffic::default();
             connection.last_op = 0;
@@ -509,17 +509,17 @@ impl Core {
     }
 
     /// How long the server has been up, in ms.
-    pub fn uptime_ms(&self) -> i64 {
+    pub(crate) fn uptime_ms(&self) -> i64 {
         self.now.monotonic_ms - self.started_at.monotonic_ms
     }
 
     /// Formats a monotonic time as a UTC date, in Java's format.
-    pub fn wall_time_of(&self, monotonic_ms: i64) -> String {
+    pub(crate) fn wall_time_of(&self, monotonic_ms: i64) -> String {
         streamkeeper_keeper_database::time::date(self.now.wall_ms + monotonic_ms - self.now.monotonic_ms)
     }
 
     /// The number of transactions that are proposed but not yet applied.
-    pub fn outstanding_requests(&self) -> usize {
+    pub(crate) fn outstanding_requests(&self) -> usize {
         self.proposed_txns.len()
     }
 
@@ -579,12 +579,12 @@ impl Core {
     }
 
     /// Whether [`Core::take_dirty`] would return any connection.
-    pub fn has_dirty(&self) -> bool {
+    pub(crate) fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
     /// The fraction of new sessions that the connection throttle rejects at random.
-    pub fn connection_drop_share(&self) -> f64 {
+    pub(crate) fn connection_drop_share(&self) -> f64 {
         self.connection_throttle.drop_share()
     }
 }

@@ -159,32 +159,32 @@ impl Members {
     }
 
     /// The ids of the voting members.
-    pub fn voters(&self) -> impl Iterator<Item = ServerId> {
+    pub(crate) fn voters(&self) -> impl Iterator<Item = ServerId> {
         self.iter().filter(|(_, member)| !member.observer).map(|(id, _)| id)
     }
 
     /// Whether a server has a vote.
-    pub fn is_voter(&self, id: ServerId) -> bool {
+    pub(crate) fn is_voter(&self, id: ServerId) -> bool {
         self.get(id).is_some_and(|member| !member.observer)
     }
 
     /// Whether a server belongs to the ensemble without a vote.
-    pub fn is_observer(&self, id: ServerId) -> bool {
+    pub(crate) fn is_observer(&self, id: ServerId) -> bool {
         self.get(id).is_some_and(|member| member.observer)
     }
 
     /// Whether quorums are counted by groups.
-    pub fn has_groups(&self) -> bool {
+    pub(crate) fn has_groups(&self) -> bool {
         !self.groups.groups.is_empty()
     }
 
     /// The weight of a server's vote. A server of weight 0 is never elected.
-    pub fn weight(&self, id: ServerId) -> u64 {
+    pub(crate) fn weight(&self, id: ServerId) -> u64 {
         if self.groups.groups.is_empty() { 1 } else { self.groups.weights.get(&id).copied().unwrap_or(1) }
     }
 
     /// Whether the voters that satisfy `agrees` form a quorum.
-    pub fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
+    pub(crate) fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
         if self.groups.groups.is_empty() {
             let mut voters = 0;
             let mut agreeing = 0;
@@ -219,7 +219,7 @@ impl Members {
     }
 
     /// Whether the memberships are equal, ignoring their versions.
-    pub fn same_servers(&self, other: &Members) -> bool {
+    pub(crate) fn same_servers(&self, other: &Members) -> bool {
         self.members == other.members && self.groups == other.groups
     }
 }
@@ -243,18 +243,18 @@ impl Configuration {
     }
 
     /// Whether a server votes in the current or the proposed membership.
-    pub fn is_voter(&self, id: ServerId) -> bool {
+    pub(crate) fn is_voter(&self, id: ServerId) -> bool {
         self.current.is_voter(id) || self.next.as_ref().is_some_and(|next| next.is_voter(id))
     }
 
     /// The voters of the current and the proposed membership.
-    pub fn voters(&self) -> BTreeSet<ServerId> {
+    pub(crate) fn voters(&self) -> BTreeSet<ServerId> {
         self.current.voters().chain(self.next.iter().flat_map(Members::voters)).collect()
     }
 
     /// Whether the voters that satisfy `agrees` form a quorum of both the current and the proposed
     /// membership.
-    pub fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
+    pub(crate) fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
         self.is_quorum_of(&self.current, &agrees)
             && self.next.as_ref().is_none_or(|next| self.is_quorum_of(next, &agrees))
     }

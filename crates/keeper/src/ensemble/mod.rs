@@ -107,8 +107,10 @@ use streamkeeper_keeper_database::txns::Txns;
 
 pub use learners::LearnerInfo;
 pub use members::{Address, Configuration, Member, Members, MembersParseError, ServerId};
-pub use notification::{Greeting, MAX_NOTIFICATION_BYTES, Notification, State, Vote};
-pub use packet::{Decoder, ForwardedRequest, Packet};
+pub(crate) use notification::{Greeting, MAX_NOTIFICATION_BYTES};
+pub use notification::{Notification, State, Vote};
+pub(crate) use packet::Decoder;
+pub use packet::{ForwardedRequest, Packet};
 pub use peer::Peer;
 
 /// The id of a connection to a quorum port.

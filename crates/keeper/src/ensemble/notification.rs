@@ -11,7 +11,7 @@ const VERSION_2: i64 = -65535;
 /// Maximum length of the addresses in an initial message.
 const MAX_ADDRESS_BYTES: i32 = 2048;
 /// Maximum size of a notification.
-pub const MAX_NOTIFICATION_BYTES: usize = 512 << 10;
+pub(crate) const MAX_NOTIFICATION_BYTES: usize = 512 << 10;
 /// The format version of the notifications that this server sends.
 const NOTIFICATION_VERSION: i32 = 2;
 
@@ -96,7 +96,7 @@ impl Notification {
 
 /// The initial message on a connection to an election port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Greeting {
+pub(crate) struct Greeting {
     /// The id of the connecting server.
     pub id: ServerId,
     /// The connecting server's election addresses, as `host:port`.
@@ -106,7 +106,7 @@ pub struct Greeting {
 impl Greeting {
     /// Encodes the greeting. Several addresses require a receiver of version 3.6 or later with
     /// `multiAddress.enabled`.
-    pub fn write(&self, multi_address: bool, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, multi_address: bool, out: &mut Vec<u8>) {
         out.long(if multi_address { VERSION_2 } else { VERSION_1 });
         out.long(self.id);
         let addresses =
@@ -119,7 +119,7 @@ impl Greeting {
     ///
     /// # Errors
     /// If the greeting is malformed.
-    pub fn read(bytes: &[u8]) -> Result<Option<(Greeting, usize)>, JuteError> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<Option<(Greeting, usize)>, JuteError> {
         let mut reader = Reader::new(bytes);
         match Self::decode(&mut reader) {
             Ok(greeting) => Ok(Some((greeting, reader.position()))),

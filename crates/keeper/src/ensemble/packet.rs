@@ -10,7 +10,7 @@ use streamkeeper_keeper_database::zxid;
 use streamkeeper_zk_client::acl::Id;
 use streamkeeper_zk_client::jute::{Write, length_as_int};
 
-pub use decoder::Decoder;
+pub(crate) use decoder::Decoder;
 
 use super::members::ServerId;
 

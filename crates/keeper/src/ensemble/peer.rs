@@ -106,7 +106,7 @@ impl Peer {
     }
 
     /// Restores the membership that was proposed when the server stopped ([`Effect::Members`]).
-    pub fn with_proposed_members(mut self, members: Members) -> Self {
+    pub(crate) fn with_proposed_members(mut self, members: Members) -> Self {
         self.common.servers.next = Some(members).filter(|next| next.version > self.members().version);
         self
     }
@@ -122,14 +122,15 @@ impl Peer {
     }
 
     /// The proposed membership. Only one reconfiguration can be in progress at a time.
-    pub fn proposed_members(&self) -> Option<&Members> {
+    pub(crate) fn proposed_members(&self) -> Option<&Members> {
         self.common.servers.next.as_ref()
     }
 
     /// Whether this server leads, and a quorum of `members` is synchronized with it. Otherwise a
     /// reconfiguration to `members` could never commit, and must be rejected. Followers that are not yet
     /// members count; observers do not.
-    pub fn has_quorum_of(&self, members: &Members) -> bool {
+    #[cfg(test)]
+    pub(crate) fn has_quorum_of(&self, members: &Members) -> bool {
         matches!(&self.role, PeerRole::Leading(leader) if members.is_quorum(|id| leader.is_synchronized(id, &self.common)))
     }
 
@@ -177,7 +178,7 @@ impl Peer {
     }
 
     /// The connected learners, each with its link and whether it is synchronized.
-    pub fn learners(&self) -> impl Iterator<Item = (LinkId, &LearnerInfo, bool)> {
+    pub(crate) fn learners(&self) -> impl Iterator<Item = (LinkId, &LearnerInfo, bool)> {
         let learners = match &self.role {
             PeerRole::Leading(leader) => Some(leader.learners()),
             PeerRole::Learning(learner) => Some(&learner.relay().learners),
@@ -190,7 +191,7 @@ impl Peer {
     /// Whether the oracle (`oraclePath`) must be consulted. This is the case if the ensemble has two voters,
     /// and this server is looking for a leader or leads without the other voter. If so, call
     /// [`Peer::hear_oracle`] before each event.
-    pub fn asks_oracle(&self) -> bool {
+    pub(crate) fn asks_oracle(&self) -> bool {
         let servers = &self.common.servers;
         let oracle_applies =
             servers.current.supports_oracle() || servers.next.as_ref().is_some_and(Members::supports_oracle);
@@ -203,7 +204,7 @@ impl Peer {
     }
 
     /// Sets whether the oracle allows this server to continue alone. Pass `false` if it was not consulted.
-    pub fn hear_oracle(&mut self, permits: bool) {
+    pub(crate) fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
             tracing::warn!("the oracle allows this server to continue without the other one");
         }
@@ -211,12 +212,12 @@ impl Peer {
     }
 
     /// The number of `sync` requests from learners that wait for earlier proposals to commit.
-    pub fn pending_syncs(&self) -> usize {
+    pub(crate) fn pending_syncs(&self) -> usize {
         if let PeerRole::Leading(leader) = &self.role { leader.pending_syncs() } else { 0 }
     }
 
     /// When [`Event::Tick`] is due.
-    pub fn next_tick_ms(&self) -> i64 {
+    pub(crate) fn next_tick_ms(&self) -> i64 {
         match &self.role {
             PeerRole::Looking => {
                 self.election.next_tick_ms().min(self.oracle_due_ms).min(self.waiting_deadline_ms())

@@ -70,7 +70,7 @@ impl Default for EnsembleMetrics {
 
 impl EnsembleMetrics {
     /// Counts transactions received from the leader. An observer (`observes`) receives only committed ones.
-    pub fn learned(&mut self, txns: u64, observes: bool) {
+    pub(crate) fn learned(&mut self, txns: u64, observes: bool) {
         self.learned_txns += txns;
         self.informed_txns += if observes { txns } else { 0 };
     }
@@ -81,7 +81,7 @@ impl EnsembleMetrics {
     }
 
     /// Samples the length and latency of each learner's send queue.
-    pub fn look_at(&mut self, learners: &[Learner]) {
+    pub(crate) fn look_at(&mut self, learners: &[Learner]) {
         // Drop disconnected learners, so that servers outside the membership cannot grow the map.
         self.learner_queues.retain(|id, _| learners.iter().any(|learner| learner.id == *id));
         for learner in learners {
@@ -97,7 +97,7 @@ impl EnsembleMetrics {
 
 /// Tracks a member's role changes, and measures the duration of each election.
 #[derive(Debug, Default)]
-pub struct RoleTracker {
+pub(crate) struct RoleTracker {
     /// The state at the last observation, and whether the member was serving.
     previous_state: Option<(State, bool)>,
     looking_since_ms: i64,
@@ -108,12 +108,12 @@ pub struct RoleTracker {
 
 impl RoleTracker {
     /// Since when the member has served clients.
-    pub fn serving_since_ms(&self) -> i64 {
+    pub(crate) fn serving_since_ms(&self) -> i64 {
         self.serving_since_ms
     }
 
     /// Records the member's current state, and updates the metrics if it has changed.
-    pub fn observe(&mut self, state: State, serves: bool, now_ms: i64, metrics: &mut EnsembleMetrics) {
+    pub(crate) fn observe(&mut self, state: State, serves: bool, now_ms: i64, metrics: &mut EnsembleMetrics) {
         let current = (state, serves);
         let (previous, was_serving) = match self.previous_state.replace(current) {
             Some(previous) if previous == current => return,

@@ -84,7 +84,7 @@ impl Default for CoreMetrics {
 
 impl CoreMetrics {
     /// Records a request's latency.
-    pub fn answered(&mut self, op: i32, latency_ms: u64) {
+    pub(crate) fn answered(&mut self, op: i32, latency_ms: u64) {
         if is_update(op) {
             self.update_latency.add(latency_ms);
         } else {
@@ -99,14 +99,14 @@ impl CoreMetrics {
     }
 
     /// Records a notification's size. `bytes` includes the length prefix.
-    pub fn notification(&mut self, bytes: usize) {
+    pub(crate) fn notification(&mut self, bytes: usize) {
         let bytes = bytes.saturating_sub(4);
         self.watch_bytes += bytes as u64;
         self.client_responses.add(bytes as i64);
     }
 
     /// Counts an authentication with the `ensemble` scheme. `skipped` means that no name was checked.
-    pub fn ensemble_auth(&mut self, success: bool, skipped: bool) {
+    pub(crate) fn ensemble_auth(&mut self, success: bool, skipped: bool) {
         let count = match (success, skipped) {
             (true, true) => &mut self.ensemble_auth_skip,
             (true, false) => &mut self.ensemble_auth_success,
@@ -116,7 +116,7 @@ impl CoreMetrics {
     }
 
     /// Records the number of watchers that an event notified.
-    pub fn triggered(&mut self, event: EventType, watchers: usize) {
+    pub(crate) fn triggered(&mut self, event: EventType, watchers: usize) {
         let summary = match event {
             EventType::NodeCreated => &mut self.created_watchers,
             EventType::NodeDeleted => &mut self.deleted_watchers,
@@ -132,17 +132,17 @@ impl CoreMetrics {
     }
 
     /// Records a znode write with `bytes` of data.
-    pub fn written(&mut self, path: &str, bytes: usize) {
+    pub(crate) fn written(&mut self, path: &str, bytes: usize) {
         self.writes.add(path, path.len() + bytes);
     }
 
     /// Locks the metrics of the storage threads.
-    pub fn storage(&self) -> MutexGuard<'_, StorageMetrics> {
+    pub(crate) fn storage(&self) -> MutexGuard<'_, StorageMetrics> {
         lock(&self.storage)
     }
 
     /// Resets all metrics, but retains the namespace names.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         let mut reads = std::mem::take(&mut self.reads);
         let mut writes = std::mem::take(&mut self.writes);
         reads.reset();
@@ -217,7 +217,7 @@ impl Default for StorageMetrics {
 }
 
 /// Locks the storage metrics. Poisoning is ignored, because slightly wrong metrics are harmless.
-pub fn lock(metrics: &Mutex<StorageMetrics>) -> MutexGuard<'_, StorageMetrics> {
+pub(crate) fn lock(metrics: &Mutex<StorageMetrics>) -> MutexGuard<'_, StorageMetrics> {
     metrics.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
@@ -271,11 +271,11 @@ impl Namespaces {
 /// The tree digests after sampled transactions. The `hash` command lists them, so that replicas can be
 /// compared.
 #[derive(Debug, Clone, Default)]
-pub struct DigestLog(VecDeque<(i64, i64)>);
+pub(crate) struct DigestLog(VecDeque<(i64, i64)>);
 
 impl DigestLog {
     /// Records the tree's digest after a transaction. `digest` is called only for the zxids that are sampled.
-    pub fn note(&mut self, zxid: i64, digest: impl FnOnce() -> i64) {
+    pub(crate) fn note(&mut self, zxid: i64, digest: impl FnOnce() -> i64) {
         if zxid % DIGEST_INTERVAL == 0 {
             if self.0.len() >= MAX_DIGESTS {
                 self.0.pop_front();
@@ -285,12 +285,12 @@ impl DigestLog {
     }
 
     /// The recorded zxids and digests, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (i64, i64)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (i64, i64)> {
         self.0.iter().copied()
     }
 
     /// Removes all recorded digests.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 }

@@ -8,7 +8,7 @@
 mod absent;
 pub mod ensemble;
 mod ensemble_report;
-pub mod measurements;
+pub(crate) mod measurements;
 pub mod summary;
 
 use streamkeeper_zk_client::proto::numbers::op;
@@ -65,7 +65,7 @@ pub fn of(core: &Core) -> Vec<Metric> {
 
 /// The znode count as ZooKeeper reports it. It includes the root twice, because ZooKeeper stores the root
 /// under two names.
-pub fn node_count(core: &Core) -> usize {
+pub(crate) fn node_count(core: &Core) -> usize {
     core.tree().len() + 1
 }
 

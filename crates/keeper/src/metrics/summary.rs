@@ -36,7 +36,7 @@ pub struct SummarySnapshot {
 
 impl Summary {
     /// Creates a summary that reports percentiles.
-    pub fn detailed() -> Self {
+    pub(crate) fn detailed() -> Self {
         Summary { detailed: true, ..Summary::default() }
     }
 
@@ -66,12 +66,12 @@ impl Summary {
     }
 
     /// Discards all measurements.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Summary { detailed: self.detailed, ..Summary::default() };
     }
 
     /// Takes a snapshot of the summary.
-    pub fn figures(&self) -> SummarySnapshot {
+    pub(crate) fn figures(&self) -> SummarySnapshot {
         let mut samples = self.samples.clone();
         samples.sort_unstable();
         let Summary { count, sum, min, max, detailed, .. } = *self;
@@ -81,7 +81,7 @@ impl Summary {
 
 impl SummarySnapshot {
     /// The mean, rounded to four decimal places as in ZooKeeper.
-    pub fn avg(&self) -> f64 {
+    pub(crate) fn avg(&self) -> f64 {
         match self.count {
             0 => 0.0,
             count => (self.sum as f64 / count as f64 * 10_000.0).round() / 10_000.0,
@@ -89,7 +89,7 @@ impl SummarySnapshot {
     }
 
     /// The quantile at `fraction`, interpolated linearly between samples, or `None` without measurements.
-    pub fn quantile(&self, fraction: f64) -> Option<f64> {
+    pub(crate) fn quantile(&self, fraction: f64) -> Option<f64> {
         let first = *self.samples.first()?;
         let last = *self.samples.last()?;
         let position = fraction * (self.samples.len() + 1) as f64;

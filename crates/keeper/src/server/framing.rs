@@ -10,7 +10,7 @@ const HEADER_BYTES: usize = 8;
 const IMPLAUSIBLE_LENGTH_BYTES: usize = 1 << 30;
 /// Maximum size of the first packet. A connect request has 45 bytes; until it has arrived, a connection
 /// buffers no more than this.
-pub const MAX_FIRST_PACKET_BYTES: usize = 1024;
+pub(crate) const MAX_FIRST_PACKET_BYTES: usize = 1024;
 
 /// The next item in a client's input.
 #[derive(Debug, PartialEq, Eq)]

@@ -9,7 +9,6 @@ use super::x509::Certificate;
 #[allow(missing_docs)]
 pub mod tag {
     pub const INTEGER: u8 = 0x02;
-    pub const BIT_STRING: u8 = 0x03;
     pub const OCTET_STRING: u8 = 0x04;
     pub const OID: u8 = 0x06;
     pub const SEQUENCE: u8 = 0x30;

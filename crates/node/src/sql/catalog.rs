@@ -139,7 +139,7 @@ pub fn define(
 
 impl LoadedCatalog {
     /// The session's changes since the catalog was loaded.
-    pub fn changes_in(&self, session: &Session) -> Vec<Change> {
+    pub(crate) fn changes_in(&self, session: &Session) -> Vec<Change> {
         let request = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::refresh_request(name, job));
         let requests = session.table_jobs().iter().map(request).collect();
         self.changes(session, &requests)

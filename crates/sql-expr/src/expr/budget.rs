@@ -212,7 +212,7 @@ pub(super) fn forbid_retry() {
 }
 
 /// Whether the current evaluation has exceeded its budget or was cancelled.
-pub fn has_stopped() -> bool {
+pub(crate) fn has_stopped() -> bool {
     BUDGET.with_borrow(|budget| budget.stop.is_some())
 }
 

@@ -70,7 +70,7 @@ pub fn apply(op: char, x: (i128, u32), y: (i128, u32), (precision, scale): (u8, 
 
 /// Whether `value` has at most `precision` digits.
 #[inline]
-pub fn fits(value: i128, precision: u8) -> bool {
+pub(crate) fn fits(value: i128, precision: u8) -> bool {
     value.unsigned_abs() < pow10(u32::from(precision)).unsigned_abs()
 }
 

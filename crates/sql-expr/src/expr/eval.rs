@@ -75,7 +75,7 @@ impl EvalContext {
         }
     }
 
-    pub fn now_ms(&self) -> i64 {
+    pub(crate) fn now_ms(&self) -> i64 {
         if self.streaming { clock::now_ms() } else { self.query_start_ms }
     }
 }
@@ -147,13 +147,13 @@ pub struct ArgColumn<'a, A> {
 
 impl<A: Array> ArgColumn<'_, A> {
     #[inline]
-    pub fn index(&self, row: usize) -> Option<usize> {
+    pub(crate) fn index(&self, row: usize) -> Option<usize> {
         let index = if self.scalar { 0 } else { row };
         self.array.is_valid(index).then_some(index)
     }
 
     /// Whether all rows have the same value.
-    pub fn is_constant(&self) -> bool {
+    pub(crate) fn is_constant(&self) -> bool {
         self.scalar
     }
 }

@@ -45,7 +45,7 @@ pub fn literal_interval_day_time(milliseconds: i64) -> ScalarExpr {
 }
 
 /// An INTERVAL YEAR TO MONTH literal.
-pub fn literal_interval_year_month(months: i32) -> ScalarExpr {
+pub(crate) fn literal_interval_year_month(months: i32) -> ScalarExpr {
     not_null(Arc::new(Int32Array::from(vec![months])), TypeKind::IntervalYearMonth)
 }
 

@@ -56,9 +56,10 @@ pub use self::cast_text::parse_decimal;
 pub use self::cast_text::shown;
 pub use self::eval::{EvalContext, compile};
 pub use self::infer::{FunctionError, call, cast};
+pub(crate) use self::literal::literal_interval_year_month;
 pub use self::literal::{
-    literal, literal_bigint, literal_boolean, literal_int, literal_interval_day_time,
-    literal_interval_year_month, literal_null, literal_string,
+    literal, literal_bigint, literal_boolean, literal_int, literal_interval_day_time, literal_null,
+    literal_string,
 };
 pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
 pub use self::tree::{operands, or_all};

@@ -13,7 +13,7 @@ use crate::gather::take;
 /// An expression with the input columns that it reads, so that only those are gathered. Used for CASE
 /// branches and join conditions.
 #[derive(Debug)]
-pub struct ExprWithColumns {
+pub(crate) struct ExprWithColumns {
     pub expr: ExprRef,
     /// The input columns that the expression reads, in ascending order.
     pub columns: Vec<usize>,

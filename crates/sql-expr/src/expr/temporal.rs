@@ -52,7 +52,7 @@ pub(crate) fn timestamp_at(array: &ArrayRef, row: usize) -> Option<NaiveDateTime
 
 /// Converts dates, times, timestamps (UTC for instants) or intervals to milliseconds. Also returns the
 /// sub-millisecond nanoseconds if the type is finer than milliseconds.
-pub fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
+pub(crate) fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
     let plain = match array.data_type() {
         ArrowType::Date32 => array.as_primitive::<Date32Type>().unary(|d| i64::from(d) * DAY_MS),
         ArrowType::Time32(_) => array.as_primitive::<Time32MillisecondType>().unary(i64::from),

@@ -210,7 +210,8 @@ impl Harness {
     ///
     /// # Errors
     /// When the operator fails.
-    pub fn complete(&mut self) -> OperatorResult<()> {
+    #[cfg(test)]
+    pub(crate) fn complete(&mut self) -> OperatorResult<()> {
         self.operator.on_checkpoint_complete(self.next_checkpoint - 1)
     }
 

@@ -55,6 +55,7 @@ pub(crate) use output::{key_types, placeholder_key_table};
 pub use range_trees::IndexedRanges;
 pub use regular::RegularJoin;
 pub use rekey::StoredKeys;
-pub use state::{EventTime, captured, fingerprint, millis, retain_rows};
+pub use state::{EventTime, fingerprint};
+pub(crate) use state::{captured, millis, retain_rows};
 pub use temporal::TemporalJoin;
 pub use window::WindowJoin;

@@ -547,7 +547,7 @@ impl From<RecordBatch> for CapturedChunk {
 
 impl CapturedChunk {
     /// The same rows with some of their columns.
-    pub fn project(self, columns: &[usize]) -> OperatorResult<Self> {
+    pub(crate) fn project(self, columns: &[usize]) -> OperatorResult<Self> {
         Ok(Self { batch: self.batch.project(columns)?, ..self })
     }
 

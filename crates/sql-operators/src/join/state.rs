@@ -23,7 +23,7 @@ pub fn fingerprint(columns: &[Field], keys: &[usize]) -> String {
 }
 
 /// Captures rows for a checkpoint, partitioned by the columns `keys`.
-pub fn captured<C: Into<CapturedChunk>>(
+pub(crate) fn captured<C: Into<CapturedChunk>>(
     name: &'static str,
     fingerprint: String,
     keys: &[usize],
@@ -35,7 +35,7 @@ pub fn captured<C: Into<CapturedChunk>>(
 }
 
 /// Drops the rows outside the `kept` key groups.
-pub fn retain_rows(
+pub(crate) fn retain_rows(
     batches: &mut Vec<RecordBatch>,
     keys: &[usize],
     kept: &KeptKeyGroups,
@@ -56,7 +56,7 @@ pub fn retain_rows(
 }
 
 /// Reads an event-time column as milliseconds. NULL is an error, since such a row belongs to no window.
-pub fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> {
+pub(crate) fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> {
     if column.null_count() > 0 {
         return Err(OperatorError::fatal(format!(
             "{what} must not be NULL; filter such rows out before they are joined or ranked"

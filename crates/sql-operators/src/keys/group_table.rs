@@ -26,7 +26,7 @@ use super::packed::{KeyPacker, PackedKey};
 use super::repeats::Repeats;
 
 /// The id that [`GroupTable::lookup`] returns for an unknown key.
-pub const NO_GROUP: u32 = u32::MAX;
+pub(crate) const NO_GROUP: u32 = u32::MAX;
 
 /// Number of keys that are hashed or converted at a time.
 const HASH_CHUNK_KEYS: usize = 1 << 16;
@@ -122,7 +122,7 @@ impl GroupTable {
     }
 
     /// One past the highest id allocated so far: the length that per-group vectors need.
-    pub fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.next_id as usize
     }
 
@@ -226,7 +226,7 @@ impl GroupTable {
     }
 
     /// The ids of all keys in the table, in ascending order.
-    pub fn ids(&self) -> Vec<u32> {
+    pub(crate) fn ids(&self) -> Vec<u32> {
         if self.free_ids.is_empty() && self.tombstones().is_empty() {
             return (0..self.next_id).collect();
         }
@@ -238,7 +238,12 @@ impl GroupTable {
     ///
     /// # Errors
     /// When the columns are not of the table's types, or there are 2^32 keys.
-    pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
+    pub(crate) fn intern(
+        &mut self,
+        keys: &[ArrayRef],
+        rows: usize,
+        ids: &mut Vec<u32>,
+    ) -> OperatorResult<()> {
         streamkeeper_sql_expr::work::count(rows);
         self.check_types(keys)?;
         if self.next_id as usize + rows >= NO_GROUP as usize {
@@ -352,7 +357,7 @@ impl GroupTable {
     ///
     /// # Errors
     /// When the columns are not of the table's types.
-    pub fn lookup(&self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
+    pub(crate) fn lookup(&self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         self.check_types(keys)?;
         ids.clear();
         ids.resize(rows, 0);
@@ -476,7 +481,7 @@ impl GroupTable {
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
-    pub fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<Renumbering> {
+    pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<Renumbering> {
         self.track_tombstones(false);
         let mut is_retained = vec![false; self.capacity()];
         let mut hashes = Vec::new();
@@ -521,7 +526,7 @@ impl GroupTable {
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
-    pub fn key_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+    pub(crate) fn key_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         self.key_columns_from(0, ids)
     }
 

@@ -22,7 +22,8 @@ use streamkeeper_dataflow::data::key_group::{self, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::integer_columns::widen;
 
-pub use self::group_table::{GroupTable, NO_GROUP};
+pub use self::group_table::GroupTable;
+pub(crate) use self::group_table::NO_GROUP;
 pub(crate) use self::index::Index;
 pub(crate) use self::skew::may_have_wide_keys;
 pub(crate) use self::sort_key::EncodedSortKey;
@@ -51,7 +52,7 @@ impl KeySelector<RecordBatch> for HashKeys {
 ///
 /// # Errors
 /// When the batch has fewer columns.
-pub fn key_columns(batch: &RecordBatch, indices: &[usize]) -> OperatorResult<Vec<ArrayRef>> {
+pub(crate) fn key_columns(batch: &RecordBatch, indices: &[usize]) -> OperatorResult<Vec<ArrayRef>> {
     let column = |index: &usize| {
         batch.columns().get(*index).cloned().ok_or_else(|| {
             OperatorError::fatal(format!(
@@ -67,7 +68,7 @@ pub fn key_columns(batch: &RecordBatch, indices: &[usize]) -> OperatorResult<Vec
 ///
 /// # Errors
 /// When a column is of a type that cannot be a key.
-pub fn hash_columns(columns: &[ArrayRef], rows: usize, hashes: &mut Vec<u64>) -> OperatorResult<()> {
+pub(crate) fn hash_columns(columns: &[ArrayRef], rows: usize, hashes: &mut Vec<u64>) -> OperatorResult<()> {
     hashes.clear();
     hashes.resize(rows, 0);
     for column in columns {

@@ -8,11 +8,11 @@ use super::pattern::PartialMatch;
 /// A binary heap of partial matches, ordered by their first row. Iteration follows the order of the backing
 /// array.
 #[derive(Debug, Clone, Default)]
-pub struct PartialMatchQueue(Vec<PartialMatch>);
+pub(crate) struct PartialMatchQueue(Vec<PartialMatch>);
 
 impl PartialMatchQueue {
     /// Adds an entry.
-    pub fn push(&mut self, partial: PartialMatch) {
+    pub(crate) fn push(&mut self, partial: PartialMatch) {
         let mut at = self.0.len();
         self.0.push(partial);
         while at > 0 {
@@ -26,22 +26,17 @@ impl PartialMatchQueue {
     }
 
     /// The number of entries.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether the queue is empty.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The entry that began first.
-    pub fn first(&self) -> Option<&PartialMatch> {
+    pub(crate) fn first(&self) -> Option<&PartialMatch> {
         self.0.first()
     }
 
     /// Removes and returns the entry that started first.
-    pub fn pop(&mut self) -> Option<PartialMatch> {
+    pub(crate) fn pop(&mut self) -> Option<PartialMatch> {
         if self.0.is_empty() {
             return None;
         }
@@ -51,7 +46,7 @@ impl PartialMatchQueue {
     }
 
     /// Retains the entries for which `keep` returns `true`.
-    pub fn retain(&mut self, keep: impl Fn(&PartialMatch) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&PartialMatch) -> bool) {
         let before = self.0.len();
         self.0.retain(keep);
         if self.0.len() < before {
@@ -72,7 +67,7 @@ impl PartialMatchQueue {
     }
 
     /// All entries.
-    pub fn iter(&self) -> std::slice::Iter<'_, PartialMatch> {
+    pub(crate) fn iter(&self) -> std::slice::Iter<'_, PartialMatch> {
         self.0.iter()
     }
 

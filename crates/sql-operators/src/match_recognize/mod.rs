@@ -9,7 +9,7 @@
 //! arrives after the watermark has passed it is late. A row is retained while it can still be part of a
 //! match.
 
-pub mod attempts;
+pub(crate) mod attempts;
 mod matching;
 pub mod pattern;
 mod prefetch;

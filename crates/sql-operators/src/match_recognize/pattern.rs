@@ -16,7 +16,7 @@ use super::attempts::PartialMatchQueue;
 
 /// A partial or complete match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PartialMatch {
+pub(crate) struct PartialMatch {
     /// The index of the current NFA state.
     pub state: usize,
     /// The sequence number of the match's first row in the partition.
@@ -27,7 +27,7 @@ pub struct PartialMatch {
 
 impl PartialMatch {
     /// The row numbers that a variable has matched or, for `None`, those of the whole match.
-    pub fn rows_of(&self, variable: Option<usize>) -> Range<u64> {
+    pub(crate) fn rows_of(&self, variable: Option<usize>) -> Range<u64> {
         let sum = |rows: &[u32]| rows.iter().map(|rows| u64::from(*rows)).sum::<u64>();
         match variable {
             None => self.start..self.start + sum(&self.rows),
@@ -58,7 +58,7 @@ const FINAL: usize = 0;
 
 /// The NFA of a pattern.
 #[derive(Debug, Clone)]
-pub struct Nfa {
+pub(crate) struct Nfa {
     states: Vec<Vec<Edge>>,
     start: usize,
     element_count: usize,
@@ -66,7 +66,7 @@ pub struct Nfa {
 
 impl Nfa {
     /// Compiles a pattern.
-    pub fn new(elements: &[PatternElement]) -> Self {
+    pub(crate) fn new(elements: &[PatternElement]) -> Self {
         let mut graph = Self { states: vec![Vec::new()], start: FINAL, element_count: elements.len() };
         for (variable, element) in elements.iter().enumerate().rev() {
             graph.start = graph.add(variable, element, graph.start);
@@ -195,7 +195,7 @@ fn guard_holds<E>(
 }
 
 /// The first-row number of a partial match that has no rows yet.
-pub const NO_ROW: u64 = u64::MAX;
+pub(crate) const NO_ROW: u64 = u64::MAX;
 
 /// Maximum number of allocations that [`StepBuffers`] retains for new partial matches.
 const MAX_SPARE_MATCHES: usize = 256;
@@ -220,7 +220,7 @@ fn clone_into_spare(partial: &PartialMatch, spare_rows: &mut Vec<Vec<u32>>) -> P
 
 /// The partial and complete matches of one partition.
 #[derive(Debug, Clone)]
-pub struct NfaState {
+pub(crate) struct NfaState {
     /// The partial matches, including an empty one from which new matches start.
     partial: PartialMatchQueue,
     /// Complete matches that wait for partial matches which started earlier.
@@ -229,14 +229,14 @@ pub struct NfaState {
 
 impl NfaState {
     /// Creates the state of a partition without rows.
-    pub fn new(nfa: &Nfa) -> Self {
+    pub(crate) fn new(nfa: &Nfa) -> Self {
         let fresh = PartialMatch { state: nfa.start, start: NO_ROW, rows: vec![0; nfa.element_count] };
         Self { partial: PartialMatchQueue::from_iter([fresh]), waiting_matches: PartialMatchQueue::default() }
     }
 
     /// Restores the state from the output of [`NfaState::all`]. Older checkpoints lack the empty partial
     /// match.
-    pub fn restored(nfa: &Nfa, all: impl Iterator<Item = PartialMatch> + Clone) -> Self {
+    pub(crate) fn restored(nfa: &Nfa, all: impl Iterator<Item = PartialMatch> + Clone) -> Self {
         let has_fresh = all.clone().any(|partial| partial.start == NO_ROW);
         let mut restored = Self::new(nfa);
         if has_fresh {
@@ -251,17 +251,17 @@ impl NfaState {
     }
 
     /// All partial and complete matches in queue order, including the empty partial match.
-    pub fn all(&self) -> impl Iterator<Item = &PartialMatch> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &PartialMatch> {
         self.partial.iter().chain(self.waiting_matches.iter())
     }
 
     /// The number of partial and complete matches.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.partial.len() + self.waiting_matches.len()
     }
 
     /// All partial and complete matches that have rows.
-    pub fn attempts(&self) -> impl Iterator<Item = &PartialMatch> {
+    pub(crate) fn attempts(&self) -> impl Iterator<Item = &PartialMatch> {
         self.all().filter(|partial| partial.start != NO_ROW)
     }
 
@@ -270,7 +270,8 @@ impl NfaState {
     ///
     /// # Errors
     /// Returns the first error from `accepts`.
-    pub fn step<E>(
+    #[cfg(test)]
+    pub(crate) fn step<E>(
         &mut self,
         nfa: &Nfa,
         skip: SkipStrategy,
@@ -326,18 +327,18 @@ impl NfaState {
 
     /// Drops the partial matches that started before row `first`, and returns the complete matches that
     /// waited for them.
-    pub fn give_up(&mut self, skip: SkipStrategy, first: u64) -> Vec<PartialMatch> {
+    pub(crate) fn give_up(&mut self, skip: SkipStrategy, first: u64) -> Vec<PartialMatch> {
         self.partial = self.partial.iter().filter(|partial| partial.start >= first).cloned().collect();
         self.take_ready(skip)
     }
 
     /// The first row of the oldest partial match, if any has started.
-    pub fn first_attempt(&self) -> Option<u64> {
+    pub(crate) fn first_attempt(&self) -> Option<u64> {
         self.partial.first().map(|partial| partial.start).filter(|start| *start != NO_ROW)
     }
 
     /// The first row that is still needed, if any.
-    pub fn first_row(&self) -> Option<u64> {
+    pub(crate) fn first_row(&self) -> Option<u64> {
         let complete = self.waiting_matches.first().map(|complete| complete.start);
         self.first_attempt().into_iter().chain(complete).min()
     }

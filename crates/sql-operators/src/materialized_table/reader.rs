@@ -153,12 +153,6 @@ impl Reader {
         Ok(())
     }
 
-    /// Makes all readers of one query execution read mutually consistent versions.
-    pub fn share_snapshot(readers: &mut [Self]) {
-        let snapshot = Arc::default();
-        readers.iter_mut().for_each(|reader| reader.join_snapshot(&snapshot));
-    }
-
     /// Reads the version that `snapshot` chooses for this table.
     pub fn join_snapshot(&mut self, snapshot: &Arc<QuerySnapshot>) {
         snapshot.add(Self { snapshot: None, ..self.clone() });

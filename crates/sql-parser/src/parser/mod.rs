@@ -61,7 +61,7 @@ use streamkeeper_types::schema::DataType;
 use crate::error::{ErrorKind, SqlError};
 use crate::planning::bounded;
 pub use accessors::quote_time_unit;
-pub use accessors::{TableArgument, clauses, map_elements, model_argument, table_argument};
+pub use accessors::{clauses, map_elements};
 pub use ast::*;
 pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
 pub use display::to_sql;
@@ -80,7 +80,7 @@ pub use postgres::{
 };
 pub use quoting::quote;
 pub use script::parse_script;
-pub use script::{parse_script_in, parse_script_with, portable_text};
+pub use script::{parse_script_in, portable_text};
 pub use tokens::{WITHIN, is_word, tokenize};
 
 type Result<T> = std::result::Result<T, SqlError>;

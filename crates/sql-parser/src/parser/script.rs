@@ -24,15 +24,6 @@ pub fn parse_script(text: &str) -> Result<Vec<Spanned<Statement>>> {
     parse_script_in(text, Dialect::Flink, None)
 }
 
-/// Like [`parse_script`], with `values` bound to the placeholders. Source locations refer to `text`, which
-/// lacks the values. To store or submit a statement, print it instead of copying its source text.
-///
-/// # Errors
-/// The first error in the text, or a placeholder or positional value without a counterpart.
-pub fn parse_script_with(text: &str, values: &ParameterValues) -> Result<Vec<Spanned<Statement>>> {
-    parse_script_in(text, Dialect::Flink, Some(values))
-}
-
 /// Like [`parse_script_with`], for a script that starts in `dialect`. Use [`portable_text`] to store or
 /// submit a statement.
 ///

@@ -32,7 +32,7 @@ const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";
 
 /// An aggregate call whose arguments are bound to the columns of its input.
 #[derive(Debug, Clone)]
-pub struct BoundAggregate {
+pub(crate) struct BoundAggregate {
     function: F,
     args: Vec<ScalarExpr>,
     distinct: bool,
@@ -132,7 +132,7 @@ pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
 impl Binder<'_> {
     /// Binds a call for which [`is_aggregate`] is true. `grouped` means that the query has grouping keys, so
     /// no group is empty.
-    pub fn aggregate(
+    pub(crate) fn aggregate(
         &self,
         call: &ast::Function,
         scope: &Scope,

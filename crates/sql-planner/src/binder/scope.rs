@@ -92,7 +92,7 @@ impl Scope {
 
     /// Resolves a compound name to a column. Also returns the number of parts consumed; the remaining parts
     /// are ROW fields.
-    pub fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
+    pub(crate) fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let names: Vec<String> = parts.iter().map(|p| p.value.clone()).collect();
         let span = Span::union_iter(parts.iter().map(|p| p.span));
         // Try the longest qualifier first. In `a.b`, column `b` of relation `a` wins over field `b` of column

@@ -42,7 +42,6 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind};
@@ -170,8 +169,6 @@ pub struct Catalog {
     external_changes: ExternalChanges,
     /// The cluster's catalog, while it is loaded.
     attached: Option<AttachedSnapshot>,
-    /// The tables that were declared stale apart from the attached catalog, each with the reason.
-    stale_tables: BTreeMap<TableName, String>,
     /// The database of a PostgreSQL client. It stands for the current catalog, unless a catalog has that name.
     client_database: Option<String>,
 }
@@ -191,7 +188,6 @@ impl Catalog {
             current: DatabasePath::of_default(DEFAULT_DATABASE),
             external_changes: ExternalChanges::default(),
             attached: None,
-            stale_tables: BTreeMap::new(),
             client_database: None,
         }
     }

@@ -112,14 +112,9 @@ impl Catalog {
         self.attached.as_ref().map(|attached| &*attached.snapshot)
     }
 
-    pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
-        self.stale_tables = tables;
-    }
-
     /// The warning for a read of this table, if it is a stale materialized table.
     pub fn stale_notice(&self, table: &TableName) -> Option<String> {
-        let reason =
-            self.stale_tables.get(table).cloned().or_else(|| self.snapshot()?.stale_reason(table))?;
+        let reason = self.snapshot()?.stale_reason(table)?;
         Some(format!("materialized table `{table}` is stale: {reason}"))
     }
 

@@ -34,7 +34,7 @@ impl Storage {
     }
 
     /// Parses a value of [`STORAGE`].
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         [Self::Cluster, Self::Session, Self::Temporary].into_iter().find(|storage| storage.name() == name)
     }
 }

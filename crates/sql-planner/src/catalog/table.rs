@@ -93,7 +93,7 @@ impl Column {
     }
 
     /// True for `PROCTIME()`: the processing-time attribute.
-    pub fn is_proctime(&self) -> bool {
+    pub(crate) fn is_proctime(&self) -> bool {
         matches!(&self.source, ColumnSource::Computed(expr) if is_proctime(expr))
     }
 

@@ -66,7 +66,7 @@ impl CatalogTable {
     }
 
     /// Replaces a column's default or generator with an expression in the PostgreSQL dialect, or with none.
-    pub fn set_column_default(&mut self, column: &str, default: Option<&str>) -> Result<()> {
+    pub(crate) fn set_column_default(&mut self, column: &str, default: Option<&str>) -> Result<()> {
         let mut rules = self.rules()?;
         rules.identities.remove(column);
         rules.defaults.remove(column);
@@ -75,7 +75,7 @@ impl CatalogTable {
         Ok(())
     }
 
-    pub fn rename_column_in_rules(&mut self, old: &str, new: &str) -> Result<()> {
+    pub(crate) fn rename_column_in_rules(&mut self, old: &str, new: &str) -> Result<()> {
         let mut rules = self.rules()?;
         if let Some(default) = rules.defaults.remove(old) {
             rules.defaults.insert(new.to_owned(), default);
@@ -97,7 +97,7 @@ impl CatalogTable {
     }
 
     /// Drops every rule that involves a column, as PostgreSQL does.
-    pub fn drop_column_from_rules(&mut self, column: &str) -> Result<()> {
+    pub(crate) fn drop_column_from_rules(&mut self, column: &str) -> Result<()> {
         self.set_column_default(column, None)?;
         let mut rules = self.rules()?;
         let is_listed = |columns: &[String]| columns.iter().any(|name| name == column);

@@ -41,7 +41,7 @@ macro_rules! features {
             }
 
             /// A noun phrase, which `EXPLAIN` and `info` list for a job that lacks the feature.
-            pub fn description(self) -> &'static str {
+            pub(crate) fn description(self) -> &'static str {
                 match self {
                     $(Self::$name => $description,)*
                 }

@@ -126,7 +126,7 @@ pub fn is_nested_loop(plan: &Plan, features: PlanFeatures) -> bool {
 }
 
 /// The advice to show for a [nested-loop join](is_nested_loop).
-pub fn nested_loop_advice(plan: &Plan, features: PlanFeatures) -> Option<String> {
+pub(crate) fn nested_loop_advice(plan: &Plan, features: PlanFeatures) -> Option<String> {
     let Node::Join { condition, kind, .. } = &plan.node else { return None };
     if !is_nested_loop(plan, features) {
         return None;

@@ -108,7 +108,7 @@ impl Column {
     }
 
     /// The column as a plain value that is no longer a time attribute.
-    pub fn materialized(self) -> Self {
+    pub(crate) fn materialized(self) -> Self {
         Self { rowtime: false, grouped_time: false, proctime: false, ..self }
     }
 

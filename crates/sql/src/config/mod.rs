@@ -108,7 +108,7 @@ pub fn parallelism(config: &Config) -> usize {
 }
 
 /// The state TTL (`table.exec.state.ttl`). Zero means that state never expires.
-pub fn state_ttl(config: &Config) -> Duration {
+pub(crate) fn state_ttl(config: &Config) -> Duration {
     config.duration(STATE_TTL)
 }
 
@@ -130,12 +130,12 @@ pub fn separated(list: &str, separator: char) -> Vec<String> {
 }
 
 /// `table.exec.source.idle-timeout`; `None` when it is 0.
-pub fn source_idle_timeout(config: &Config) -> Option<Duration> {
+pub(crate) fn source_idle_timeout(config: &Config) -> Option<Duration> {
     Some(config.duration("table.exec.source.idle-timeout")).filter(|timeout| !timeout.is_zero())
 }
 
 /// The watermark interval (`pipeline.auto-watermark-interval`).
-pub fn watermark_interval(config: &Config) -> Duration {
+pub(crate) fn watermark_interval(config: &Config) -> Duration {
     config.duration("pipeline.auto-watermark-interval")
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn checkpoint_interval(config: &Config) -> Option<Duration> {
 }
 
 /// Whether `table.exec.sink.not-null-enforcer` is DROP.
-pub fn drops_null_for_not_null(config: &Config) -> bool {
+pub(crate) fn drops_null_for_not_null(config: &Config) -> bool {
     has_value(config, NOT_NULL_ENFORCER, "DROP")
 }
 

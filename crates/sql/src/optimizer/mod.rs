@@ -161,7 +161,7 @@ fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
         return true;
     }
 
-    // Released programs convert such queries to streams, so they are not rejected as an INSERT is.
+    // A stream can carry changes in batch mode too, so such a query is not rejected as an INSERT is.
     let ignores_batch_mode =
         config.batch && check_batch_sources(&scan_snapshots(sink.plan.clone()), &config.base_dir).is_err();
     if ignores_batch_mode {

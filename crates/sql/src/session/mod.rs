@@ -28,7 +28,7 @@ mod compiled;
 mod create;
 mod ddl;
 mod dead_letters;
-pub mod definitions;
+pub(crate) mod definitions;
 mod dependents;
 mod dialect_hint;
 mod dispatch;

@@ -67,7 +67,7 @@ impl Domain {
     pub const NOT_NULL: Self = Self { has_null: false, starts_inside: true, boundaries: Vec::new() };
 
     /// The values from `start` up to, but excluding, `end`. `None` is unbounded.
-    pub fn range(start: Option<Value>, end: Option<Value>) -> Self {
+    pub(crate) fn range(start: Option<Value>, end: Option<Value>) -> Self {
         let starts_inside = start.is_none();
         let mut boundaries: Vec<Value> = start.into_iter().chain(end).collect();
         if matches!(boundaries.as_slice(), [start, end] if start >= end) {
@@ -117,7 +117,7 @@ impl Domain {
     }
 
     /// The values that are in all domains.
-    pub fn intersection(domains: Vec<Self>) -> Self {
+    pub(crate) fn intersection(domains: Vec<Self>) -> Self {
         let count = domains.len() as isize;
         Self::values_in_at_least(domains, count)
     }

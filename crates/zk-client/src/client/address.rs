@@ -6,7 +6,7 @@ use std::str::FromStr;
 use super::Error;
 
 /// ZooKeeper's default client port.
-pub const DEFAULT_PORT: u16 = 2181;
+pub(crate) const DEFAULT_PORT: u16 = 2181;
 
 /// A parsed connect string: the servers of an ensemble, and the chroot.
 #[derive(Debug, Clone, PartialEq, Eq)]

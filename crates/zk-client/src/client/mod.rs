@@ -23,7 +23,7 @@ mod wire;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-pub use address::{DEFAULT_PORT, Servers};
+pub use address::Servers;
 pub use chroot::Chroot;
 pub use error::{Error, OldestPendingRequest, Result};
 pub use operations::{AddWatchMode, Create, check_request, create_request};

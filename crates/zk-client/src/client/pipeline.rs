@@ -91,7 +91,7 @@ impl<T> Pipeline<T> {
     }
 
     /// The number of pending requests.
-    pub fn unanswered(&self) -> usize {
+    pub(crate) fn unanswered(&self) -> usize {
         self.pending.len()
     }
 

@@ -70,7 +70,7 @@ impl Wire {
     }
 
     /// Connects to `host:port`, optionally with TLS.
-    pub fn connect_by(server: &str, timeout: Duration, tls: Option<&Tls>) -> io::Result<Wire> {
+    pub(crate) fn connect_by(server: &str, timeout: Duration, tls: Option<&Tls>) -> io::Result<Wire> {
         let mut failure = None;
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
@@ -100,7 +100,7 @@ impl Wire {
     }
 
     /// The server's address.
-    pub fn peer(&self) -> io::Result<SocketAddr> {
+    pub(crate) fn peer(&self) -> io::Result<SocketAddr> {
         self.stream.peer_addr()
     }
 
@@ -110,7 +110,7 @@ impl Wire {
     }
 
     /// Sends a frame, with its length in front.
-    pub fn send_frame(&mut self, frame: &[u8]) -> Result<()> {
+    pub(crate) fn send_frame(&mut self, frame: &[u8]) -> Result<()> {
         self.writer.send_frame(frame).map_err(closed_or_io)
     }
 

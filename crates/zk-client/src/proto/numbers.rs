@@ -3,7 +3,7 @@
 /// Request types, as in `ZooDefs.OpCode`.
 #[allow(missing_docs)]
 pub mod op {
-    pub const NOTIFICATION: i32 = 0;
+    pub(crate) const NOTIFICATION: i32 = 0;
     pub const CREATE: i32 = 1;
     pub const DELETE: i32 = 2;
     pub const EXISTS: i32 = 3;

@@ -29,9 +29,6 @@ pub struct Stat {
 }
 
 impl Stat {
-    /// Bytes of an encoded stat.
-    pub const ENCODED_BYTES: usize = 68;
-
     /// Reads a stat.
     #[inline]
     pub fn read(reader: &mut Reader) -> Result<Stat> {

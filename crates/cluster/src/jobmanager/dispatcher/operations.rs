@@ -16,7 +16,7 @@ pub(crate) const MAX_OPERATIONS: usize = 256;
 
 /// The kind of an asynchronous operation, and the job that it targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OperationKind {
+pub(crate) enum OperationKind {
     /// A checkpoint, a savepoint, or a stop with savepoint.
     Trigger(JobId, Trigger),
     /// The removal of a savepoint.
@@ -44,7 +44,7 @@ impl OperationKind {
 
 /// An asynchronous operation, with its result once it has finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Operation {
+pub(crate) struct Operation {
     /// The operation's id, as 32 hexadecimal digits.
     pub id: String,
     /// The requested operation.

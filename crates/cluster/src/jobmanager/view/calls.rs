@@ -44,7 +44,7 @@ impl CallView {
     }
 
     /// The description with the duration, such as "writing to table x for 60 s".
-    pub fn sentence(&self) -> String {
+    pub(crate) fn sentence(&self) -> String {
         format!("{} for {} s", self.what, self.ms / 1_000)
     }
 }

@@ -11,10 +11,10 @@ use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::task::BarrierTimings;
 
 /// Number of checkpoints in the history: Flink's `web.checkpoints.history`.
-pub const MAX_CHECKPOINTS: usize = 10;
+pub(crate) const MAX_CHECKPOINTS: usize = 10;
 
 /// Number of failures in the history: Flink's `web.exception-history-size`.
-pub const MAX_FAILURES: usize = 16;
+pub(crate) const MAX_FAILURES: usize = 16;
 
 /// A job's latest checkpoints. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,17 +148,17 @@ impl CheckpointView {
     }
 
     /// The incremental size: the bytes that no earlier checkpoint contains.
-    pub fn written(&self) -> u64 {
+    pub(crate) fn written(&self) -> u64 {
         self.acknowledged.values().map(|task| task.state.written).sum()
     }
 
     /// The time of the latest acknowledgement, or of the trigger if there is none.
-    pub fn latest_ack_ms(&self) -> i64 {
+    pub(crate) fn latest_ack_ms(&self) -> i64 {
         self.acknowledged.values().map(|task| task.at_ms).max().unwrap_or(self.triggered_ms)
     }
 
     /// The time from the trigger to the checkpoint's end, or to the latest acknowledgement.
-    pub fn duration_ms(&self) -> i64 {
+    pub(crate) fn duration_ms(&self) -> i64 {
         let end = match &self.outcome {
             CheckpointOutcome::InProgress => self.latest_ack_ms(),
             CheckpointOutcome::Completed(at) | CheckpointOutcome::Failed(at, _) => *at,
@@ -169,12 +169,12 @@ impl CheckpointView {
 
 impl CheckpointHistory {
     /// The latest completed checkpoint that is not a savepoint.
-    pub fn latest_completed(&self) -> Option<&CheckpointView> {
+    pub(crate) fn latest_completed(&self) -> Option<&CheckpointView> {
         self.latest_completed_where(|checkpoint| checkpoint.savepoint.is_none())
     }
 
     /// The latest savepoint that has completed.
-    pub fn latest_savepoint(&self) -> Option<&CheckpointView> {
+    pub(crate) fn latest_savepoint(&self) -> Option<&CheckpointView> {
         self.latest_completed_where(|checkpoint| checkpoint.savepoint.is_some())
     }
 
@@ -191,7 +191,7 @@ impl CheckpointHistory {
     }
 
     /// The latest checkpoint in progress.
-    pub fn in_progress(&self) -> Option<&CheckpointView> {
+    pub(crate) fn in_progress(&self) -> Option<&CheckpointView> {
         self.checkpoints.iter().rev().find(|checkpoint| checkpoint.outcome == CheckpointOutcome::InProgress)
     }
 

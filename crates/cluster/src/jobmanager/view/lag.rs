@@ -26,7 +26,7 @@ fn watermark_delay(vertex: &VertexView) -> i64 {
 
 impl JobView {
     /// The event time of the job's slowest task, in milliseconds since 1970, if it has one.
-    pub fn event_time(&self) -> Option<i64> {
+    pub(crate) fn event_time(&self) -> Option<i64> {
         let mut upstream_delays: Vec<i64> = Vec::with_capacity(self.vertices.len());
         let mut slowest: Option<i64> = None;
         for vertex in &self.vertices {
@@ -47,14 +47,14 @@ impl JobView {
     }
 
     /// How far the job's event time is behind the wall clock, in milliseconds.
-    pub fn lag_ms(&self, now: i64) -> Option<i64> {
+    pub(crate) fn lag_ms(&self, now: i64) -> Option<i64> {
         let event_time = self.event_time()?;
         if self.rests() { None } else { Some(now.saturating_sub(event_time)) }
     }
 
     /// Whether the job is idle and only serves a materialized table's rows, because the table is suspended or
     /// all input has been read.
-    pub fn rests(&self) -> bool {
+    pub(crate) fn rests(&self) -> bool {
         let has_ended = || {
             self.vertices
                 .iter()

@@ -13,12 +13,12 @@ pub struct OperatorView {
 
 impl OperatorView {
     /// Looks up a metric by name.
-    pub fn metric(&self, name: &str) -> Option<i64> {
+    pub(crate) fn metric(&self, name: &str) -> Option<i64> {
         self.metrics.iter().find(|(metric_name, _)| *metric_name == name).map(|(_, value)| *value)
     }
 
     /// Looks up a rate by name.
-    pub fn rate(&self, name: &str) -> Option<f64> {
+    pub(crate) fn rate(&self, name: &str) -> Option<f64> {
         self.rates.iter().find(|(rate_name, _)| *rate_name == name).map(|(_, rate)| *rate)
     }
 }

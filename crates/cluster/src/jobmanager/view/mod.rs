@@ -34,7 +34,7 @@ pub use self::calls::CallView;
 pub use self::checkpointing::CheckpointSettingsView;
 pub use self::history::{
     BarrierPassage, CheckpointAck, CheckpointHistory, CheckpointOutcome, CheckpointTimings, CheckpointView,
-    CheckpointedSize, Failure, Failures, MAX_CHECKPOINTS, MAX_FAILURES, RestoredCheckpoint,
+    CheckpointedSize, Failure, Failures, RestoredCheckpoint,
 };
 pub use self::metrics::OperatorView;
 pub use self::notices::{NoticeHistory, NoticeView};
@@ -188,7 +188,7 @@ impl JobView {
     }
 
     /// A vertex's display name. Vertices with the same name are numbered, as in `Join #2`.
-    pub fn title(&self, vertex: usize) -> String {
+    pub(crate) fn title(&self, vertex: usize) -> String {
         let Some(name) = self.vertices.get(vertex).map(|vertex| &vertex.shape.name) else {
             return String::new();
         };
@@ -201,7 +201,7 @@ impl JobView {
     }
 
     /// The size of an operator's state in the latest checkpoint; `None` if this JobManager has seen none.
-    pub fn state_bytes(&self, vertex: usize, operator: usize) -> Option<u64> {
+    pub(crate) fn state_bytes(&self, vertex: usize, operator: usize) -> Option<u64> {
         self.history.latest_completed()?.operators.get(&(vertex, operator)).copied()
     }
 }
@@ -221,12 +221,12 @@ pub struct OperatorTotals {
 
 impl VertexView {
     /// When the vertex's first subtask was deployed, in milliseconds since 1970; -1 if none has been.
-    pub fn start_ms(&self) -> i64 {
+    pub(crate) fn start_ms(&self) -> i64 {
         self.subtasks.iter().map(SubtaskView::start_ms).filter(|start| *start >= 0).min().unwrap_or(-1)
     }
 
     /// When the vertex's last subtask ended; -1 until all subtasks have ended.
-    pub fn end_ms(&self) -> i64 {
+    pub(crate) fn end_ms(&self) -> i64 {
         let ends = self.subtasks.iter().map(SubtaskView::end_ms);
         ends.fold(0, |latest: i64, end| if latest < 0 || end < 0 { -1 } else { latest.max(end) })
     }
@@ -265,13 +265,13 @@ impl VertexView {
 
 impl SubtaskView {
     /// When the subtask was deployed, in milliseconds since 1970; -1 before deployment.
-    pub fn start_ms(&self) -> i64 {
+    pub(crate) fn start_ms(&self) -> i64 {
         let begun = self.since.iter().find(|(state, _)| *state != ExecutionState::Created);
         begun.map_or(-1, |(_, at)| *at)
     }
 
     /// When the subtask ended; -1 if it has not ended.
-    pub fn end_ms(&self) -> i64 {
+    pub(crate) fn end_ms(&self) -> i64 {
         match self.since.last() {
             Some((state, at)) if state.is_terminal() => *at,
             _ => -1,
@@ -279,12 +279,12 @@ impl SubtaskView {
     }
 
     /// Looks up a rate by name.
-    pub fn rate(&self, name: &str) -> Option<f64> {
+    pub(crate) fn rate(&self, name: &str) -> Option<f64> {
         self.rates.iter().find(|(rate_name, _)| *rate_name == name).map(|(_, rate)| *rate)
     }
 
     /// Looks up a metric by name.
-    pub fn metric(&self, name: &str) -> Option<i64> {
+    pub(crate) fn metric(&self, name: &str) -> Option<i64> {
         self.metrics.iter().find(|(metric_name, _)| *metric_name == name).map(|(_, value)| *value)
     }
 }

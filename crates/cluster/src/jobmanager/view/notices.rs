@@ -42,7 +42,7 @@ pub struct NoticeView {
 
 impl NoticeView {
     /// The notice as a human-readable sentence.
-    pub fn sentence(&self) -> String {
+    pub(crate) fn sentence(&self) -> String {
         let mut text = String::new();
         // Writing to a string does not fail.
         let _ = show(&mut text, self.kind, &self.text, self.times, self.rows);
@@ -69,7 +69,8 @@ impl NoticeHistory {
     }
 
     /// The total number of lost rows, as far as they could be counted.
-    pub fn rows_lost(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn rows_lost(&self) -> u64 {
         self.entries.iter().map(|notice| notice.rows).sum()
     }
 

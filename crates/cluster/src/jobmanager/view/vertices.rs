@@ -61,7 +61,7 @@ impl OperatorDescription {
     }
 
     /// The operator's description, or else its name, truncated to fit in a sentence.
-    pub fn in_short(&self) -> String {
+    pub(crate) fn in_short(&self) -> String {
         const MAX_CHARS: usize = 100;
         let text = if self.does.is_empty() { &self.name } else { &self.does };
         match text.char_indices().nth(MAX_CHARS) {

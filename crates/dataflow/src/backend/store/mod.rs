@@ -12,17 +12,15 @@ mod frames;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use self::frames::FrameWriter;
 pub use self::frames::RowSelection;
-use self::frames::{FRAME_ROWS, FrameWriter};
 use crate::api::operator::OperatorContext;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::time::{MIN_WATERMARK, Timestamp};
 use crate::data::batch::Batch;
 use crate::data::key_group::{KeptKeyGroups, KeySelector, key_group};
 use crate::snapshot::entry::StateKind;
-use crate::snapshot::parts::PART_BYTES;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateWriter};
-use crate::spill::{RowBytes, Snapshot, key_group_of};
 
 /// The name of the state that holds the watermark of each key group.
 pub const WATERMARK_STATE: &str = "watermark";
@@ -115,63 +113,6 @@ pub fn captured_parts<B: Batch>(
         }
         let mut frames = FrameWriter::new(name, fingerprint);
         parts(&mut |rows| frames.write_sorted(writer, vec![rows.into()], &keys, max_parallelism))
-    })
-}
-
-/// Decodes spilled rows. Several states of an operator may share the same spill storage.
-pub trait SpillDecoder: Send + Sync + 'static {
-    /// The type of the decoded batches.
-    type Batch: Batch;
-
-    /// Splits a spilled row into its state index and payload. Returns `None` if the row is obsolete.
-    fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])>;
-
-    /// Decodes rows of one state.
-    ///
-    /// # Errors
-    /// When the rows are corrupt.
-    fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<Self::Batch>;
-}
-
-/// Captures the spilled rows of the states with these names and fingerprints.
-pub fn captured_spilled(
-    states: Vec<(&'static str, String)>,
-    rows: Snapshot,
-    format: impl SpillDecoder,
-) -> CapturedState {
-    Box::new(move |writer, _| {
-        if !writer.takes_keyed() {
-            return Ok(());
-        }
-        let mut buffers: Vec<RowBytes> = states.iter().map(|_| RowBytes::default()).collect();
-        let mut states: Vec<_> =
-            states.into_iter().map(|(name, fingerprint)| FrameWriter::new(name, fingerprint)).collect();
-        let mut write = |buffers: &mut Vec<RowBytes>, group| {
-            for (at, buffers) in buffers.iter_mut().enumerate().filter(|(_, buffers)| !buffers.is_empty()) {
-                states[at].write(writer, group, &format.decode(at, buffers)?)?;
-                buffers.clear();
-                states[at].store_if_large(writer)?;
-            }
-            Ok::<_, OperatorError>(())
-        };
-
-        let mut last = 0;
-        let mut buffered_rows = 0;
-        let mut buffered_bytes = 0;
-        rows.read(|position, row| {
-            let is_full = (buffered_rows >= FRAME_ROWS || buffered_bytes >= PART_BYTES) && position != last;
-            if key_group_of(position) != key_group_of(last) || is_full {
-                write(&mut buffers, key_group_of(last))?;
-                (buffered_rows, buffered_bytes) = (0, 0);
-            }
-            last = position;
-            if let Some((state, row)) = format.state_of(row) {
-                buffers[state].push(row);
-                (buffered_rows, buffered_bytes) = (buffered_rows + 1, buffered_bytes + row.len());
-            }
-            Ok(())
-        })?;
-        write(&mut buffers, key_group_of(last))
     })
 }
 

@@ -22,15 +22,14 @@ const MAX_UPLOAD_THREADS: usize = 2;
 /// The size of the pieces in which a file is read for its upload: whole pages of its local copy.
 const READ_CHUNK_BYTES: u64 = 1 << 20;
 
-/// The queue of background uploads. Its stores bound it, by backpressure on `pending_bytes`.
+/// The queue of background uploads. Its stores bound it, by backpressure on their pending uploads.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundUploads {
     /// Whether the job's checkpoints list files.
     pub(super) is_enabled: bool,
     pub(super) thread_count: usize,
-    /// The waiting files, with their sizes.
-    queue: VecDeque<(WeakFile, u64)>,
-    pending_bytes: u64,
+    /// The waiting files.
+    queue: VecDeque<WeakFile>,
 }
 
 impl UploadQueue for Arc<SharedFiles> {
@@ -41,8 +40,7 @@ impl UploadQueue for Arc<SharedFiles> {
             return;
         }
         file.set_upload_pending(true);
-        uploads.queue.push_back((file.downgrade(), file.size()));
-        uploads.pending_bytes += file.size();
+        uploads.queue.push_back(file.downgrade());
         if uploads.thread_count == MAX_UPLOAD_THREADS {
             return;
         }
@@ -55,16 +53,12 @@ impl UploadQueue for Arc<SharedFiles> {
             self.drain_queue();
         }
     }
-
-    fn pending_bytes(&self) -> u64 {
-        lock(&self.state).uploads.pending_bytes
-    }
 }
 
 impl SharedFiles {
     fn drain_queue(&self) {
         let mut state = lock(&self.state);
-        while let Some((file, bytes)) = state.uploads.queue.pop_front() {
+        while let Some(file) = state.uploads.queue.pop_front() {
             let is_enabled = state.uploads.is_enabled;
             drop(state);
 
@@ -76,7 +70,6 @@ impl SharedFiles {
             }
 
             state = lock(&self.state);
-            state.uploads.pending_bytes -= bytes;
         }
         state.uploads.thread_count -= 1;
         self.upload_ended.notify_all();

@@ -55,7 +55,7 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When a selected entry is missing or corrupt.
-    pub fn read_where(
+    pub(crate) fn read_where(
         &self,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,

@@ -84,7 +84,7 @@ impl RunReader {
     ///
     /// # Errors
     /// As [`RunReader::get`].
-    pub fn get_positions(
+    pub(crate) fn get_positions(
         &self,
         positions: &[u64],
         mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,

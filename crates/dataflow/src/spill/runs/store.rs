@@ -359,7 +359,8 @@ impl RunStore {
     }
 
     /// The size of the files on the local disk.
-    pub fn disk_bytes(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn disk_bytes(&self) -> u64 {
         let tree = &self.shared.lock().tree;
         files_of(&tree.runs).filter(|file| file.is_on_disk()).map(|file| file.shared.size()).sum()
     }

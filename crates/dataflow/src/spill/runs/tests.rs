@@ -131,10 +131,6 @@ impl UploadQueue for SlowUploads {
         file.set_upload_pending(true);
         lock(&self.0).push(file.clone());
     }
-
-    fn pending_bytes(&self) -> u64 {
-        lock(&self.0).iter().map(SharedFile::size).sum()
-    }
 }
 
 #[test]

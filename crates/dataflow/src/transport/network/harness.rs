@@ -112,25 +112,12 @@ impl<B: Batch> Producer<B> {
         self.output.emit(batch)
     }
 
-    /// Whether [`Producer::emit`] would not wait.
-    pub fn has_room(&self) -> bool {
-        self.output.has_room()
-    }
-
     /// Sends a control element to all channels, after all rows.
     ///
     /// # Errors
     /// When sending to a channel fails.
     pub fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         self.output.broadcast(control)
-    }
-
-    /// Flushes the rows that are buffered for coalescing.
-    ///
-    /// # Errors
-    /// When sending to a channel fails.
-    pub fn flush(&mut self) -> OperatorResult<()> {
-        self.output.flush()
     }
 }
 

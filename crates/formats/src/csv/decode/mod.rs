@@ -23,7 +23,7 @@ use crate::unmatched::FieldNames;
 use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
 /// Decodes records of a fixed list of columns.
-pub struct CsvDecoder {
+pub(crate) struct CsvDecoder {
     options: CsvOptions,
     fields: Vec<Field>,
     /// One column builder per field of a record, or `None` for a field that is not read.
@@ -81,7 +81,7 @@ enum RecordOutcome {
 
 impl CsvDecoder {
     /// Creates a decoder of records with `columns`, which outputs those in `projection`, in that order.
-    pub fn new(options: CsvOptions, columns: &[Field], projection: &[usize]) -> Self {
+    pub(crate) fn new(options: CsvOptions, columns: &[Field], projection: &[usize]) -> Self {
         Self {
             fields: columns.to_vec(),
             columns: columns

@@ -79,7 +79,7 @@ impl ChangeOptions {
 
     /// Adds a metadata column, and returns its index among the metadata columns. The error lists the
     /// supported keys.
-    pub fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
+    pub(crate) fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
         let column =
             ChangelogMetadataColumn::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
         self.metadata_columns.push(column);

@@ -23,14 +23,14 @@ struct RawPacket<'a> {
 
 /// Decodes the bytes from another server into packets.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub(crate) struct Decoder {
     bytes: Vec<u8>,
     offset: usize,
 }
 
 impl Decoder {
     /// Appends received bytes.
-    pub fn feed(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
         if self.offset > 0 {
             self.bytes.drain(..self.offset);
             self.offset = 0;
@@ -43,7 +43,7 @@ impl Decoder {
     ///
     /// # Errors
     /// If a packet is malformed. The rest of the stream cannot be decoded then.
-    pub fn next_packet(&mut self) -> Result<Option<Packet>, JuteError> {
+    pub(crate) fn next_packet(&mut self) -> Result<Option<Packet>, JuteError> {
         let committed = self.next_committed_run()?;
         if committed.is_some() {
             return Ok(committed);
@@ -89,7 +89,7 @@ impl Decoder {
     }
 
     /// Takes the bytes that have not been decoded yet.
-    pub fn take_rest(&mut self) -> Vec<u8> {
+    pub(crate) fn take_rest(&mut self) -> Vec<u8> {
         let rest = self.bytes.split_off(self.offset);
         self.bytes = Vec::new();
         self.offset = 0;

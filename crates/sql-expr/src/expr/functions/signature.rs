@@ -126,7 +126,7 @@ const fn table_entry(
 }
 
 /// The result type STRING.
-pub fn string(_: &[ScalarExpr]) -> TypeKind {
+pub(crate) fn string(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Varchar(MAX_LENGTH)
 }
 
@@ -239,7 +239,7 @@ impl Function {
     }
 
     /// Checks and coerces the arguments, and builds the call.
-    pub fn call(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
+    pub(crate) fn call(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         let letters: Vec<char> = self.args.chars().filter(|c| !matches!(c, '[' | '*')).collect();
         let min_args = self.args.find('[').unwrap_or(letters.len());
         let max_args = if self.args.ends_with('*') { usize::MAX } else { letters.len() };

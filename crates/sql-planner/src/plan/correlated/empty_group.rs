@@ -20,7 +20,7 @@ use crate::plan::{Column, Node, Plan, PlanRef, all_columns};
 
 /// The row that an aggregation without keys emits for empty input, after the projections and filters above
 /// it.
-pub struct EmptyGroup {
+pub(crate) struct EmptyGroup {
     /// The row's values; all NULL if an uncorrelated filter rejects it.
     pub row: Vec<ScalarExpr>,
     /// The filters, applied to that row.
@@ -29,7 +29,7 @@ pub struct EmptyGroup {
 
 impl EmptyGroup {
     /// Derives the row of `plan`. Returns `None` if the plan emits no row for empty input.
-    pub fn of(plan: &Plan) -> Option<Self> {
+    pub(crate) fn of(plan: &Plan) -> Option<Self> {
         match &plan.node {
             Node::Aggregate { keys, calls, .. } if keys.is_empty() => {
                 Some(Self { row: calls.iter().map(empty_input_result).collect(), conditions: Vec::new() })
@@ -197,7 +197,7 @@ fn is_never_true(condition: &ScalarExpr, ctx: &EvalContext) -> bool {
 }
 
 /// Whether an expression is the constant NULL.
-pub fn is_null_literal(expr: &ScalarExpr) -> bool {
+pub(crate) fn is_null_literal(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::Literal { value, .. } if value.is_null(0))
         || expr.data_type().kind == TypeKind::Null
 }

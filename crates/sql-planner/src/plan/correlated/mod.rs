@@ -29,7 +29,8 @@ use streamkeeper_sql_parser::error::SqlError;
 use self::domain::Domain;
 pub(crate) use self::domain::SUBQUERY_COLUMN;
 pub(crate) use self::empty_group::with_seed_rows;
-pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows, with_fallible_seed_rows};
+pub(crate) use self::empty_group::{EmptyGroup, is_null_literal};
+pub use self::empty_group::{with_empty_group_rows, with_fallible_seed_rows};
 pub(crate) use self::joins::join;
 pub(crate) use self::operators::factor_conjuncts;
 pub(crate) use self::references::{
@@ -204,7 +205,7 @@ fn invalid(error: FunctionError) -> SqlError {
 
 /// Splits conditions of the form `inner = outer` into their inner and their outer operands. Returns `None` if
 /// any condition has another form.
-pub fn equalities(on: &[ScalarExpr]) -> Option<(Vec<ScalarExpr>, Vec<ScalarExpr>)> {
+pub(crate) fn equalities(on: &[ScalarExpr]) -> Option<(Vec<ScalarExpr>, Vec<ScalarExpr>)> {
     let is_outer = |expr: &ScalarExpr| is_correlated(expr) && expr.columns().is_empty();
     let sides = on.iter().map(|condition| {
         let ScalarExpr::Call { function: "=", args, .. } = condition else { return None };

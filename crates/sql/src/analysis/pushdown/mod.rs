@@ -73,7 +73,7 @@ fn in_list(condition: &ScalarExpr, columns: &[usize]) -> Option<InListPredicate>
     }
 }
 
-pub fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
+pub(crate) fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [left, right] = args.as_slice() else { return None };
     let (column, value, is_flipped) = match (column_of(left), column_of(right)) {

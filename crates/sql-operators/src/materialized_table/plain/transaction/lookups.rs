@@ -30,7 +30,7 @@ impl TableTransaction {
     ///
     /// # Errors
     /// When the table cannot be read.
-    pub fn find(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
+    pub(crate) fn find(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
         let keys = key_columns(rows, &self.shape.key)?;
         self.align(&self.look_up(keys.clone())?, &self.shape.key, &keys)
     }
