@@ -204,17 +204,12 @@ pub trait SqlConsole: Debug + Send + Sync {
     ///
     /// # Errors
     /// When the script is invalid. The error has the source location.
-    fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError>;
-
-    /// Like [`Self::plan`], with options that an implementation may ignore.
-    fn plan_with(
+    fn plan(
         &self,
         script: &str,
         catalog: &Catalog,
-        _options: ScriptOptions<'_>,
-    ) -> Result<PlannedScript, ScriptError> {
-        self.plan(script, catalog)
-    }
+        options: ScriptOptions<'_>,
+    ) -> Result<PlannedScript, ScriptError>;
 
     /// Opens a session with the cluster's configuration and these settings. Process-level settings are
     /// ignored, because clients send their whole configuration.

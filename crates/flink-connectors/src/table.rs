@@ -174,7 +174,7 @@ impl JarTable {
     ///
     /// # Errors
     /// When Java or Flink is missing, or no JAR has the connector.
-    pub fn describe_in_mode(
+    pub fn describe(
         connectors: &Arc<JarConnectors>,
         definition: TableDefinition,
         is_batch: bool,

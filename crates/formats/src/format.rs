@@ -28,7 +28,7 @@ pub enum Format {
     Protobuf(protobuf::ProtobufOptions),
 }
 
-/// A format's name, options and factory. New formats are registered in `LATER_FORMATS`.
+/// A format's name, options and factory. New formats are registered in `FORMATS`.
 pub struct NamedFormat {
     pub name: &'static str,
     /// The format's options, named without the `<format>.` prefix.
@@ -38,17 +38,11 @@ pub struct NamedFormat {
 
 /// All formats, by name.
 pub fn all_formats() -> impl Iterator<Item = &'static NamedFormat> + Clone {
-    const LISTS: [&[NamedFormat]; 2] = [&FORMATS, LATER_FORMATS];
-
-    let mut formats: Vec<&'static NamedFormat> = LISTS.into_iter().flatten().collect();
-    formats.sort_by_key(|format| format.name);
-    formats.into_iter()
+    FORMATS.iter()
 }
 
-const LATER_FORMATS: &[NamedFormat] = &[avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS])];
-
-/// The formats of release 0.2.0, whose number is part of this type. [`all_formats`] includes the later ones.
-pub(crate) const FORMATS: [NamedFormat; 15] = [
+/// Sorted by name.
+const FORMATS: &[NamedFormat] = &[
     log_format("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
     avro_format("avro", &[avro::OPTIONS]),
@@ -59,6 +53,7 @@ pub(crate) const FORMATS: [NamedFormat; 15] = [
         options: &[csv::OPTIONS],
         create: |_, options| Ok(Format::Csv(csv::CsvOptions::from_options(options)?)),
     },
+    avro_format(avro::DEBEZIUM_NAME, &[avro::CONFLUENT_OPTIONS]),
     changelog_format("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "json",

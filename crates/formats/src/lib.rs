@@ -17,7 +17,7 @@
 //!
 //! `codec` has the `Decoder` and `Encoder` traits, `format` lists all formats, and
 //! `file` reads compressed files, archives and pipes. To add a
-//! format, implement the traits in a new module and list it in `format::LATER_FORMATS`.
+//! format, implement the traits in a new module and list it in `format::FORMATS`.
 //!
 //! # Cargo features
 //!

@@ -40,7 +40,7 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
         dialect: parse_choice(request, "dialect", &dialects)?,
         executes_ddl: parse_choice(request, "execute-ddl", &[("false", false), ("true", true)])?,
     };
-    match console.plan_with(&script, &*api.handle.catalog()?, options) {
+    match console.plan(&script, &*api.handle.catalog()?, options) {
         Ok(script) => {
             let planned = serde_json::to_value(&script);
             planned

@@ -64,11 +64,7 @@ struct ResultSchema {
 }
 
 impl SqlConsole for ScriptPlanner {
-    fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError> {
-        self.plan_with(script, catalog, ScriptOptions::default())
-    }
-
-    fn plan_with(
+    fn plan(
         &self,
         script: &str,
         catalog: &Catalog,
@@ -359,8 +355,11 @@ mod tests {
     use super::*;
 
     fn plan(script: &str) -> Result<PlannedScript, ScriptError> {
-        ScriptPlanner::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null))
-            .plan(script, &Catalog::default())
+        ScriptPlanner::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null)).plan(
+            script,
+            &Catalog::default(),
+            ScriptOptions::default(),
+        )
     }
 
     #[test]

@@ -466,7 +466,7 @@ fn jar_table(
         options: options.clone(),
     };
 
-    JarTable::describe_in_mode(connectors, definition, !ctx.streaming)
+    JarTable::describe(connectors, definition, !ctx.streaming)
         .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()))
 }
 
