@@ -97,7 +97,8 @@ def workload_table(parts: dict[str, Part]) -> str:
         digits = 2 if min(ratios) < 1 else 1
         extremes = f"{min(ratios):.{digits}f} to {max(ratios):.{digits}f}"
         rows.append([label, part.other_engine, str(len(ratios)), extremes, f"{statistics.geometric_mean(ratios):.{digits}f}"])
-        runs.add(f"{part.environment.build} on {part.environment.machine}")
+        commit = re.sub(r"Streamkeeper \S+ \((.*)\)", r"commit \1", part.environment.build)
+        runs.add(f"{commit} on {part.environment.machine}")
 
     table = markdown.table(["workload", "beside", "queries", "ratio", "geometric mean"], rows)
     return table + "\n\n" + markdown.paragraph(f"Measured with {'; '.join(sorted(runs))}.")
