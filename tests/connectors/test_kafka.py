@@ -515,6 +515,13 @@ def test_record_that_is_not_utf8_is_malformed(runner, form, record):
         runner.rows(query("name", csv__charset="GBK"), ["鍖椾含", "北京", "鍖椾含"])
 
 
+def test_raw_record_that_is_not_utf8_needs_a_binary_column(runner):
+    runner.broker.create("latin", partitions=1)
+    produce(runner, "latin", ["Müller".encode("latin-1")])
+    runner.fails(runner.table("latin", "v STRING", format="raw") + "SELECT v FROM latin;", "not UTF-8 at byte 1: declare the column as BYTES")
+    runner.rows(runner.table("latin", "v BYTES", format="raw") + "SELECT DECODE(v, 'ISO-8859-1') FROM latin;", ["Müller"])
+
+
 def test_dead_letter_topic(runner):
     """Records that cannot be read go to a topic of their own, as they were."""
     runner.broker.create("mixed", "rejected", partitions=1)

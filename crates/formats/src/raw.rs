@@ -115,8 +115,15 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
         }};
     }
     match column {
-        // Invalid UTF-8 becomes U+FFFD, as when Flink converts bytes to a string.
-        Column::Text(c) => c.push(String::from_utf8_lossy(message).as_bytes()),
+        Column::Text(c) => match std::str::from_utf8(message) {
+            Ok(text) => c.push(text.as_bytes()),
+            Err(error) => {
+                return Err(format!(
+                    "the text is not UTF-8 at byte {}: declare the column as BYTES",
+                    error.valid_up_to()
+                ));
+            }
+        },
         Column::Binary(c) => c.push(message),
         Column::Boolean(c) => match message {
             [byte] => c.values.push(*byte != 0),
