@@ -70,6 +70,8 @@ SAMPLES = {
         "Delete": ([], ["DELETE FROM nowhere"]),
         "Update": ([], ["UPDATE nowhere SET n = 1"]),
         "Call": ([], ["CALL nowhere()"]),
+        "Flush": ([], ["FLUSH"]),
+        "PostgresDdl": ([], ["DROP INDEX nowhere", "CALL POSTGRES 'DROP TABLE nowhere'"]),
         "CompilePlan": ([], ["COMPILE PLAN 'nowhere.json' FOR INSERT INTO nowhere VALUES (1)"]),
         "ExecutePlan": ([], ["EXECUTE PLAN 'nowhere.json'"]),
         "StopJob": ([], [f"STOP JOB '{NO_JOB}'"]),

@@ -94,7 +94,7 @@ pub(super) fn fetch(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
                 "rows": [],
                 "next": fetch_request.from,
                 "ended": false,
-                "error": job.error,
+                "error": job.error.as_ref().map(ToString::to_string),
                 "problems": wait_reasons(&job),
             })
             .into())

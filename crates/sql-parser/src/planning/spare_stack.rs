@@ -10,8 +10,10 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
+#[derive(Default)]
 pub struct SpareStack(Mutex<State>);
 
+#[derive(Default)]
 struct State {
     /// The size of the stack; `None` until it is reserved.
     bytes: Option<usize>,

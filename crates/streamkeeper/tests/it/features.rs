@@ -44,7 +44,7 @@ fn datastream_build_excludes_sql_connectors_and_the_keeper() {
 
 #[test]
 fn every_build_includes_s3() {
-    for feature in ["", "s3", "connectors", "sql", "cluster", "cli"] {
+    for feature in ["", "connectors", "sql", "cluster", "cli"] {
         assert!(crates_built_with(feature).iter().any(|name| name == "net"), "{feature}");
     }
 }

@@ -63,13 +63,13 @@ impl ExecutionGraph {
                 let total = |name: &str| {
                     chains.iter().filter_map(|chain| chain.get(index)?.metric(name)).sum::<i64>()
                 };
-                let mut sample = OperatorSample::default();
-                sample.vertex = vertex;
-                sample.id.clone_from(&operator.id);
-                sample.name = operator.alert_label();
-                sample.records_in = total("numRecordsIn") as f64;
-                sample.busy_ms = total("accumulateBusyTimeMs") as f64;
-                samples.push(sample);
+                samples.push(OperatorSample {
+                    vertex,
+                    id: operator.id.clone(),
+                    name: operator.alert_label(),
+                    records_in: total("numRecordsIn") as f64,
+                    busy_ms: total("accumulateBusyTimeMs") as f64,
+                });
             }
         }
         samples

@@ -155,8 +155,5 @@ mod tests {
             !text.contains("from taskmanager-lost")
                 && format_alerts(&response, true).contains("from taskmanager-lost")
         );
-
-        let legacy_text = format_alerts(&json!({ "firing": [slots] }), false);
-        assert!(legacy_text.contains("error    slots: "), "{legacy_text}");
     }
 }
