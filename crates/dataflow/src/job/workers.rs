@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::handover::Handover;
 use super::master_snapshot::MasterSnapshot;
+use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, VertexId, WorkerId};
 use crate::base::notice::NoticeListener;
 use crate::executor::order::{Inventory, Order, TaskState, Worker};
@@ -37,7 +38,7 @@ pub trait Workers: Send {
     fn send(&mut self, worker: &WorkerId, order: Order);
 
     /// Reports the cause of a restart that no worker has reported. For monitoring only.
-    fn restarts(&mut self, reason: &crate::Error) {
+    fn restarts(&mut self, reason: &Error) {
         let _ = reason;
     }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::legacy::ChainLink;
 use crate::base::ids::CheckpointId;
 
 /// How a state is redistributed among subtasks on restore.
@@ -73,7 +72,16 @@ pub enum EntryContent {
         attributes: Vec<u64>,
     },
     /// The frames of a base or a delta in a [legacy](super::legacy) incremental checkpoint.
-    LegacyFrames(ChainLink),
+    LegacyFrames(DeltaPosition),
+}
+
+/// The position of an entry's frames in a chain of a base and its deltas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeltaPosition {
+    /// The checkpoint that wrote the delta, or 0 for the base.
+    pub(super) layer: CheckpointId,
+    /// The columns that identify the key of a row.
+    pub(super) key_columns: Vec<usize>,
 }
 
 impl StateEntry {

@@ -13,20 +13,9 @@
 //! 4            c=2                 delta: tombstone b, c=2    1, 2, 4, which yields a=2, c=2
 //! ```
 
-use serde::{Deserialize, Serialize};
-
 use super::entry::{EntryContent, StateEntry};
 use super::state::RestoredState;
 use crate::base::ids::CheckpointId;
-
-/// The position of an entry's frames in a chain of a base and its deltas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChainLink {
-    /// The checkpoint that wrote the delta, or 0 for the base.
-    pub(super) layer: CheckpointId,
-    /// The columns that identify the key of a row.
-    pub(super) key_columns: Vec<usize>,
-}
 
 impl StateEntry {
     /// The checkpoint that wrote this entry if it is a delta, otherwise 0.

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::entry::{EntryContent, StateEntry, StateKind};
-use super::legacy::ChainLink;
+use super::entry::{DeltaPosition, EntryContent, StateEntry, StateKind};
 
 /// The `layer` that marks a shared file, whose attributes are in `keys`.
 const FILE_LAYER: u64 = u64::MAX;
@@ -74,7 +73,7 @@ impl From<StoredEntry> for StateEntry {
             FILE_LAYER => EntryContent::File { attributes: keys },
             layer => {
                 let key_columns = keys.iter().map(|column| *column as usize).collect();
-                EntryContent::LegacyFrames(ChainLink { layer, key_columns })
+                EntryContent::LegacyFrames(DeltaPosition { layer, key_columns })
             }
         };
         Self { uid, name, kind, fingerprint, key_groups, object, offset, length, crc32, rows, content }
@@ -96,7 +95,7 @@ mod tests {
 
     #[test]
     fn each_content_keeps_its_stored_form() {
-        let link = |layer, key_columns| EntryContent::LegacyFrames(ChainLink { layer, key_columns });
+        let link = |layer, key_columns| EntryContent::LegacyFrames(DeltaPosition { layer, key_columns });
         let cases = [
             (r#""layer":0,"keys":[]"#, EntryContent::Frames),
             (r#""layer":18446744073709551615,"keys":[2,9]"#, EntryContent::File { attributes: vec![2, 9] }),

@@ -10,10 +10,10 @@
 //! - `statement`, `create`, `alter`, using `cursor`: parse Flink's statements into the types of `ast`;
 //! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
 //!   `JSON_VALUE(…)`;
-//! - `postgres`: queries in the PostgreSQL dialect, and the statements around them;
+//! - `postgres`: queries in the PostgreSQL dialect, and the statements around them; `postgres_ast`: its DDL;
 //! - `types`: parses data types into [`DataType`];
 //! - `accessors`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
-//!   [`table_argument`], [`map_elements`], [`clauses`];
+//!   [`map_elements`], [`clauses`];
 //! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
 //!   expressions; `quoting` quotes string literals;
 //! - `walk`: traverses the AST; `effect`: classifies a statement by what it can change.
@@ -47,6 +47,7 @@ mod keywords;
 mod match_subquery;
 mod parameters;
 pub mod postgres;
+mod postgres_ast;
 mod quoting;
 mod script;
 mod short_queries;
@@ -69,15 +70,13 @@ pub use effect::Effect;
 pub use field_access::{field_access, field_name};
 pub use parameters::ParameterValues;
 pub use postgres::{
-    AlterRelation, ColumnChange, ColumnChanges, Ddl, DropBehavior, DropObjects, PostgresDdl, QueryText,
-    RelationChange, TableAction, check_supported, double_quoted,
-};
-pub use postgres::{
-    CreateIndex, TextType, TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias,
+    ColumnChanges, QueryText, TextType, TokenKind, check_supported, clause_marker, column_name,
+    double_quoted, folded, scan_tokens, using_alias,
 };
 pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
 };
+pub use postgres_ast::*;
 pub use quoting::quote;
 pub use script::parse_script;
 pub use script::{parse_script_in, portable_text};

@@ -3,90 +3,14 @@
 //!
 //! In a Flink SQL script, such as a session file, one of these statements is spelled `CALL POSTGRES 'text'`.
 
-use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::tokenizer::Span;
 
-use super::ddl_actions::{TableAction, parse_actions};
+use super::ddl_actions::parse_actions;
 use super::ddl_cursor::{DdlCursor, unsupported};
-use super::ddl_index::{CreateIndex, parse_create_index};
+use super::ddl_index::parse_create_index;
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::statement::as_flink_statement;
-use crate::parser::{DropKind, Result, Statement};
-
-/// A DDL statement in the PostgreSQL dialect. A schema has the kind [`DropKind::Database`].
-#[derive(Debug, Clone, PartialEq)]
-pub enum Ddl {
-    CreateSchema {
-        if_not_exists: bool,
-        name: Ident,
-    },
-    CreateIndex(CreateIndex),
-    DropIndexes {
-        if_exists: bool,
-        names: Vec<ObjectName>,
-    },
-    Drop(DropObjects),
-    Alter(AlterRelation),
-    /// `COMMENT ON`. A column's relation may have any kind.
-    Comment {
-        kind: DropKind,
-        name: ObjectName,
-        column: Option<Ident>,
-        comment: Option<String>,
-    },
-}
-
-/// `DROP` of one or more tables, views, materialized views or schemas.
-#[derive(Debug, Clone, PartialEq)]
-pub struct DropObjects {
-    pub kind: DropKind,
-    pub if_exists: bool,
-    pub names: Vec<ObjectName>,
-    pub behavior: Option<DropBehavior>,
-}
-
-/// Whether a drop includes the dependent objects, or fails if there are any.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DropBehavior {
-    Cascade,
-    Restrict,
-}
-
-/// `ALTER TABLE`, `ALTER VIEW` or `ALTER MATERIALIZED VIEW`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct AlterRelation {
-    pub kind: DropKind,
-    pub if_exists: bool,
-    pub name: ObjectName,
-    pub change: RelationChange,
-    /// The statement as Flink SQL, if it is valid in both dialects. A table with a connector uses this meaning.
-    pub as_flink: Option<Box<Statement>>,
-}
-
-/// What an `ALTER` statement changes.
-#[derive(Debug, Clone, PartialEq)]
-pub enum RelationChange {
-    RenameTo(Ident),
-    SetSchema(Ident),
-    Actions(Vec<TableAction>),
-}
-
-/// A [`Ddl`] statement with its source.
-#[derive(Debug, Clone)]
-pub struct PostgresDdl {
-    pub ddl: Ddl,
-    /// The statement in the PostgreSQL dialect.
-    pub text: String,
-    /// The location of the whole statement. The spans within `ddl` do not refer to the user's script.
-    pub span: Span,
-}
-
-/// Ignores the location, as the other nodes of the syntax tree do.
-impl PartialEq for PostgresDdl {
-    fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
-    }
-}
+use crate::parser::{AlterRelation, Ddl, DropKind, DropObjects, PostgresDdl, RelationChange, Result};
 
 impl PostgresDdl {
     pub(in crate::parser) fn parse(text: String, span: Span) -> Result<Self> {

@@ -1,14 +1,15 @@
 //! Parses the actions of PostgreSQL's `ALTER TABLE`.
 
-use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_types::schema::TypeKind;
+use sqlparser::ast::ObjectName;
 
 use super::canonical_statement;
-use super::ddl::DropBehavior;
 use super::ddl_cursor::DdlCursor;
 use super::table_references::double_quoted;
 use crate::error::SqlError;
-use crate::parser::{AlterTable, ColumnDef, ColumnKind, CreateTable, Result, Statement, parse_statement};
+use crate::parser::{
+    ColumnChange, ColumnDef, ColumnKind, CreateTable, DropBehavior, Result, Statement, TableAction,
+    parse_statement,
+};
 
 const UNSUPPORTED_ACTIONS: &[&str] = &[
     "ALTER CONSTRAINT",
@@ -65,45 +66,6 @@ const UNSUPPORTED_COLUMN_ACTIONS: &[&str] = &[
 ];
 
 const UNSUPPORTED_ADD_CLAUSES: &[&str] = &["NOT VALID", "USING INDEX", "EXCLUDE (", "EXCLUDE USING"];
-
-/// An action of `ALTER TABLE`.
-#[derive(Debug, Clone, PartialEq)]
-pub enum TableAction {
-    /// Adds a column or a constraint, which is the only element of `element`. Without `is_named`, the names of
-    /// its constraints are generated.
-    Add {
-        if_not_exists: bool,
-        is_named: bool,
-        element: Box<CreateTable>,
-    },
-    DropColumn {
-        if_exists: bool,
-        column: Ident,
-        cascade: bool,
-    },
-    DropConstraint {
-        if_exists: bool,
-        name: Ident,
-    },
-    AlterColumn {
-        column: Ident,
-        change: ColumnChange,
-    },
-    /// Sets or removes the table's comment.
-    Comment(Option<String>),
-    /// An action in Flink's grammar that neither drops nor renames a column.
-    Flink(Box<AlterTable>),
-}
-
-/// A change of an existing column. Expressions are in the PostgreSQL dialect.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ColumnChange {
-    Rename(Ident),
-    Default(Option<String>),
-    Nullable(bool),
-    Type { kind: TypeKind, using: Option<String> },
-    Comment(Option<String>),
-}
 
 pub(super) fn parse_actions(cursor: &mut DdlCursor<'_>, table: &ObjectName) -> Result<Vec<TableAction>> {
     if cursor.peek("RENAME CONSTRAINT") || !cursor.take("RENAME") {

@@ -4,10 +4,10 @@ use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::dialect::PostgreSqlDialect;
 use sqlparser::tokenizer::{Token, Tokenizer};
 
-use super::ddl::DropBehavior;
 use super::lexer::{Kind, Lexeme};
 use super::statement::{identifier, slice};
 use crate::error::{ErrorKind, SqlError};
+use crate::parser::DropBehavior;
 use crate::parser::Result;
 
 pub(super) fn unsupported(construct: &str) -> SqlError {

@@ -1,21 +1,8 @@
 //! Parses `CREATE INDEX`.
 
-use sqlparser::ast::{Ident, ObjectName};
-
 use super::ddl_cursor::{DdlCursor, unsupported};
 use super::names::folded;
-use super::rules::Index;
-use crate::parser::Result;
-
-/// `CREATE [UNIQUE] INDEX`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CreateIndex {
-    pub if_not_exists: bool,
-    pub name: Option<Ident>,
-    pub table: ObjectName,
-    /// `None` for an index that is not unique, and has more than a list of columns. It affects no result.
-    pub index: Option<Index>,
-}
+use crate::parser::{CreateIndex, Index, Result};
 
 /// Parses the statement after the keyword INDEX.
 pub(super) fn parse_create_index(cursor: &mut DdlCursor<'_>, is_unique: bool) -> Result<CreateIndex> {

@@ -39,9 +39,6 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
-pub use self::ddl::{AlterRelation, Ddl, DropBehavior, DropObjects, PostgresDdl, RelationChange};
-pub use self::ddl_actions::{ColumnChange, TableAction};
-pub use self::ddl_index::CreateIndex;
 pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};

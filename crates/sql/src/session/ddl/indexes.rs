@@ -5,8 +5,8 @@
 
 use sqlparser::ast::ObjectName;
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_sql_parser::parser::postgres::rules::{Index, TableRules, unused_name};
-use streamkeeper_sql_parser::parser::{CreateIndex, folded};
+use streamkeeper_sql_parser::parser::postgres::rules::{TableRules, unused_name};
+use streamkeeper_sql_parser::parser::{CreateIndex, Index, folded};
 use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
 use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath};
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
