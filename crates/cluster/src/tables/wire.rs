@@ -164,7 +164,7 @@ mod tests {
     use crate::rpc::encodings::samples;
 
     #[test]
-    fn messages_of_the_previous_release_keep_their_encoding() {
+    fn messages_keep_their_encoding() {
         // A release may append variants, which adds lines at the end. The bytes of a line never change.
         expect_test::expect_file!["encodings.txt"].assert_eq(&samples::<Message>(|_| true));
     }

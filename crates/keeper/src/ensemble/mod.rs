@@ -16,7 +16,8 @@
 //! - [`Event::Tick`] is delivered at the time that [`Peer::next_tick_ms`] returns.
 //!
 //! ```
-//! use streamkeeper_keeper::ensemble::{Effect, Epochs, Event, Members, Peer, Role, Settings, Stored};
+//! use streamkeeper_keeper::ensemble::{Effect, Event, Members, Peer, Role, Settings, Stored};
+//! use streamkeeper_keeper_database::storage::epochs::Epochs;
 //!
 //! // An ensemble of one elects itself as soon as it starts.
 //! let members = Members::parse("server.1=localhost:2888:3888").unwrap();

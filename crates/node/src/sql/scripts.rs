@@ -417,7 +417,7 @@ mod tests {
             (write, "TRUNCATE TABLE s", false),
             ("SELECT n FROM g LIMIT 1", "DROP TABLE a", false),
             (materialized, "DROP TABLE a", false),
-            (materialized, "ALTER MATERIALIZED TABLE m SUSPEND", true),
+            (materialized, "ALTER TABLE a ADD k INT", true),
             (job, "DELETE FROM a", false),
             (job, "TRUNCATE TABLE a", false),
             (job, "CREATE CATALOG c WITH ('type' = 'generic_in_memory'); DROP TABLE g", false),

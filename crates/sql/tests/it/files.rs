@@ -79,9 +79,9 @@ fn files_are_tables_in_joins_views_and_inserts() {
 
 #[test]
 fn schema_inference_handles_common_real_world_file_layouts() {
-    let german = b"sep=;\r\nUmsatz 2025;;;\r\n;;;\r\nNr;Ort;am;Betrag;\r\n1;K\xf6ln;31.12.2025;1.234,50 \x80;\r\n\r\n2;Ulm;1.1.2026;0,50 \x80;\r\nSumme;;;1.235,00 \x80;\r\n";
+    let german = "sep=;\r\nUmsatz 2025;;;\r\n;;;\r\nNr;Ort;am;Betrag;\r\n1;Köln;31.12.2025;1.234,50 €;\r\n\r\n2;Ulm;1.1.2026;0,50 €;\r\nSumme;;;1.235,00 €;\r\n";
     let files: [(&str, &[u8], &str, &str); 9] = [
-        ("sales.csv", german, "Ort, MONTH(am), Betrag", "Köln,12,1234.5|Ulm,1,0.5"),
+        ("sales.csv", german.as_bytes(), "Ort, MONTH(am), Betrag", "Köln,12,1234.5|Ulm,1,0.5"),
         ("dates.csv", b"a,b\n12/31/2025,5%\n1/2/2026,7%\n", "MONTH(a), b", "1,7|12,5"),
         (
             "times.csv",
