@@ -5,7 +5,7 @@
 //! - `script`: reads SQL scripts; `local_job`: starts their jobs in this process
 //! - `pipeline`: reads pipeline files; `mirror_control`: connects `verify` to a local mirror
 //! - [`output`]: tables, charts and progress
-//! - [`configuration`], [`rest_client`], [`zookeeper_probe`], [`resource_usage`]: shared with the benchmarks
+//! - [`configuration`], [`rest_client`], [`zookeeper_probe`]: shared with the benchmarks
 
 mod allocator;
 mod app;

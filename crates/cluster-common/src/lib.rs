@@ -1,9 +1,7 @@
-//! Types and utilities that the cluster crates share. `streamkeeper-cluster` re-exports the items that
-//! belong to its public API.
+//! Types and utilities that the cluster crates share.
 //!
-//! - [`error`]: the error of a JobManager or TaskManager; [`job_id`]: job ids
+//! - [`error`]: the error of a JobManager or TaskManager
 //! - [`journal`]: the event journal; [`logs`]: a process's log files
-//! - [`process`]: a process's resource usage
 //! - [`time`]: clocks that a simulation can replace; [`lock`]: mutex locking
 
 pub mod error;

@@ -6,7 +6,7 @@
 //! - `source`, `sink`, `lookup`: the operators' side of each worker
 //! - `checked_writes`: finds the rows that a sink rejects
 //! - `catalog`: a catalog from a JAR; `catalog_table`: a table that is stored in one
-//! - `process`: one JVM; `worker`: a connector in it; `protocol`: their frames; [`wire`]: the column encoding
+//! - `process`: one JVM; `worker`: a connector in it; `protocol`: their frames
 //! - `secrets`: redacts a JVM's output; `stored`: the header of everything that goes into a checkpoint
 //!
 //! Invariants: no JVM is started unless a statement uses such a table or catalog. Options reach a JVM only

@@ -1,5 +1,5 @@
 //! The keeper's database, like ZooKeeper's `ZKDatabase`: the znodes in memory and on disk. It knows nothing
-//! of connections or the quorum protocol. `streamkeeper-keeper` re-exports its modules.
+//! of connections or the quorum protocol.
 //!
 //! - [`txn`]: a transaction and its encoding; [`txns`]: batches of encoded transactions; [`zxid`]: their ids
 //! - [`tree`]: the znodes; [`owner`]: a znode's `ephemeralOwner` field; [`digest`]: the tree's digest

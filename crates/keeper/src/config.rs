@@ -1,10 +1,10 @@
 //! The server's configuration: `zoo.cfg`, with the keys of the ZooKeeper 3.9 administrator's guide.
 //!
 //! A key may be written with or without the `zookeeper.` prefix. Unknown keys, and keys that have no effect
-//! here, produce a [`Warning`]. An invalid value is a [`ConfigError`], with its file and line.
+//! here, produce a [`Warning`]. An invalid value is a `ConfigError`, with its file and line.
 //!
-//! Submodules: [`properties`] (file syntax), `declared` (keys with types and defaults), `ignored_keys`,
-//! `settings` (raw values by key), `read` and `security` (conversion to typed values), [`jaas`] (SASL
+//! Submodules: `declared` (keys with types and defaults), `ignored_keys`,
+//! `settings` (raw values by key), `read` and `security` (conversion to typed values), `jaas` (SASL
 //! users), `listen` (addresses).
 
 mod declared;

@@ -137,7 +137,8 @@ impl Autoscaler {
         (self.target_parallelism, self.generation, self.scale_up) = (parallelism, None, None);
     }
 
-    /// Like [`Self::observe`], with the metrics of the chained operators, always in the same order.
+    /// Records a sample, and returns any resulting decision. The chained operators are always in the same order.
+    /// `limits` are the job's parallelism bounds, which apply in addition to the autoscaler's own.
     pub fn observe_with_operators(
         &mut self,
         sample: JobSample,

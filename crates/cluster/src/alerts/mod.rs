@@ -6,12 +6,11 @@
 //! ZooKeeper or leadership cannot be stored there: the JobManager that detects them (the leader or the first
 //! standby) keeps them in memory.
 //!
-//! - [`rules`]: the rule definitions; [`settings`]: user configuration
 //! - `observe`, `tasks`, `checkpoints`, `machines`, `spill`, `servers`, `certificates`: from observations to
 //!   alert conditions (no I/O, except to query the servers)
 //! - `watch`: the alerting thread; `standby`: detection of a missing leader
 //!
-//! The state machine, its [`state`] and the delivery of messages are in [`streamkeeper_cluster_alerts`].
+//! The rules, their settings, the state machine and the delivery of messages are in [`streamkeeper_cluster_alerts`].
 
 mod certificates;
 mod checkpoints;

@@ -31,7 +31,8 @@ const PARALLELISM_KEY: &str = "parallelism.default";
 type Resumption = (SubmitOutcome, Option<String>);
 
 impl JobManagerHandle {
-    /// Like [`Self::rerun`], with an optional value for the key that resets event time.
+    /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
+    /// call is idempotent for the same `id`. `reset` is an optional value for the key that resets event time.
     pub(crate) fn rerun_ended(&self, job: JobId, id: JobId, reset: Option<&str>) -> Result<Resumption> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let result = resumable_result(job, &documents)?;

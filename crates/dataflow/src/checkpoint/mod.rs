@@ -1,4 +1,4 @@
-//! Checkpointing: scheduling ([`coordinator`], pure), the metadata format ([`manifest`]), [`storage`], and
+//! Checkpointing: scheduling ([`coordinator`], pure), [`storage`], and
 //! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
 //! [`inherit`] maps state to the operators of a changed job. `flink` imports the Kafka offsets in Flink's
 //! savepoints. `plan` lets a checkpoint choose the plan of a SQL job. `export` turns a checkpoint into a

@@ -41,7 +41,7 @@ pub enum Event {
     Partitions(Vec<(TopicPartition, i64)>),
     /// The topic id was resolved for a partition that was added without one.
     Identified(TopicPartition, TopicId),
-    /// The start position [`LATEST`] was resolved to this offset, once the partition had a leader.
+    /// The start position `LATEST` was resolved to this offset, once the partition had a leader.
     Begun(TopicPartition, i64),
     /// The topic was deleted and recreated. The new topic is read from its first record.
     Anew {
@@ -135,7 +135,7 @@ enum MissingResource {
 /// The fetch position and state of a partition.
 #[derive(Debug, Clone)]
 struct Position {
-    /// The next offset to fetch. It can be [`EARLIEST`] or [`LATEST`] until the leader is resolved.
+    /// The next offset to fetch. It can be `EARLIEST` or `LATEST` until the leader is resolved.
     next: i64,
     topic_id: Option<TopicId>,
     leader: Option<i32>,

@@ -24,8 +24,9 @@ pub fn parse_script(text: &str) -> Result<Vec<Spanned<Statement>>> {
     parse_script_in(text, Dialect::Flink, None)
 }
 
-/// Like [`parse_script_with`], for a script that starts in `dialect`. Use [`portable_text`] to store or
-/// submit a statement.
+/// Like [`parse_script`], for a script that starts in `dialect`, with `values` bound to its placeholders.
+/// Source locations refer to `text`, which lacks the values. Use [`portable_text`] to store or submit a
+/// statement, or print it if it has placeholders.
 ///
 /// # Errors
 /// The first error in the text, or a placeholder or positional value without a counterpart.

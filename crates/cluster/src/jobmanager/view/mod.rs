@@ -107,7 +107,7 @@ pub struct JobView {
     pub restarts: u32,
     /// The error that failed the job.
     pub error: Option<CodedError>,
-    /// Whether the job has ended and can be [rerun](crate::JobManagerHandle::rerun).
+    /// Whether the job has ended and can be rerun.
     pub can_rerun: bool,
     /// Messages that describe what the job is waiting for, and its invalid documents.
     pub problems: Vec<String>,

@@ -196,7 +196,7 @@ impl RunStore {
     /// Checks that evicting state into this store would free memory.
     ///
     /// # Errors
-    /// A [spill failure](crate::spill::is_spill_failure) while the spill directory is unusable.
+    /// A [spill failure](crate::OperatorError::is_spill_failure) while the spill directory is unusable.
     pub fn check_disk(&self) -> OperatorResult<()> {
         self.shared.resources.create_disk_file().map(drop)
     }

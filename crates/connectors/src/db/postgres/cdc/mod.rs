@@ -18,7 +18,7 @@
 //!   batches
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
-//! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it
+//! [`cdc`] emits the batches, and reports the position of completed checkpoints so that it
 //! can be confirmed to the server.
 
 mod added_columns;
