@@ -7,6 +7,7 @@
 //! - [`stored_entry`]: the JSON form of an entry
 //! - [`fingerprints`]: storing each fingerprint once; [`acknowledgement`]: a worker's part of a manifest
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
+//! - [`sink_results`]: what a SQL job writes to each table; [`table_identity`]: which table that is
 //! - [`event_time`]: lowering the stored watermarks at a restore
 
 pub mod acknowledgement;
@@ -22,4 +23,5 @@ pub mod plan;
 pub mod sink_results;
 pub mod state;
 mod stored_entry;
+pub mod table_identity;
 pub mod undo_log;

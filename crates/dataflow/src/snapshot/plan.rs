@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::sink_results::SinkResult;
+use super::table_identity::TableProbes;
 
 /// The newest plan version of this build.
 pub const LATEST_VERSION: u32 = 5;
@@ -127,6 +128,8 @@ pub struct PlanInfo {
     pub source_tables: BTreeMap<String, String>,
     /// The uids of the sources whose snapshot replaces the contents of a sink, if they start without state.
     pub replacing_sources: BTreeSet<String>,
+    /// Asks the servers about the tables that the job scans or writes.
+    pub probes: TableProbes,
 }
 
 /// Identifies an operator's state independently of the query's spelling.

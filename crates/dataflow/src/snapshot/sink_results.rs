@@ -47,6 +47,10 @@ pub struct SinkResult {
     /// Why the sink cannot be backfilled, if it cannot.
     #[serde(skip)]
     pub obstacle: Option<String>,
+    /// The part of the query whose rows depend on more than the current contents of its inputs, and what a backfill
+    /// would lose or alter. `None` if a backfill reproduces the result.
+    #[serde(skip)]
+    pub irreproducible: Option<String>,
     /// The names of the tables that the query scans.
     #[serde(skip)]
     pub inputs: BTreeSet<String>,
