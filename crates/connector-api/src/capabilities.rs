@@ -5,7 +5,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_formats::options::Options;
+use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
+use streamkeeper_formats::options::{Options, TableUsage};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
@@ -33,6 +34,11 @@ pub type SampleFn = fn(&TableDescriptor, &[usize], &Options<'_>) -> OperatorResu
 /// Reads the columns and keys of a table from the external system. The result's options are those that the table
 /// needs besides its own, such as the delimiter of its files.
 pub type InferSchemaFn = fn(&TableDescriptor, &Options<'_>) -> Result<ExternalTable, ConnectorError>;
+
+/// Asks the server which table the options denote. The identity must survive restarts, `ALTER TABLE`, and the
+/// replacement of the table's contents. A scanned table's identity may change only if a source cannot continue from
+/// its stored position. Returns `None` if the server has nothing that stable.
+pub type IdentifyFn = fn(&TableDescriptor, TableUsage, &Options<'_>) -> OperatorResult<Option<TableIdentity>>;
 
 /// The optional features and the guarantees of a [`Connector`]. Start with [`Capabilities::new`], and set the
 /// fields that apply.
@@ -77,6 +83,8 @@ pub struct Capabilities {
     pub operational_options: &'static [&'static str],
     /// The option with a URL whose host and credentials are operational, but whose path selects the data.
     pub url_option: Option<&'static str>,
+    /// Identifies a table at its server when a job starts. Default: only its options identify it.
+    pub identify: Option<IdentifyFn>,
     /// How a backfill reads the table again. Default: it cannot.
     pub rereading: Option<Rereading>,
     /// Supplies the columns of a `CREATE TABLE` that declares none. Default: the table has no columns.
@@ -137,6 +145,7 @@ impl Capabilities {
             target_options: &[],
             operational_options: &[],
             url_option: None,
+            identify: None,
             rereading: None,
             infer_schema: None,
             sharing: None,

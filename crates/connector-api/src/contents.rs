@@ -13,7 +13,7 @@ use crate::table::{SinkRequest, TableDescriptor};
 
 /// Checks and truncates the contents of a table in an external system.
 pub trait TableContents: Send + Sync {
-    /// Whether the table has any rows.
+    /// Whether the table has any rows. A missing table has none.
     fn has_rows(&self) -> OperatorResult<bool>;
 
     /// Deletes all rows.

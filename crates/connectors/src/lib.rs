@@ -12,6 +12,7 @@
 //! All features are on by default. A table that needs a disabled feature fails with an error that names it.
 //!
 //! - [`table`]: the planner's entry point. Creates a source, a sink or a lookup source from a table definition
+//! - [`probe`]: asks a server about a table when a job starts
 //! - [`registry`]: the list of connectors; [`catalog`]: external catalogs
 //! - [`FileSource`], [`zookeeper`], `kafka`: typed sources and sinks for the DataStream API
 //!
@@ -37,6 +38,7 @@ mod iceberg;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 mod print;
+pub mod probe;
 mod rate_limit;
 pub mod registry;
 pub mod resnapshot;

@@ -24,6 +24,7 @@ pub fn resolve_jar(name: &str) -> ResolvedConnector {
     capabilities.statistics = None;
     capabilities.takes_snapshot = |_| false;
     capabilities.contents = None;
+    capabilities.identify = None;
     capabilities.rereading = None;
     capabilities.is_cdc = false;
     capabilities.is_remote = true;

@@ -33,6 +33,15 @@ pub enum OffsetQuery {
     Time(i64),
 }
 
+/// Whether a topic exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TopicStatus {
+    /// The cluster has no topic of this name.
+    Missing,
+    /// The topic exists. Its id is `None` if the brokers are older than 2.8.
+    Exists(Option<TopicId>),
+}
+
 /// The current metadata of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
@@ -67,6 +76,7 @@ pub struct Client {
     pub(crate) creates_topics: bool,
     addresses: BTreeMap<i32, String>,
     controller: i32,
+    cluster_id: Option<String>,
     connections: BTreeMap<i32, Connection>,
     /// The connection for requests that any broker can serve, usually to a bootstrap server.
     bootstrap_connection: Option<Connection>,
@@ -81,6 +91,7 @@ impl Client {
             creates_topics: false,
             addresses: BTreeMap::new(),
             controller: -1,
+            cluster_id: None,
             connections: BTreeMap::new(),
             bootstrap_connection: None,
             on_wait: Box::new(|reason| tracing::warn!("{reason}")),
@@ -177,7 +188,31 @@ impl Client {
 
         self.addresses = metadata.brokers.into_iter().collect();
         self.controller = metadata.controller;
+        self.cluster_id = metadata.cluster_id;
         Ok(metadata.topics)
+    }
+
+    /// The cluster's id, or `None` if the brokers do not report one.
+    ///
+    /// # Errors
+    /// If the request times out.
+    pub fn cluster_id(&mut self) -> Result<Option<String>, Error> {
+        self.with_retries(|client| client.topic_metadata(Some(&[])))?;
+        Ok(self.cluster_id.clone())
+    }
+
+    /// Looks up a topic, without waiting for it to be created.
+    ///
+    /// # Errors
+    /// If the client lacks the topic's `Describe` permission, or the request times out.
+    pub fn find_topic(&mut self, name: &str) -> Result<TopicStatus, Error> {
+        self.with_retries(|client| match client.topic_metadata(Some(&[name.to_owned()]))?.pop() {
+            Some(topic) if topic.code == Code::NONE => Ok(TopicStatus::Exists(topic.id)),
+            Some(topic) if topic.code != Code::UNKNOWN_TOPIC_OR_PARTITION => {
+                Err(Error::rejected(format!("describe topic '{name}'"), topic.code))
+            }
+            _ => Ok(TopicStatus::Missing),
+        })
     }
 
     /// Lists the partitions of these topics, including those without a leader. Waits for a topic that is

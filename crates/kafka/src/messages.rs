@@ -50,6 +50,8 @@ fn read_by_topic<T>(
 }
 
 pub(crate) struct Metadata {
+    /// The cluster id, or `None` if the broker does not report one.
+    pub(crate) cluster_id: Option<String>,
     /// The brokers' ids and addresses.
     pub(crate) brokers: Vec<(i32, String)>,
     /// The id of the broker that creates and deletes topics.
@@ -120,12 +122,10 @@ pub(crate) fn decode_metadata(response: &Response) -> Result<Metadata, Error> {
         reader.name(is_flexible)?; // Rack.
         Ok((id, if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }))
     })?;
-    if version >= 2 {
-        reader.name(is_flexible)?; // Cluster id.
-    }
+    let cluster_id = if version >= 2 { reader.name(is_flexible)?.map(str::to_owned) } else { None };
     let controller = reader.i32()?;
     let topics = reader.items(is_flexible, |reader| topic_metadata(reader, version))?;
-    Ok(Metadata { brokers, controller, topics })
+    Ok(Metadata { cluster_id, brokers, controller, topics })
 }
 
 fn topic_metadata(reader: &mut Reader<'_>, version: i16) -> Result<Topic, Error> {

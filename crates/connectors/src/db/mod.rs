@@ -5,11 +5,13 @@
 //! - [`cdc`]: what the two CDC connectors share
 //! - [`values`]: the conversions of values that both databases share
 //! - [`definition`]: a table's columns as SQL columns; [`references`]: the order of tables by their foreign keys
+//! - [`identity`]: identifies a table at its server
 //!
 //! The wire protocol clients are in [`streamkeeper_db_client`].
 
 mod cdc;
 mod definition;
+mod identity;
 pub(crate) mod jdbc;
 pub(crate) mod mysql;
 pub mod postgres;

@@ -3,13 +3,14 @@
 //!
 //! - `target`: computes a row's index and document id
 //! - `bulk`: buffers actions into a request; `response`: parses the outcome of each action
-//! - `contents`: deletes all documents of an index
+//! - `contents`: deletes all documents of an index; `identity`: identifies the cluster and the index
 //! - `errors`: classifies the server's errors
 //! - `sink`: sends requests, and retries until all actions are accepted
 
 mod bulk;
 mod contents;
 mod errors;
+mod identity;
 mod response;
 mod sink;
 mod target;
@@ -67,6 +68,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.operational_options =
         &["hosts", "ssl.*", "allow-insecure", "connection.*", "socket.timeout", "sink.*", "failure-handler"];
     capabilities.needs_every_change = false;
+    capabilities.identify = Some(identity::identify);
     capabilities.contents = Some(CONTENTS);
     capabilities.target_options = &["hosts", "index"];
     capabilities.moves_rows = moves_documents;

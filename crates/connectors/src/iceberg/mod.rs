@@ -3,7 +3,7 @@
 //! - [`streamkeeper_iceberg_format`]: the metadata formats (pure); [`definition`]: a new table from SQL
 //! - [`puffin`]: the file format of deletion vectors
 //! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
-//! - [`catalog`]: the catalogs, which track a table's current metadata
+//! - [`catalog`]: the catalogs, which track a table's current metadata; [`identity`]: identifies a table
 //! - [`statements`]: exposes such a catalog to SQL
 //! - [`read`], [`mod@write`]: the source and the sink; [`key_map`]: a spillable key map that both use
 //!
@@ -11,6 +11,7 @@
 
 mod catalog;
 mod definition;
+mod identity;
 mod key_map;
 mod puffin;
 mod read;
@@ -89,6 +90,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     });
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
+    capabilities.identify = Some(identity::identify);
     capabilities.statistics = Some(statistics);
     capabilities.time_travel_option = Some("as-of-timestamp");
     capabilities.read_back = |options| drop(options.remove("streaming"));

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::TopicPartition;
-use streamkeeper_kafka::client::{Client, OffsetQuery};
+use streamkeeper_kafka::client::{Client, OffsetQuery, TopicStatus};
 use streamkeeper_kafka::consumer::{Consumer, Event};
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::records::{ReadCommittedFilter, Record, batches};
@@ -28,6 +28,13 @@ const MAX_KEY_BYTES: usize = 256 << 20;
 /// The memory overhead of each key in [`StaleKeys`].
 const KEY_OVERHEAD_BYTES: usize = 48;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const BRIEF_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Shortens the retries of a client for which a user waits.
+pub(super) fn with_brief_retries(mut settings: Settings) -> Settings {
+    settings.patience = settings.patience.min(BRIEF_RETRY_TIMEOUT);
+    settings
+}
 
 /// The keys to delete, by partition.
 #[derive(Default)]
@@ -213,7 +220,9 @@ fn visit_batches(
 impl TableContents for TopicContents {
     /// Whether the topic has records, even if tombstones cover all their keys.
     fn has_rows(&self) -> OperatorResult<bool> {
-        Ok(!self.retained_offsets()?.is_empty())
+        let contents = Self::new(with_brief_retries(self.settings.clone()), self.topic.clone());
+        let status = contents.new_client().find_topic(&self.topic).map_err(to_operator_error)?;
+        Ok(status != TopicStatus::Missing && !contents.retained_offsets()?.is_empty())
     }
 
     fn truncate(&self) -> OperatorResult<()> {

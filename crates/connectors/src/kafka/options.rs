@@ -18,18 +18,19 @@ use streamkeeper_connector_api::table::{
 };
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::aws::AwsRole;
 use streamkeeper_files::logins::{process_credentials, role_credentials};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
-use streamkeeper_formats::options::Options;
-use streamkeeper_kafka::client::{Client, OffsetQuery};
+use streamkeeper_formats::options::{Options, TableUsage};
+use streamkeeper_kafka::client::{Client, OffsetQuery, TopicStatus};
 use streamkeeper_kafka::msk::{Query, RoleOptions};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
 
 use super::columns::{self, Columns, RecordPart};
-use super::contents::TopicContents;
+use super::contents::{TopicContents, with_brief_retries};
 use super::dead_letters::DeadLetterTopic;
 use super::inference::infer_schema;
 use super::metadata;
@@ -77,6 +78,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.infer_schema = Some(|table, options| {
         infer_schema(&client_settings(table, options)?, &parse_topics(table, options)?, options, false)
     });
+    capabilities.identify = Some(identify);
     capabilities.redelivers_changes = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
@@ -108,6 +110,7 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     capabilities.infer_schema = Some(|table, options| {
         infer_schema(&client_settings(table, options)?, &parse_topics(table, options)?, options, true)
     });
+    capabilities.identify = Some(identify);
     capabilities.contents = Some(UPSERT_CONTENTS);
     capabilities.read_back = read_to_end;
     capabilities.target_options = CAPABILITIES.target_options;
@@ -282,6 +285,31 @@ fn parse_topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics
         }
         (None, None) => options.required("topic").map(|_| Topics::Names(Vec::new())),
     }
+}
+
+/// Identifies the cluster and the topics. Only a sink's topic has an id, because a source continues in a recreated
+/// topic.
+fn identify(
+    table: &TableDescriptor,
+    usage: TableUsage,
+    options: &Options<'_>,
+) -> OperatorResult<Option<TableIdentity>> {
+    let settings = client_settings(table, options).map_err(OperatorError::fatal)?;
+    let name = match parse_topics(table, options).map_err(OperatorError::fatal)? {
+        Topics::Names(names) => Vec::from_iter(BTreeSet::from_iter(names)).join(";"),
+        Topics::Pattern(pattern) => pattern.as_str().to_owned(),
+    };
+
+    let mut client = Client::new(with_brief_retries(settings));
+    let Some(cluster_id) = client.cluster_id().map_err(super::to_operator_error)? else { return Ok(None) };
+    let mut identity = TableIdentity { server: format!("kafka:{cluster_id}"), name, id: None };
+    if usage == TableUsage::Sink
+        && let TopicStatus::Exists(id) =
+            client.find_topic(&identity.name).map_err(super::to_operator_error)?
+    {
+        identity.id = id.map(|id| format!("{:032x}", id.0));
+    }
+    Ok(Some(identity))
 }
 
 /// Describes the records that retention or compaction may have deleted. Compaction does not alter an upsert table.

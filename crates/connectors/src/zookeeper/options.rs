@@ -12,18 +12,20 @@ use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::lookup::LookupSource;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, secret, text};
 use streamkeeper_formats::format::Format;
-use streamkeeper_formats::options::Options;
+use streamkeeper_formats::options::{Options, TableUsage};
 use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_tls::Secret;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zk_client::client::{Login, Security};
 use streamkeeper_zk_client::config::ClientSettings;
-use streamkeeper_zookeeper::Options as SessionOptions;
+use streamkeeper_zookeeper::{Options as SessionOptions, ZooKeeper, block_on};
 
-use crate::zookeeper::commit::OnConflict;
+use crate::zookeeper::commit::{OnConflict, to_operator_error};
 use crate::zookeeper::mirror::Limits;
 use crate::zookeeper::rows::{Cell, Metadata, TableSource, metadata_type};
 use crate::zookeeper::sink::{SinkOptions, ZooKeeperSink};
@@ -56,6 +58,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.snapshot_option = Some(SNAPSHOT);
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
+    capabilities.identify = Some(identify);
     capabilities.contents = Some(CONTENTS);
     capabilities.target_options = &[QUORUM, "path"];
     capabilities
@@ -240,6 +243,35 @@ fn metadata_cell(table: &TableDescriptor, column: &MetadataColumn) -> Result<(Fi
         return Err(invalid(format!("its type is {}, not {}", metadata.kind(), column.data_type)));
     }
     Ok((Field::new(column.name.clone(), column.data_type.clone()), Cell::Metadata(metadata)))
+}
+
+/// Identifies a sink's table by the creation of the znode that holds its rows, because an ensemble has no id. A
+/// source has no identity: it compares its state with the znodes of any ensemble.
+fn identify(
+    table: &TableDescriptor,
+    usage: TableUsage,
+    options: &Options<'_>,
+) -> OperatorResult<Option<TableIdentity>> {
+    let ZooKeeperTableConfig { session, root, mode, .. } =
+        ZooKeeperTableConfig::from_options(table, options).map_err(OperatorError::fatal)?;
+    if usage != TableUsage::Sink || session.quorum.is_empty() {
+        return Ok(None);
+    }
+
+    // In the mode `node`, the sink itself deletes and creates the znode at `path`.
+    let (parent, child) = match root.rsplit_once('/') {
+        Some((parent, child)) if mode == Mode::Node => (if parent.is_empty() { "/" } else { parent }, child),
+        _ => (root.as_str(), ""),
+    };
+    // Until the sink creates the znode, only the quorum distinguishes it.
+    let name = format!("{}{root}", session.quorum);
+    let zookeeper = ZooKeeper::open(session).map_err(to_operator_error)?;
+    let id = match block_on(zookeeper.exists(parent)).map_err(to_operator_error)? {
+        // The root znode is alike in all ensembles.
+        Some(stat) if stat.ctime == 0 => return Ok(None),
+        stat => stat.map(|stat| format!("{:x}@{}/{child}", stat.czxid, stat.ctime)),
+    };
+    Ok(Some(TableIdentity { server: "zookeeper".to_owned(), name, id }))
 }
 
 /// Creates the source of a table.

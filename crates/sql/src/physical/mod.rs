@@ -23,5 +23,6 @@ pub mod named_keys;
 mod narrower_layout;
 pub(crate) mod node;
 mod pacing;
+pub(crate) mod probes;
 pub(crate) mod sink_results;
 pub mod watermark;

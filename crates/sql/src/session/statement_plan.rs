@@ -16,7 +16,7 @@ use crate::optimizer::generations::OptimizedGenerations;
 use crate::optimizer::{OptimizedJob, Purpose, optimize_for_inspection};
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::lower::lower;
-use crate::physical::sink_results;
+use crate::physical::{probes, sink_results};
 use crate::planner_config::PlannerConfig;
 
 /// A statement at each stage of its planning.
@@ -57,6 +57,7 @@ impl Session {
         let mut physical = lower(&generations, graph, &ctx)?;
         let (bound, mut optimized) = generations.flatten();
         physical.info.results = sink_results::describe(&inserts, &optimized, &physical, ctx.time_zone);
+        physical.info.probes = probes::of_job(&optimized);
 
         if let Some(warning) = truncation::warning(&mut optimized.queries) {
             self.planner_warnings.add(warning);

@@ -13,13 +13,22 @@ use super::database::JdbcTable;
 use super::dialect::{Dialect, JdbcWriteTarget, Session};
 use crate::db::DatabaseError;
 
+/// The SQLSTATEs with which PostgreSQL and MySQL report a missing table.
+const MISSING_TABLE_STATES: [&str; 2] = ["42P01", "42S02"];
+
 /// Numbers the staging tables, because several share a connection.
 static STAGING_TABLE_COUNT: AtomicU64 = AtomicU64::new(0);
 
 impl TableContents for JdbcTable {
     fn has_rows(&self) -> OperatorResult<bool> {
-        let rows = self.connect()?.query(&format!("SELECT 1 FROM {} LIMIT 1", self.table));
-        Ok(!rows.map_err(|error| self.operation_error("cannot read", error))?.is_empty())
+        // A replica may lag behind the server that a sink writes to.
+        let mut session =
+            self.connect_to_write().map_err(|error| self.operation_error("cannot connect", error))?;
+        match session.query(&format!("SELECT 1 FROM {} LIMIT 1", self.table)) {
+            Ok(rows) => Ok(!rows.is_empty()),
+            Err(error) if MISSING_TABLE_STATES.iter().any(|state| error.is(state)) => Ok(false),
+            Err(error) => Err(self.operation_error("cannot read", error)),
+        }
     }
 
     fn truncate(&self) -> OperatorResult<()> {

@@ -49,9 +49,11 @@ use streamkeeper_connector_api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor,
 };
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
-use streamkeeper_formats::options::Options;
+use streamkeeper_formats::options::{Options, TableUsage};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
@@ -61,6 +63,7 @@ use self::scan_partitions::ScanPartitioning;
 use self::sink::{CASCADE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
 use crate::db::definition::{Vendor, common_definition};
+use crate::db::identity::{mysql_table, postgres_table};
 use crate::db::values::LEGACY_CONVERSIONS;
 use crate::upsert::merging_updates;
 
@@ -90,6 +93,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     ];
     capabilities.rereading = Some(Rereading::ALWAYS);
     capabilities.infer_schema = Some(infer_schema);
+    capabilities.identify = Some(identify);
     capabilities.url_option = Some("url");
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
@@ -162,6 +166,26 @@ fn infer_schema(table: &TableDescriptor, options: &Options<'_>) -> Result<Extern
         common_definition(vendor, std::slice::from_ref(&database.table), |query| session.query(query))
     });
     definition.map_err(|failure| ConnectorError::invalid(failure.during(&database.redacted_url).to_string()))
+}
+
+fn identify(
+    table: &TableDescriptor,
+    usage: TableUsage,
+    options: &Options<'_>,
+) -> OperatorResult<Option<TableIdentity>> {
+    let database = JdbcTable::from_options(table, options).map_err(OperatorError::fatal)?;
+    let identify_table = match Vendor::of_url(&database.redacted_url) {
+        Vendor::Postgres => postgres_table,
+        Vendor::MySql if usage == TableUsage::Sink => mysql_table,
+        // A scan can continue on a replica, which has another UUID.
+        Vendor::MySql => return Ok(None),
+    };
+
+    let parts = Vec::from_iter(options.required("table-name").map_err(OperatorError::fatal)?.split('.'));
+    let session =
+        if usage == TableUsage::Sink { database.connect_to_write() } else { database.dialect.connect() };
+    let identity = session.and_then(|mut session| identify_table(&mut |query| session.query(query), &parts));
+    identity.map(Some).map_err(|error| database.operation_error("cannot identify it", error))
 }
 
 fn table_source(

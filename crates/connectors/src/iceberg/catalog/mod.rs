@@ -217,7 +217,7 @@ pub(super) trait Catalog: Send + Sync {
 }
 
 /// The option `warehouse` as an absolute location, without a trailing slash.
-fn warehouse(options: &OptionMap, base_dir: &Path) -> Result<Option<String>, String> {
+pub(super) fn warehouse(options: &OptionMap, base_dir: &Path) -> Result<Option<String>, String> {
     let Some(given) = options.get("warehouse").filter(|given| !given.is_empty()) else { return Ok(None) };
     if given.contains(":/") {
         return Ok(Some(given.trim_end_matches('/').to_owned()));

@@ -2,12 +2,17 @@
 //! meaningless on another server.
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::options::{Options, TableUsage};
 
 use super::Settings;
+use super::catalog_query::literal_name;
 use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::Progress;
-use crate::db::cdc::RESNAPSHOT;
+use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
+use crate::db::identity::{postgres_database, postgres_table};
 use crate::db::postgres::client::Connection;
 
 /// The oldest supported PostgreSQL version.
@@ -102,6 +107,37 @@ impl Settings {
         let history = history.map_err(self.operation_error("cannot query the timeline history"))?;
         Ok(history.first().and_then(|row| timeline_end(before, row.get(1)?.as_deref()?)))
     }
+}
+
+/// Identifies the captured table, or the database and the patterns of several.
+pub(super) fn identify_table(
+    table: &TableDescriptor,
+    _: TableUsage,
+    options: &Options<'_>,
+) -> OperatorResult<Option<TableIdentity>> {
+    let address = super::address(&table.name, options).map_err(OperatorError::fatal)?;
+    let schema_pattern = options.required("schema-name").map_err(OperatorError::fatal)?;
+    let table_pattern = options.required("table-name").map_err(OperatorError::fatal)?;
+    let divergence = DivergenceMode::from_options(options).map_err(OperatorError::fatal)?;
+
+    let identity = Connection::open(&address).and_then(|mut connection| {
+        let mut query = |statement: &str| connection.query(statement);
+        match (literal_name(schema_pattern), literal_name(table_pattern)) {
+            (Some(schema), Some(table)) => postgres_table(&mut query, &[schema.as_str(), table.as_str()]),
+            _ => {
+                let name = format!("{schema_pattern}.{table_pattern}");
+                Ok(TableIdentity { server: postgres_database(&mut query)?, name, id: None })
+            }
+        }
+    });
+    let mut identity = identity
+        .map_err(|error| error.during(format_args!("{}: cannot identify the table", address.place())))?;
+
+    // A job that survives a divergence continues in the same WAL after its table was replaced.
+    if divergence.is_some_and(|mode| mode != DivergenceMode::Fail) {
+        identity.id = None;
+    }
+    Ok(Some(identity))
 }
 
 /// Finds the end of a timeline in a history file, whose lines have a timeline id, an LSN and a reason.

@@ -6,7 +6,7 @@
 //!
 //! - `reader`: the entry point; `attempt`: one run of it; `follow`: reads the snapshots, and then the WAL
 //! - `start`: starts new members; `setup`: checks the tables and their `columns`; `publication`, `slot`,
-//!   `temporary_slot`: create these; `identity`: detects a different server
+//!   `temporary_slot`: create these; `identity`: detects a different server or table
 //! - `progress`: a member's checkpointed position; `shared_progress`: that of all members
 //! - `catalog`: the checkpointed table definitions; `catalog_query`, `catalog_watch`: read the current ones;
 //!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
@@ -120,6 +120,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
     capabilities.infer_schema = Some(inference::infer_schema);
+    capabilities.identify = Some(identity::identify_table);
     capabilities.is_cdc = true;
     capabilities.reset_position = resnapshot::drop_slot;
     capabilities.resumes_without_old_rows = true;
