@@ -32,7 +32,7 @@ pub enum GcVerdict {
 pub struct GcFinding {
     /// The checkpoint's lineage.
     pub lineage: String,
-    /// The checkpoint's id.
+    /// The checkpoint's id, or 0 for the files of a retained undo log.
     pub checkpoint: u64,
     /// A job that uses the lineage; empty if none is known.
     pub job: String,

@@ -117,7 +117,24 @@ pub fn find_by<E: From<Error>>(
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
     let mut findings = decide::decide(&found, &claims, &options.lineages, now);
     expired::classify(&mut findings);
+    for directory in &directories {
+        let garbage = undo_log::find_garbage(directory).map_err(|reason| gc_error(directory, reason))?;
+        findings.extend(garbage.into_iter().map(unneeded_undo_log));
+    }
     Ok(findings)
+}
+
+fn unneeded_undo_log(garbage: undo_log::Garbage) -> GcFinding {
+    GcFinding {
+        lineage: garbage.lineage,
+        checkpoint: 0,
+        job: String::new(),
+        path: garbage.directory,
+        files: garbage.files,
+        bytes: garbage.bytes,
+        verdict: GcVerdict::Orphan,
+        reason: "an undo log that no savepoint needs".to_owned(),
+    }
 }
 
 /// Deletes the unreferenced files of the orphaned checkpoints among the results of [`find`]. Returns each

@@ -182,6 +182,7 @@ impl OperatorContext {
             target: target.to_owned(),
             key_groups: self.key_groups.clone(),
             max_parallelism: self.max_parallelism,
+            clock: Arc::clone(&self.clock),
         };
         undo_logs.open(scope).map(Some)
     }

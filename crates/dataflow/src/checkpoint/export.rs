@@ -9,27 +9,27 @@ use super::import::copy_checkpoint;
 use super::location::CheckpointLocation;
 use super::savepoint;
 use super::storage::CheckpointStorage;
-use super::undo_log::CONFIRMATION_KEY;
+use super::undo_log::RestorePoint;
 use crate::base::error::Error;
 use crate::data::element::BarrierKind;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::SnapshotFn;
 
-/// Writes the checkpoint at `from` as a savepoint in the new directory `to`.
+/// Writes the checkpoint at `from` as a savepoint in the new directory `to`. `ends_job` is false if the job
+/// continues from the checkpoint.
 ///
 /// # Errors
 /// When the checkpoint cannot be read, or the savepoint cannot be written. No savepoint is left then.
-pub fn export(from: &CheckpointLocation, to: &Path) -> Result<(), Error> {
+pub fn export(from: &CheckpointLocation, to: &Path, ends_job: bool) -> Result<(), Error> {
     let target = CheckpointStorage::savepoint(to)?;
     let written = copy_checkpoint(&target, from).and_then(|mut manifest| {
         if let Err(error) =
-            CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_history(&manifest)
+            CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_log(&manifest, to)
         {
             tracing::warn!("cannot retain the undo log that follows the savepoint: {error}");
         }
 
-        // This savepoint carries its own undo log, so it can be resumed without a history.
-        manifest.names.remove(CONFIRMATION_KEY);
+        RestorePoint::set_outlived(&mut manifest, !ends_job);
         target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
     });
     if written.is_err() {

@@ -3,7 +3,7 @@
 //! The job writes a checkpoint into its own lineage that either refers to the savepoint's state or owns the
 //! checkpoint's state. It is then restored like any other checkpoint.
 //!
-//! Invariant: the source is read-only unless it is claimed. A source checkpoint may be deleted as soon as the
+//! Invariant: the source only gains marks, unless it is claimed. A source checkpoint may be deleted as soon as the
 //! job has started, since the job that wrote it may keep running and replace it. A savepoint must remain
 //! until the job has completed a checkpoint.
 
@@ -68,6 +68,7 @@ fn from_savepoint(
     let path = disk::canonical(path)
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
+    savepoint::exempt_from_expiry(&path);
     savepoint::make_paths_absolute(&mut manifest, &path);
     storage.import_undo_log(&path, manifest.checkpoint)?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })

@@ -3,16 +3,29 @@
 //! A savepoint is one directory with a manifest and the state files, which the manifest refers to by relative
 //! path, so the directory can be moved and copied. It is complete once its manifest exists; a directory
 //! without one belongs to an aborted savepoint. [`import`](super::import) starts a job from a savepoint.
+//!
+//! Only the savepoint of an upgrade expires: the job's next upgrade deletes it, unless a run has imported it. Its
+//! name identifies it, so a renamed one is the user's.
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_files::disk;
-use streamkeeper_files::path::is_absolute;
+use streamkeeper_files::path::{is_absolute, is_remote};
 
+use super::location::checkpoint_read_error;
 use super::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint, is_written_by};
+use super::undo_log::{RestorePoint, START_MARK_FILE, prune_archive};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::snapshot::manifest::Manifest;
+
+/// The end of the name of an upgrade's savepoint.
+pub const UPGRADE_SUFFIX: &str = "-upgrade";
+
+/// The empty file in an upgrade's savepoint that shows that a job may refer to its state.
+const IMPORT_MARK_FILE: &str = "_imported";
 
 /// Whether `path` is the directory of a complete savepoint.
 pub fn is_savepoint(path: &Path) -> bool {
@@ -21,8 +34,61 @@ pub fn is_savepoint(path: &Path) -> bool {
 
 /// Like [`is_savepoint`], but reports a failure of the object store.
 pub(super) fn try_is_savepoint(path: &Path) -> std::io::Result<bool> {
-    let is_checkpoint = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("chk-"));
-    Ok(!is_checkpoint && disk::try_is_file(&path.join(MANIFEST_FILE))?)
+    Ok(!is_checkpoint_directory(path) && disk::try_is_file(&path.join(MANIFEST_FILE))?)
+}
+
+pub(super) fn is_checkpoint_directory(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("chk-"))
+}
+
+pub(super) fn is_taken_by_upgrade(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().ends_with(UPGRADE_SUFFIX))
+}
+
+/// Leaves an empty file in the directory of a savepoint or checkpoint.
+pub(super) fn write_mark(directory: &Path, name: &str) -> io::Result<()> {
+    let path = directory.join(name);
+    if is_remote(&path) {
+        return disk::write_object(&path, Vec::new(), true).map(drop);
+    }
+    File::create(path)?.sync_all()?;
+    File::open(directory)?.sync_all()
+}
+
+/// Keeps later upgrades from deleting a savepoint that is being imported.
+pub(super) fn exempt_from_expiry(path: &Path) {
+    if is_taken_by_upgrade(path)
+        && let Err(error) = write_mark(path, IMPORT_MARK_FILE)
+    {
+        tracing::warn!("the next upgrade of its job will delete the savepoint {}: {error}", path.display());
+    }
+}
+
+/// Deletes the savepoints beside `newest` that earlier upgrades of its job have taken.
+///
+/// # Errors
+/// When a savepoint cannot be listed or deleted.
+pub fn expire_earlier_upgrades(newest: &Path) -> Result<(), Error> {
+    let fail = |error: io::Error| checkpoint_read_error(newest, &error);
+    let Some(directory) = newest.parent() else { return Ok(()) };
+    // The names of a job's savepoints differ only in a random part before the suffix.
+    let name = newest.file_name().unwrap_or_default().to_string_lossy();
+    let Some((prefix, _)) = name.strip_suffix(UPGRADE_SUFFIX).and_then(|name| name.rsplit_once('-')) else {
+        return Ok(());
+    };
+
+    let lineage = read(newest)?.lineage;
+    for (other, _) in disk::list(directory).map_err(fail)? {
+        let path = directory.join(&other);
+        let is_candidate = other != name && other.starts_with(prefix) && is_taken_by_upgrade(&path);
+        if is_candidate
+            && read(&path).is_ok_and(|manifest| manifest.lineage == lineage)
+            && !disk::try_is_file(&path.join(IMPORT_MARK_FILE)).map_err(fail)?
+        {
+            dispose(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads the manifest of a savepoint.
@@ -78,17 +144,21 @@ pub(crate) fn storage(savepoint: &str) -> Result<CheckpointStorage, Error> {
     CheckpointStorage::savepoint(Path::new(savepoint))
 }
 
-/// Deletes a savepoint, starting with its manifest. Its directory remains if it contains other files.
+/// Deletes a savepoint, starting with its manifest, and the undo log that an ended job retains for it. Its
+/// directory remains if it contains other files.
 ///
 /// # Errors
 /// When `path` is not a savepoint, or cannot be removed.
 pub fn dispose(path: &Path) -> Result<(), Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
-    read(path)?;
+    let manifest = read(path)?;
     if matches!(try_is_savepoint(path), Ok(false)) {
         return Err(fail("it is not a savepoint but a checkpoint, which its job may still need".into()));
     }
     disk::remove_file(&path.join(MANIFEST_FILE)).map_err(|e| fail(e.to_string()))?;
+    if let Some(directory) = RestorePoint::of(&manifest).directory {
+        prune_archive(&directory, &manifest.lineage);
+    }
     remove_state(path).map_err(|e| fail(e.to_string()))
 }
 
@@ -127,7 +197,9 @@ fn remove_state(path: &Path) -> std::io::Result<()> {
         Err(e) => return Err(e),
     };
     super::undo_log::discard(path)?;
-    let names = entries.into_iter().map(|(name, _)| name).filter(|name| name.starts_with("state-"));
+    let is_own =
+        |name: &str| name.starts_with("state-") || [START_MARK_FILE, IMPORT_MARK_FILE].contains(&name);
+    let names = entries.into_iter().map(|(name, _)| name).filter(|name| is_own(name));
     disk::remove_files(&names.map(|name| path.join(name)).collect::<Vec<_>>())?;
     // Ignore the error, so that a directory with unrelated files remains.
     let _ = disk::remove_directory(path);

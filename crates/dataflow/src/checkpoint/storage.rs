@@ -59,7 +59,7 @@ pub struct CheckpointStorage {
     /// Whether requests may run on other threads. A simulation is single-threaded.
     pub(super) has_threads: bool,
     pub(super) ownership: Ownership,
-    lineage: String,
+    pub(super) lineage: String,
     /// Whether checkpoints outlive the process.
     pub(super) durable: bool,
     /// Whether the storage holds a single savepoint instead of a lineage.
@@ -180,12 +180,6 @@ impl CheckpointStorage {
             local: self.local.clone(),
             ..storage
         })
-    }
-
-    /// A handle of another lineage in the same directory.
-    pub(super) fn of_lineage(&self, lineage: &str) -> Result<Self, Error> {
-        let location = FilePath::new(&self.location).with_file_name(lineage).display().to_string();
-        Ok(Self { location, lineage: lineage.to_owned(), local: None, ..self.with_own_runtime()? })
     }
 
     /// Enables local recovery: written state is also copied to `directory`, and a restore reads the copy if

@@ -28,20 +28,16 @@ impl StaleSinkPolicy {
     }
 
     /// Whether a warning about the sink is enough.
-    pub fn accepts(self, sink: &StaleSink) -> bool {
-        self == Self::Warn || (self == Self::Auto && !sink.cause.has_known_writes())
+    pub fn accepts(self, _: &StaleSink) -> bool {
+        self == Self::Warn
     }
 
     /// The error for a rejected restore. It ends with `backfill_advice` if the sinks can be backfilled.
     pub fn rejection(sinks: &[StaleSink], backfill_advice: &str) -> String {
         let problems = Vec::from_iter(sinks.iter().map(ToString::to_string)).join("; ");
-        let backfill = match sinks.iter().find_map(|sink| sink.obstacle.as_ref()) {
-            Some(obstacle) => format!(". A backfill is impossible: {obstacle}"),
-            None => backfill_advice.to_owned(),
-        };
         format!(
             "{problems}. Resume the job's latest run instead, run it without state into an empty table, \
-             or set '{STALE_SINKS}' to WARN to accept this{backfill}"
+             or set '{STALE_SINKS}' to WARN to accept this{backfill_advice}"
         )
     }
 }

@@ -38,9 +38,9 @@ pub struct SinkResult {
     /// Whether the sink is an external table that is written by key, so that no restore rolls it back.
     #[serde(skip)]
     pub is_upserted: bool,
-    /// Whether a replay can omit a key that an earlier run has written.
+    /// Whether the undo log reverts all writes since any state, even if the replay gets other input.
     #[serde(skip)]
-    pub replay_can_skip_keys: bool,
+    pub has_complete_undo_log: bool,
     /// The target of each INSERT's undo log. Empty if the sink needs none.
     #[serde(skip)]
     pub undo_targets: Vec<String>,

@@ -3,6 +3,7 @@
 //! Invariant: applying the records after a barrier from the newest to the oldest leaves each logged key with
 //! its row at that barrier. The changes are emitted in their order.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arrow::array::{Int8Array, RecordBatch, UInt32Array};
@@ -12,8 +13,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
-use streamkeeper_dataflow::data::batch::{Batch, Rows};
-use streamkeeper_dataflow::snapshot::undo_log::UndoLog;
+use streamkeeper_dataflow::data::batch::Rows;
+use streamkeeper_dataflow::snapshot::undo_log::{LogPosition, UndoLog};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::spec::{UndoScope, WriteAheadSpec};
@@ -22,15 +23,6 @@ use crate::change_buffer::{is_retraction, split_kinds};
 use crate::join::key_types;
 use crate::keys::{GroupTable, key_columns};
 use crate::upserts::without_old_rows;
-
-/// After an append for [`BUSY_ROWS`] or more, the next one waits this multiple of its duration. A busy task
-/// then spends at most a fifth of its time on small appends.
-const BUSY_PAUSE_FACTOR: Timestamp = 4;
-const BUSY_ROWS: usize = 256;
-
-/// Limits the rate of requests to the storage, and so the number of segments.
-const MIN_PAUSE_MS: Timestamp = 50;
-const MAX_PAUSE_MS: Timestamp = 1_000;
 
 /// Waiting changes of this size end the pause.
 const MAX_WAITING_BYTES: usize = 8 << 20;
@@ -47,6 +39,14 @@ pub(super) fn changes_for_sink(spec: &WriteAheadSpec, batch: RecordBatch) -> Ope
     without_old_rows(&batch, kinds)
 }
 
+/// Changes that are emitted once the log is durable up to `position`.
+struct WaitingChanges {
+    position: LogPosition,
+    changes: RecordBatch,
+    /// The size of the changes and of their inverses.
+    bytes: usize,
+}
+
 /// Appends to an undo log with group commit.
 pub(super) struct LogWriter {
     spec: WriteAheadSpec,
@@ -58,12 +58,8 @@ pub(super) struct LogWriter {
     logged_keys: GroupTable,
     /// Indexed by the ids of `logged_keys`. False until the key's first change is seen.
     is_logged: Vec<bool>,
-    /// The parts of the next record. The rows of each part are in reverse order.
-    inverses: Vec<RecordBatch>,
-    waiting: Vec<RecordBatch>,
+    waiting: VecDeque<WaitingChanges>,
     waiting_bytes: usize,
-    /// The end of the pause after the last append, in monotonic time.
-    pause_ends_ms: Timestamp,
     /// When the waiting changes are due, in processing time.
     append_at: Option<Timestamp>,
 }
@@ -79,10 +75,8 @@ impl LogWriter {
             schema: changelog_schema(&spec.columns, true),
             logged_keys: GroupTable::new(&key_types(&spec.columns, &spec.primary_key))?,
             is_logged: Vec::new(),
-            inverses: Vec::new(),
-            waiting: Vec::new(),
+            waiting: VecDeque::new(),
             waiting_bytes: 0,
-            pause_ends_ms: clock.steady_ms(),
             append_at: None,
             spec,
             scope,
@@ -107,45 +101,58 @@ impl LogWriter {
     ) -> OperatorResult<()> {
         let (rows, kinds) = split_kinds(&batch, "an upsert sink")?;
         let to_undo = self.changes_to_undo(&rows, kinds)?;
-        if !to_undo.is_empty() {
-            let inverse = self.invert(&rows, kinds, to_undo)?;
-            self.waiting_bytes += inverse.num_bytes();
-            self.inverses.push(inverse);
-        }
+        let inverses = if to_undo.is_empty() { None } else { Some(self.invert(&rows, kinds, to_undo)?) };
 
         let changes = changes_for_sink(&self.spec, batch)?;
-        if self.inverses.is_empty() {
-            return out.emit(changes);
-        }
-        self.waiting_bytes += changes.num_bytes();
-        self.waiting.push(changes);
+        let bytes = changes.num_bytes() + inverses.as_ref().map_or(0, Rows::num_bytes);
+        let position = match (inverses, self.waiting.back()) {
+            (Some(inverses), _) => self.log.stage(inverses, changes.num_rows()),
+            (None, Some(previous)) => previous.position,
+            (None, None) => return out.emit(changes),
+        };
+        self.waiting.push_back(WaitingChanges { position, changes, bytes });
+        self.waiting_bytes += bytes;
 
-        let pause_left_ms = self.pause_ends_ms - self.clock.steady_ms();
-        if pause_left_ms <= 0 || self.waiting_bytes >= MAX_WAITING_BYTES {
+        if self.waiting_bytes >= MAX_WAITING_BYTES {
             return self.flush(out);
         }
-        self.append_at.get_or_insert(self.clock.now_ms() + pause_left_ms);
+        let now_ms = self.clock.now_ms();
+        if *self.append_at.get_or_insert_with(|| now_ms + self.log.pause_left_ms()) <= now_ms {
+            return self.emit_oldest(out);
+        }
         Ok(())
     }
 
-    /// Appends the next record, and emits the changes that have waited for it.
-    pub(super) fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        if self.inverses.is_empty() {
-            return Ok(());
+    /// Emits at least the oldest waiting changes. If another subtask has written their record, the newer ones wait
+    /// for the next append.
+    pub(super) fn emit_oldest(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        match self.waiting.front() {
+            Some(oldest) => self.emit_through(oldest.position, out),
+            None => Ok(()),
         }
-        let mut record = Vec::new();
-        RecordBatch::concat(self.inverses.drain(..).rev().collect())?.encode(&mut record)?;
+    }
 
-        let started_ms = self.clock.steady_ms();
-        self.log.append(&record)?;
-        let ended_ms = self.clock.steady_ms();
-        let is_busy = self.waiting.iter().map(RecordBatch::num_rows).sum::<usize>() >= BUSY_ROWS;
-        let pause_ms = if is_busy { BUSY_PAUSE_FACTOR * (ended_ms - started_ms) } else { 0 };
-        self.pause_ends_ms = ended_ms + pause_ms.clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);
+    /// Emits all waiting changes, after an append if they need one.
+    pub(super) fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        match self.waiting.back() {
+            Some(newest) => self.emit_through(newest.position, out),
+            None => Ok(()),
+        }
+    }
 
-        self.append_at = None;
-        self.waiting_bytes = 0;
-        self.waiting.drain(..).try_for_each(|changes| out.emit(changes))
+    fn emit_through(
+        &mut self,
+        position: LogPosition,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let durable = self.log.sync(position)?;
+        let count = self.waiting.partition_point(|waiting| waiting.position <= durable);
+        self.append_at = (count < self.waiting.len()).then(|| self.clock.now_ms() + self.log.pause_left_ms());
+        for waiting in self.waiting.drain(..count) {
+            self.waiting_bytes -= waiting.bytes;
+            out.emit(waiting.changes)?;
+        }
+        Ok(())
     }
 
     pub(super) fn on_barrier(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {

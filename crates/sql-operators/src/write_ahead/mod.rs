@@ -179,8 +179,8 @@ impl Operator<RecordBatch, RecordBatch> for WriteAhead {
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.log.as_ref().and_then(LogWriter::append_at).is_some_and(|due| due <= now) {
-            self.flush(out)?;
+        if let Some(log) = self.log.as_mut().filter(|log| log.append_at().is_some_and(|due| due <= now)) {
+            log.emit_oldest(out)?;
         }
         if !self.is_waiting_for_replay() || self.replay_timer.expires(now) {
             self.repair_step(out)?;

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_diagnostics::secret::names_secret;
 use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
+use streamkeeper_sql_operators::write_ahead::UndoScope;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::{fingerprint, list, quoted, table_text};
-use streamkeeper_sql_planner::plan::replay::is_replay_safe;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::zone::Zone;
 
+use super::added_columns::is_cdc;
 use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
 use super::lineage::{Lineage, table_definition, type_text};
@@ -60,6 +61,7 @@ pub(crate) fn describe(
         let mut context = BTreeSet::from([format!("zone {zone}")]);
         let mut optimized_form = Vec::new();
         let mut undo_targets = Vec::new();
+        let mut has_complete_undo_log = true;
         for at in positions {
             let (sink, delivery) = &job.sinks[at];
             context.extend(settings(&sink.plan, &job.config));
@@ -68,7 +70,7 @@ pub(crate) fn describe(
             result.is_append_only &= is_append_only(sink, delivery);
             result.is_upserted |= matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract)
                 && !is_append_only(sink, delivery);
-            result.replay_can_skip_keys |= replay_can_skip_keys(sink, delivery, &job.config);
+            has_complete_undo_log &= logs_all_writes(sink, physical, physical.outputs[at].node);
             result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
             result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));
             undo_targets.push(undo_target(sink));
@@ -78,7 +80,7 @@ pub(crate) fn describe(
 
         if result.operators.iter().any(|uid| logging_operators.contains(uid)) {
             result.undo_targets = undo_targets;
-            result.replay_can_skip_keys = true;
+            result.has_complete_undo_log = has_complete_undo_log;
         }
 
         let mut bound_form = Vec::new();
@@ -161,13 +163,16 @@ fn is_append_only(sink: &SinkPlan, delivery: &Delivery) -> bool {
     }
 }
 
-fn replay_can_skip_keys(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> bool {
-    if !is_changelog(&sink.plan) {
-        return false;
+/// Whether the undo log upstream of the `writer` reverts the INSERT's writes, whatever the replay reads.
+fn logs_all_writes(sink: &SinkPlan, physical: &PhysicalPlan, writer: NodeId) -> bool {
+    let upstream = |id: &NodeId| physical.nodes[*id].inputs.first().map(|edge| edge.from);
+    let mut nodes = std::iter::successors(Some(writer), upstream).map(|id| &physical.nodes[id]);
+    match nodes.find(|node| node.kind == OperatorKind::WriteAhead).and_then(|node| node.undo_scope) {
+        Some(UndoScope::AllChanges) => true,
+        // The replay must repeat the updates. A user can remove a file or a message, but no part of a database's log.
+        Some(UndoScope::Inserts) => tables(&sink.plan).into_iter().all(is_cdc),
+        None => false,
     }
-    // A compacted topic or a repeated snapshot omits a row that was inserted and deleted.
-    let reads_changelog = tables(&sink.plan).into_iter().any(Table::is_changelog);
-    reads_changelog || config.mini_batch == Some(true) || !is_replay_safe(&sink.plan, &delivery.key)
 }
 
 /// Why a backfill cannot give the sink its query's result.

@@ -12,7 +12,7 @@ use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::checkpoint::undo_log::{StaleCause, StaleSink, find_stale_sinks};
+use streamkeeper_dataflow::checkpoint::undo_log::{StaleSink, find_stale_sinks};
 use streamkeeper_dataflow::config::{
     JobSettings, RECOVERY_PATH, RESET_EVENT_TIME, STALE_SINKS, StaleSinkPolicy,
 };
@@ -67,20 +67,22 @@ impl JobManagerHandle {
         let Ok((storage, manifest)) = open(path) else { return Ok(Vec::new()) };
 
         let directory = settings.checkpoint_directory.as_deref().unwrap_or(self.checkpoint_directory());
-        let mut stale = find_stale_sinks(plan, path, &manifest, Some(directory))
+        let stale = find_stale_sinks(plan, path, &manifest, Some(directory))
             .map_err(|error| invalid(spec, error.to_string()))?;
         let restore = Restore { job, spec, graph, storage, manifest };
         // A pipeline's controller reads its tables again, without a shadow job.
         let is_pipeline = spec.role().is_pipeline();
-        if !stale.is_empty() && !is_pipeline {
-            self.find_obstacles(&restore, &mut stale)?;
-        }
+        let obstacles = match stale.is_empty() || is_pipeline {
+            true => BTreeMap::new(),
+            false => self.find_obstacles(&restore, &stale)?,
+        };
 
         let policy = StaleSinkPolicy::of(spec.configuration.get(STALE_SINKS).map(String::as_str));
         let (accepted, unaccepted): (Vec<_>, Vec<_>) =
             stale.into_iter().partition(|sink| policy.accepts(sink));
-        let (backfilled, rejected): (Vec<_>, Vec<_>) =
-            unaccepted.into_iter().partition(|sink| !is_pipeline && may_backfill(policy, sink));
+        let (backfilled, rejected): (Vec<_>, Vec<_>) = unaccepted.into_iter().partition(|sink| {
+            !is_pipeline && policy != StaleSinkPolicy::Fail && !obstacles.contains_key(&sink.name)
+        });
         if !rejected.is_empty() {
             return Err(invalid(spec, StaleSinkPolicy::rejection(&rejected, backfill_advice(is_pipeline))));
         }
@@ -94,11 +96,11 @@ impl JobManagerHandle {
                  `streamkeeper upgrade {job} --cancel` prevents that"
             )
         };
-        Ok(backfilled.iter().map(announce).chain(accepted.iter().map(StaleSink::warning)).collect())
+        Ok(backfilled.iter().map(announce).chain(accepted.iter().map(StaleSink::to_string)).collect())
     }
 
-    /// Adds the reasons for which `upgrade --reread` would be refused.
-    fn find_obstacles(&self, restore: &Restore<'_>, stale: &mut [StaleSink]) -> Result<()> {
+    /// The reasons for which `upgrade --reread` would be refused.
+    fn find_obstacles(&self, restore: &Restore<'_>, stale: &[StaleSink]) -> Result<BTreeMap<String, String>> {
         let Restore { job, spec, graph, storage, manifest } = restore;
         let analysis = Analysis {
             planner: self.planner(),
@@ -118,10 +120,11 @@ impl JobManagerHandle {
         let changes = next.iter().flat_map(|next| &next.sinks);
         let refused = changes.filter(|change| change.action != SinkAction::Backfill);
         let reasons = BTreeMap::from_iter(refused.map(|change| (&change.sink, &change.reason)));
-        for sink in stale.iter_mut().filter(|sink| sink.obstacle.is_none()) {
-            sink.obstacle = reasons.get(&sink.name).copied().or(next.as_ref().err()).cloned();
-        }
-        Ok(())
+        let obstacle = |sink: &StaleSink| {
+            let reason = reasons.get(&sink.name).copied().or(next.as_ref().err())?;
+            Some((sink.name.clone(), reason.clone()))
+        };
+        Ok(stale.iter().filter_map(obstacle).collect())
     }
 
     fn store_restore_backfill(&self, restore: &Restore<'_>, sinks: &[StaleSink]) -> Result<()> {
@@ -198,15 +201,6 @@ impl JobManagerHandle {
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
     Error::invalid_job(spec.name.clone(), reason)
-}
-
-fn may_backfill(policy: StaleSinkPolicy, sink: &StaleSink) -> bool {
-    let is_permitted = match policy {
-        StaleSinkPolicy::Auto => sink.cause == StaleCause::Replaced,
-        StaleSinkPolicy::Reread => true,
-        StaleSinkPolicy::Warn | StaleSinkPolicy::Fail => false,
-    };
-    is_permitted && sink.obstacle.is_none()
 }
 
 fn backfill_advice(is_pipeline: bool) -> &'static str {

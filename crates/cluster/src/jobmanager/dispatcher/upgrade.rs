@@ -15,6 +15,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::savepoint::UPGRADE_SUFFIX;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
@@ -221,5 +222,10 @@ fn awaits_switch(job: &ManagedJob) -> bool {
 /// A new path for the savepoint of an upgrade, if the request asks for one.
 fn savepoint_path(request: &UpgradeRequest, job: JobId) -> Option<PathBuf> {
     let directory = &request.savepoint_directory;
-    (!directory.as_os_str().is_empty()).then(|| new_savepoint_path(directory, job))
+    if directory.as_os_str().is_empty() {
+        return None;
+    }
+    let mut path = new_savepoint_path(directory, job).into_os_string();
+    path.push(UPGRADE_SUFFIX);
+    Some(path.into())
 }

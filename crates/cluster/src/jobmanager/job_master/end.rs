@@ -21,6 +21,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::recorded_generations;
 use streamkeeper_dataflow::checkpoint::export;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
+use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_diagnostics::CodedError;
@@ -372,7 +373,7 @@ impl RemainingCheckpoints {
 
         let CheckpointPointer { directory, lineage, .. } = self.pointer.clone();
         let from = CheckpointLocation { directory: directory.into(), lineage, checkpoint };
-        let outcome = match export::export(&from, savepoint) {
+        let outcome = match export::export(&from, savepoint, true) {
             Ok(()) => {
                 termination.state = JobState::Finished;
                 termination.error = None;
@@ -414,9 +415,7 @@ impl RemainingCheckpoints {
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
         if context.services.may_exist(&location) {
             let storage = context.services.storage(&location);
-            if let Err(error) =
-                storage.and_then(|storage| storage.complete_history(&location.lineage, latest))
-            {
+            if let Err(error) = storage.and_then(|storage| storage.complete_archive(latest)) {
                 failed(&error);
             }
         }
@@ -439,6 +438,7 @@ impl RemainingCheckpoints {
             Some(owner) => owner.mark_ended(&location),
         };
         released.unwrap_or_else(|error| failed(&error));
+        prune_archive(&location.directory, &location.lineage);
     }
 }
 

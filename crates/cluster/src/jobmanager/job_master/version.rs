@@ -16,6 +16,7 @@ use streamkeeper_dataflow::checkpoint::backfill::graft;
 use streamkeeper_dataflow::checkpoint::export::{check_target, export};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::plan::recorded;
+use streamkeeper_dataflow::checkpoint::savepoint::expire_earlier_upgrades;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{
@@ -200,6 +201,9 @@ fn prepare_switch(
                     return None;
                 }
             };
+            if let Some(Err(error)) = savepoint.as_deref().map(expire_earlier_upgrades) {
+                tracing::warn!("cannot delete the savepoints of earlier upgrades of job {job}: {error}");
+            }
             if recovered.details.is_some() {
                 // The checkpoint has recorded the reset, which must not be repeated.
                 spec.configuration.remove(RESET_EVENT_TIME);
@@ -309,7 +313,7 @@ fn prepare_checkpoint(
 
     if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
         let JobCheckpointLocation { directory, lineage } = location;
-        export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint)?;
+        export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint, false)?;
     }
     if let Some(shadow) = shadow {
         graft(&graph, &storage, checkpoint, shadow)?;

@@ -4,13 +4,14 @@
 //!   checkpoints.
 //! - `_undo/<target>/` has the *initial* segments, which precede a job's first completed
 //!   checkpoint. They belong to no lineage, so that a new run with the same result finds them.
-//! - `.history/` has copies of the segments that follow a savepoint; see `history`.
+//! - `.log-archive/<lineage>/` has copies of the segments that follow a savepoint; see `archive`.
 //!
 //! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
 //! segments with at least a checkpoint's id are therefore exactly those that were written after it.
 
-mod history;
+mod archive;
 mod segment;
+mod shared_writer;
 mod subtask_log;
 
 use std::path::Path as FilePath;
@@ -21,9 +22,9 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
-pub(super) use self::history::{CONFIRMATION_KEY, RestorePoint};
-pub(crate) use self::history::{HistoryRecorder, find_stale_sinks_on_resume};
-pub use self::history::{StaleCause, StaleSink, find_stale_sinks};
+pub(crate) use self::archive::{ArchiveRecorder, find_stale_sinks_on_resume};
+pub use self::archive::{Garbage, StaleCause, StaleSink, find_garbage, find_stale_sinks, prune_archive};
+pub(super) use self::archive::{RestorePoint, START_MARK_FILE};
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
 use super::listing::LineageListing;
@@ -182,12 +183,12 @@ impl CheckpointStorage {
             }
         }
 
-        for group in group_segments(segments) {
+        // The segments lose their barriers, so the sequence alone must order them.
+        for (sequence, group) in (0..).zip(group_segments(segments)) {
             let read = |name: &SegmentName| disk::read(&log.join(name.to_string())).map_err(read_error);
             let merged = self.request_all(&group, read)?.concat();
-            let path =
-                self.path(&format!("{LOG_DIRECTORY}/{}", SegmentName { barrier: checkpoint, ..group[0] }));
-            self.put_log_file(&path, merged, checkpoint)?;
+            let name = SegmentName { barrier: checkpoint, sequence, ..SegmentName::of_merged(&group) };
+            self.put_log_file(&child(&self.path(LOG_DIRECTORY), name), merged, checkpoint)?;
         }
         Ok(())
     }

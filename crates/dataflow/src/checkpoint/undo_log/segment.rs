@@ -9,7 +9,7 @@ use crate::base::ids::CheckpointId;
 
 const RECORD_VERSION: u8 = 1;
 
-/// One attempt of one subtask.
+/// One attempt of an operator in one process. Up to 0.3.0, each subtask was a writer of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Writer {
     /// The checkpoint that the attempt restored, or 0.
@@ -20,28 +20,34 @@ pub(super) struct Writer {
     pub(super) operator: u64,
     /// The hash of the operator's uid in the restored checkpoint, which differs after an upgrade.
     pub(super) restored_operator: u64,
-    pub(super) first_key_group: u64,
-    pub(super) end_key_group: u64,
     pub(super) max_parallelism: u64,
     /// The hash of the log's target. The names of earlier builds lack it.
     pub(super) target: Option<u64>,
 }
 
 impl Writer {
-    /// The writer of a segment that is imported from a savepoint's history. Its target stands for its operator,
-    /// whose uid may have changed several times since the savepoint.
-    pub(super) fn in_history(self, target: u64) -> Self {
+    /// The writer of a segment that reverts an older state. The `target` of its log stands for its operator, whose
+    /// uid may have changed several times since that state.
+    pub(super) fn identified_by(self, target: u64) -> Self {
         Self { operator: target, restored_operator: target, target: Some(target), ..self }
     }
 
-    pub(super) fn is_from_history(&self) -> bool {
+    pub(super) fn is_identified_by_target(&self) -> bool {
         self.target == Some(self.operator)
     }
+}
 
-    /// Whether the two writers can own the same key.
-    pub(super) fn shares_keys_with(&self, other: &Self) -> bool {
-        self.max_parallelism != other.max_parallelism
-            || (self.first_key_group < other.end_key_group && other.first_key_group < self.end_key_group)
+/// A range of key groups, without its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct KeyGroups {
+    pub(super) first: u64,
+    pub(super) end: u64,
+}
+
+impl KeyGroups {
+    /// The smallest range that contains both.
+    pub(super) fn union(self, other: Self) -> Self {
+        Self { first: self.first.min(other.first), end: self.end.max(other.end) }
     }
 }
 
@@ -50,9 +56,12 @@ impl Writer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
     pub(super) writer: Writer,
-    pub(super) sequence: u64,
-    /// The last barrier before the segment, or else the restored checkpoint.
+    /// The last barrier before the segment, or else the restored checkpoint. It sorts before the sequence, because
+    /// the subtasks of a writer pass a barrier at different times.
     pub(super) barrier: CheckpointId,
+    pub(super) sequence: u64,
+    /// Contains the keys of all records.
+    pub(super) key_groups: KeyGroups,
 }
 
 impl SegmentName {
@@ -60,33 +69,39 @@ impl SegmentName {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.split('-');
         let mut next = || u64::from_str_radix(parts.next()?, 16).ok();
-        let mut parsed = Self {
-            barrier: next()?,
-            writer: Writer {
-                restored: next()?,
-                id: next()?,
-                operator: next()?,
-                restored_operator: next()?,
-                first_key_group: next()?,
-                end_key_group: next()?,
-                max_parallelism: next()?,
-                target: None,
-            },
-            sequence: next()?,
-        };
-        if let Some(target) = parts.next() {
-            parsed.writer.target = Some(u64::from_str_radix(target, 16).ok()?);
-        }
-        parts.next().is_none().then_some(parsed)
+        let barrier = next()?;
+        let restored = next()?;
+        let id = next()?;
+        let operator = next()?;
+        let restored_operator = next()?;
+        let key_groups = KeyGroups { first: next()?, end: next()? };
+        let max_parallelism = next()?;
+        let sequence = next()?;
+        let target = parts.next().map(|target| u64::from_str_radix(target, 16)).transpose().ok()?;
+
+        let writer = Writer { restored, id, operator, restored_operator, max_parallelism, target };
+        parts.next().is_none().then_some(Self { writer, barrier, sequence, key_groups })
+    }
+
+    /// The name of the concatenation of a writer's consecutive segments, of which there is at least one.
+    pub(super) fn of_merged(group: &[Self]) -> Self {
+        let key_groups = group.iter().fold(group[0].key_groups, |all, name| all.union(name.key_groups));
+        Self { key_groups, ..group[0] }
+    }
+
+    /// Whether the segment can have a key in these of `max_parallelism` key groups.
+    pub(super) fn may_have_keys(&self, key_groups: KeyGroups, max_parallelism: u64) -> bool {
+        self.writer.max_parallelism != max_parallelism
+            || (self.key_groups.first < key_groups.end && key_groups.first < self.key_groups.end)
     }
 }
 
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { barrier, writer, sequence } = self;
+        let Self { writer, barrier, sequence, key_groups } = self;
         write!(f, "{barrier:x}-{:x}-{:x}-", writer.restored, writer.id)?;
         write!(f, "{:x}-{:x}-", writer.operator, writer.restored_operator)?;
-        write!(f, "{:x}-{:x}-", writer.first_key_group, writer.end_key_group)?;
+        write!(f, "{:x}-{:x}-", key_groups.first, key_groups.end)?;
         write!(f, "{:x}-{sequence:x}", writer.max_parallelism)?;
         writer.target.map_or(Ok(()), |target| write!(f, "-{target:x}"))
     }

@@ -7,29 +7,31 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+use arrow::array::RecordBatch;
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use streamkeeper_files::{disk, explain};
 
-use super::segment::{SegmentName, Writer, decode_records, encode_record, name_hash};
+use super::segment::{KeyGroups, SegmentName, Writer, decode_records, name_hash};
+use super::shared_writer::{NewSegment, SharedWriter, StagedRecord};
 use super::{LOG_DIRECTORY, Segment, child, group_segments};
 use crate::base::error::{Error, OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::notice;
 use crate::base::random::random;
 use crate::base::sync::lock;
-use crate::base::time::{Clock, SystemClock};
+use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::checkpoint::inherit::state_mapping;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::JobGraph;
 use crate::processing::interrupt;
-use crate::snapshot::undo_log::{UndoLog, UndoLogScope, UndoLogStore};
+use crate::snapshot::undo_log::{LogPosition, UndoLog, UndoLogScope, UndoLogStore};
 
 /// The directory of the initial segments, beside the lineages.
 const INITIAL_DIRECTORY: &str = "_undo";
 
-/// Any job deletes initial segments of this age. Their job ended without a checkpoint, and was not rerun.
+/// Any job that starts without state deletes initial segments of this age. Their job ended without a checkpoint, and was not rerun.
 const INITIAL_RETENTION_MS: i64 = 7 * 24 * 3_600_000;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -45,6 +47,8 @@ pub struct StoredUndoLogs {
     /// Maps the changed uids of `graph` to those of the restored checkpoint.
     restored_uids: OnceLock<BTreeMap<String, String>>,
     tasks: Mutex<HashMap<ThreadId, Weak<TaskLogs>>>,
+    /// The writer of each operator, by its uid.
+    writers: Mutex<HashMap<String, Arc<SharedWriter>>>,
 }
 
 /// What the logs of one task share, so that many sinks need neither many threads nor many listings.
@@ -63,7 +67,8 @@ impl StoredUndoLogs {
         restored: Option<CheckpointId>,
         graph: Option<Arc<JobGraph>>,
     ) -> Self {
-        Self { storage, restored, graph, restored_uids: OnceLock::new(), tasks: Mutex::default() }
+        let restored_uids = OnceLock::new();
+        Self { storage, restored, graph, restored_uids, tasks: Mutex::default(), writers: Mutex::default() }
     }
 
     fn of_current_task(&self) -> Result<Arc<TaskLogs>, Error> {
@@ -108,17 +113,23 @@ impl UndoLogStore for StoredUndoLogs {
             id: random(),
             operator: name_hash(&scope.uid),
             restored_operator: name_hash(self.restored_uid(&scope.uid).map_err(OperatorError::recoverable)?),
-            first_key_group: scope.key_groups.start.into(),
-            end_key_group: scope.key_groups.end.into(),
             max_parallelism: scope.max_parallelism.into(),
             target: Some(name_hash(&scope.target)),
         };
+        let mut writers = lock(&self.writers);
+        let shared =
+            Arc::clone(writers.entry(scope.uid).or_insert_with(|| Arc::new(SharedWriter::new(writer))));
+        drop(writers);
+
         let initial_name = format!("{INITIAL_DIRECTORY}/{:x}", name_hash(&scope.target));
         Ok(Box::new(SubtaskLog {
             task: self.of_current_task().map_err(OperatorError::recoverable)?,
             directory: self.storage.path(LOG_DIRECTORY),
             initial_directory: child(&self.storage.root, initial_name),
-            next: SegmentName { writer, sequence: 0, barrier: writer.restored },
+            shared,
+            clock: scope.clock,
+            key_groups: KeyGroups { first: scope.key_groups.start.into(), end: scope.key_groups.end.into() },
+            barrier: writer.restored,
             is_fresh_start: self.restored.is_none(),
             has_completed_checkpoint: false,
         }))
@@ -129,27 +140,36 @@ struct SubtaskLog {
     task: Arc<TaskLogs>,
     directory: Path,
     initial_directory: Path,
-    next: SegmentName,
+    shared: Arc<SharedWriter>,
+    clock: Arc<dyn Clock>,
+    key_groups: KeyGroups,
+    /// The last barrier that this subtask has passed, or else the restored checkpoint.
+    barrier: CheckpointId,
     is_fresh_start: bool,
     /// Whether a checkpoint has completed during this attempt.
     has_completed_checkpoint: bool,
 }
 
 impl SubtaskLog {
-    fn is_own(&self, other: &Writer) -> bool {
-        let own = &self.next.writer;
+    fn may_have_own_keys(&self, name: &SegmentName) -> bool {
+        name.may_have_keys(self.key_groups, self.shared.writer.max_parallelism)
+    }
+
+    fn is_own(&self, name: &SegmentName) -> bool {
+        let own = &self.shared.writer;
+        let other = &name.writer;
         // The initial segments are selected by their directory, because a changed option changes the uid.
         let is_same_operator = self.is_fresh_start
             || other.operator == own.operator
-            || (other.is_from_history() && other.target == own.target)
+            || (other.is_identified_by_target() && other.target == own.target)
             || [other.operator, other.restored_operator].contains(&own.restored_operator);
-        is_same_operator && other.shares_keys_with(own)
+        is_same_operator && self.may_have_own_keys(name)
     }
 
     /// This log's segments that follow the restored checkpoint.
     fn segments_to_undo(&self) -> Result<Vec<Segment>, Error> {
         let is_needed = |segment: &Segment| {
-            segment.name.barrier >= self.next.writer.restored && self.is_own(&segment.name.writer)
+            segment.name.barrier >= self.shared.writer.restored && self.is_own(&segment.name)
         };
         if self.is_fresh_start {
             return Ok(self
@@ -168,11 +188,22 @@ impl SubtaskLog {
         Ok(listing.iter().flatten().copied().filter(is_needed).collect())
     }
 
-    fn put(&self, directory: &Path, segment: &Bytes) -> OperatorResult<()> {
+    fn write_segment(&self, segment: NewSegment) -> OperatorResult<()> {
+        let contents = Bytes::from(segment.contents);
+        // While the first checkpoint is pending, the next attempt may or may not restore it.
+        if self.is_fresh_start && !segment.follows_completed_checkpoint {
+            self.put(&child(&self.initial_directory, segment.name), &contents)?;
+        }
+        if !self.is_fresh_start || segment.name.barrier > 0 {
+            self.put(&child(&self.directory, segment.name), &contents)?;
+        }
+        Ok(())
+    }
+
+    fn put(&self, path: &Path, segment: &Bytes) -> OperatorResult<()> {
         let CheckpointStorage { runtime, store, location, .. } = &self.task.storage;
-        let path = child(directory, self.next);
         let mut attempts = 0;
-        while let Err(error) = runtime.block_on(store.put(&path, segment.clone().into())) {
+        while let Err(error) = runtime.block_on(store.put(path, segment.clone().into())) {
             attempts += 1;
             let message = format!("cannot write the undo log of a sink to {location}: {}", explain(&error));
             if attempts == MAX_APPEND_ATTEMPTS {
@@ -191,9 +222,9 @@ impl SubtaskLog {
 
     async fn delete_initial_segments(&self) -> object_store::Result<()> {
         let store = &*self.task.storage.store;
-        // The first subtask also looks for the abandoned segments of other jobs.
-        let directory = match self.next.writer.first_key_group {
-            0 if !self.task.has_swept.swap(true, Ordering::Relaxed) => {
+        // The first subtask of a new job also looks for the abandoned segments of other jobs.
+        let directory = match self.key_groups.first {
+            0 if self.is_fresh_start && !self.task.has_swept.swap(true, Ordering::Relaxed) => {
                 child(&self.task.storage.root, INITIAL_DIRECTORY)
             }
             _ => self.initial_directory.clone(),
@@ -203,8 +234,8 @@ impl SubtaskLog {
         let mut paths = Vec::new();
         for object in disk::list_objects(store, &directory).await? {
             let Some(name) = object.location.filename().and_then(SegmentName::parse) else { continue };
-            let is_own = object.location.prefix_matches(&self.initial_directory)
-                && name.writer.shares_keys_with(&self.next.writer);
+            let is_own =
+                object.location.prefix_matches(&self.initial_directory) && self.may_have_own_keys(&name);
             if is_own || object.last_modified.timestamp_millis() < expired_before {
                 paths.push(object.location);
             }
@@ -234,29 +265,31 @@ impl UndoLog for SubtaskLog {
         Ok(())
     }
 
-    fn append(&mut self, record: &[u8]) -> OperatorResult<()> {
+    fn stage(&mut self, inverses: RecordBatch, waiting_rows: usize) -> LogPosition {
         *lock(&self.task.listing) = None;
-        let segment = Bytes::from(encode_record(record));
-        // While the first checkpoint is pending, the next attempt may or may not restore it.
-        if self.is_fresh_start && !self.has_completed_checkpoint {
-            self.put(&self.initial_directory, &segment)?;
-        }
-        if !self.is_fresh_start || self.next.barrier > 0 {
-            self.put(&self.directory, &segment)?;
-        }
-        self.next.sequence += 1;
-        Ok(())
+        let Self { barrier, key_groups, .. } = *self;
+        self.shared.stage(StagedRecord { barrier, key_groups, inverses, waiting_rows })
+    }
+
+    fn pause_left_ms(&self) -> Timestamp {
+        self.shared.pause_left_ms(&*self.clock)
+    }
+
+    fn sync(&mut self, position: LogPosition) -> OperatorResult<LogPosition> {
+        self.shared.sync(position, &*self.clock, |segment| self.write_segment(segment))
     }
 
     fn on_barrier(&mut self, checkpoint: CheckpointId) {
-        self.next.barrier = checkpoint;
+        self.barrier = checkpoint;
     }
 
     fn on_checkpoint_complete(&mut self) {
+        if std::mem::replace(&mut self.has_completed_checkpoint, true) {
+            return;
+        }
+        self.shared.on_checkpoint_complete();
         // A restored attempt deletes them too, because its predecessor may have crashed before it could.
-        if !std::mem::replace(&mut self.has_completed_checkpoint, true)
-            && let Err(error) = self.task.storage.runtime.block_on(self.delete_initial_segments())
-        {
+        if let Err(error) = self.task.storage.runtime.block_on(self.delete_initial_segments()) {
             tracing::warn!("cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
         }
     }

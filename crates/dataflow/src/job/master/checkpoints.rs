@@ -7,6 +7,7 @@
 //! deleted. The manifest is written only if every file that it refers to exists.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
@@ -239,11 +240,12 @@ impl Master {
         let storage = self.storage.clone();
         let handover = self.handover.clone();
         let events = self.events.clone();
-        let history = self.history.clone();
+        let log_archive = self.log_archive.clone();
         let latest = self.latest;
         let write = move || {
-            if let Some(history) = history
-                && let Err(error) = lock(&history).on_checkpoint(&mut manifest, latest)
+            if let Some(recorder) = log_archive
+                && let Err(error) =
+                    lock(&recorder).on_checkpoint(&mut manifest, latest, savepoint.as_deref().map(Path::new))
             {
                 tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
             }

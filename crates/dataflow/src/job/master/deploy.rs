@@ -21,7 +21,6 @@ use crate::base::notice;
 use crate::base::sync::lock;
 use crate::checkpoint::backfill::grafted_operators;
 use crate::checkpoint::storage::RestoredCheckpoint;
-use crate::checkpoint::undo_log::StaleSink;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Deployment, Order, Worker};
 use crate::graph::Vertex;
@@ -134,7 +133,9 @@ impl Master {
                 self.coordinator.start_replay(config, self.clock.steady_ms());
             }
         }
-        self.restore_history(latest.as_ref().map(|latest| &latest.manifest))?;
+        if let Some(recorder) = &self.log_archive {
+            lock(recorder).on_restore(latest.as_ref().map(|latest| &latest.manifest))?;
+        }
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
         self.abort_stale_output(vertices)?;
         if self.replaces_sinks(latest.as_ref()) {
@@ -195,35 +196,6 @@ impl Master {
             self.share_snapshot(Arc::new(snapshot));
         }
         Ok(true)
-    }
-
-    /// Fails only if the undo log that reverts the sinks cannot be imported.
-    fn restore_history(&self, restored: Option<&Manifest>) -> Result<(), Error> {
-        let Some(history) = &self.history else { return Ok(()) };
-        let warn = |sink: StaleSink| {
-            if sink.cause.has_known_writes() && sink.obstacle.is_none() && !self.workers.is_in_process() {
-                self.notices.warn(format_args!(
-                    "{sink}. This applies until the job has completed a backfill, which \
-                     `streamkeeper upgrade JOB -f FILE --reread` starts"
-                ));
-            } else {
-                self.notices.warn(sink.warning());
-            }
-        };
-
-        let Err(error) = lock(history).on_restore(restored, self.clock.now_ms(), warn) else { return Ok(()) };
-        if restored.is_some_and(|manifest| lock(history).awaits_import(manifest)) {
-            return Err(error);
-        }
-        if restored.is_some() {
-            self.notices.warn(format_args!(
-                "cannot access the history of the job's keyed sinks, so a restored savepoint can leave later rows \
-                 in them: {error}. To remove those, run `streamkeeper upgrade JOB -f FILE --reread`"
-            ));
-        } else {
-            tracing::warn!("cannot access the history of the job's keyed sinks: {error}");
-        }
-        Ok(())
     }
 
     /// The live configuration with which restored tasks start. It is the newest one, because the checkpointed

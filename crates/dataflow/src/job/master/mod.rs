@@ -50,7 +50,7 @@ use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event};
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
-use crate::checkpoint::undo_log::HistoryRecorder;
+use crate::checkpoint::undo_log::ArchiveRecorder;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Order, Report, Worker};
@@ -136,7 +136,7 @@ pub(super) struct Master {
     pinned_checkpoints: Vec<CheckpointId>,
     cleaner: Arc<CheckpointCleaner>,
     /// Shared with the thread that writes a checkpoint. `None` if the job has no keyed sink.
-    history: Option<Arc<Mutex<HistoryRecorder>>>,
+    log_archive: Option<Arc<Mutex<ArchiveRecorder>>>,
     restored_config: RestoredConfig,
     rescue: Rescue,
     /// Whether the next checkpoint must be a full one, because the files of `latest` may be lost, or
@@ -283,21 +283,20 @@ impl Master {
         let start = PendingRestart { restart_at: now, waits_for_slots: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
         let is_periodic = job.checkpointing.interval_ms.is_some();
-        let history = graph
-            .plan_info()
-            .and_then(|plan| HistoryRecorder::new(plan, &storage, &job.lineage, is_periodic));
+        let log_archive =
+            graph.plan_info().and_then(|plan| ArchiveRecorder::new(plan, &storage, is_periodic));
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
                 .staying(graph.stays)
                 .with_checkpoint_after_savepoint(
-                    history.as_ref().is_some_and(HistoryRecorder::wants_checkpoint_after_savepoint),
+                    log_archive.as_ref().is_some_and(ArchiveRecorder::wants_checkpoint_after_savepoint),
                 )
                 .with_first_checkpoint_within(workers.max_first_checkpoint_delay_ms()),
             handover,
             retained,
             pinned_checkpoints: pinned,
             cleaner: CheckpointCleaner::new(storage.clone(), has_threads, first_known),
-            history: history.map(|history| Arc::new(Mutex::new(history))),
+            log_archive: log_archive.map(|recorder| Arc::new(Mutex::new(recorder))),
             restored_config: RestoredConfig::Newest,
             rescue: Rescue::default(),
             needs_full_checkpoint: false,
