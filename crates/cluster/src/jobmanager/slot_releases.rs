@@ -3,10 +3,11 @@
 //! Invariants: the intent to drop a slot is stored before the slot can become unused, and deleted only after the
 //! drop has succeeded. No slot that a live job reads is dropped.
 
+pub(super) mod steps;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
@@ -15,43 +16,13 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobsView};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
-use super::documents::desired::last_upgrade;
+pub(super) use self::steps::{ReleaseCondition, replaced_slots};
+use self::steps::{SlotRelease, Step, check_condition, check_readers};
 use super::handle::JobManagerHandle;
 use crate::planner::ReplicationSlot;
-use crate::tables::{generation, plain};
+use crate::tables::plain;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// An upgrade that has not been stored this long after its releases never will be.
-const REQUEST_TIMEOUT_MS: i64 = 120_000;
-
-/// When a slot may be dropped.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum ReleaseCondition {
-    /// As soon as no job reads it.
-    Unused,
-    /// After this upgrade has ended, unless the job still reads it.
-    Upgraded { job: JobId, upgrade: String, requested_ms: i64 },
-    /// Once the table no longer needs this refresh job.
-    Retired { table: TableName, job: JobId, generation: Option<String>, submitted_ms: u64 },
-}
-
-#[derive(Serialize, Deserialize)]
-struct SlotRelease {
-    slot: ReplicationSlot,
-    condition: ReleaseCondition,
-}
-
-/// The `old` slots that a version with the `new` slots does not read.
-pub(super) fn replaced_slots(old: Vec<ReplicationSlot>, new: &[ReplicationSlot]) -> Vec<ReplicationSlot> {
-    // A slot with an old name at a new address may be the same slot.
-    let moved = Vec::from_iter(new.iter().filter(|slot| !old.iter().any(|old| old.is_same(slot))));
-    let is_read = |slot: &ReplicationSlot| {
-        new.iter().any(|new| new.is_same(slot)) || moved.iter().any(|moved| moved.name == slot.name)
-    };
-    old.into_iter().filter(|slot| !is_read(slot)).collect()
-}
 
 impl JobManagerHandle {
     pub(crate) fn slots_of(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>> {
@@ -87,15 +58,7 @@ impl JobManagerHandle {
         // A table can be dropped even if its job cannot be planned. Retiring the job reports that.
         let mut slots = self.slots_of(&spec).unwrap_or_default();
         slots.retain(|slot| slot.is_exclusive);
-
-        let generation = generation::of(&spec).map(str::to_owned);
-        let condition = ReleaseCondition::Retired {
-            table: table.clone(),
-            job,
-            generation,
-            submitted_ms: spec.submitted_ms,
-        };
-        self.schedule_releases(&slots, &condition)
+        self.schedule_releases(&slots, &ReleaseCondition::retired(table, job, &spec))
     }
 }
 
@@ -141,55 +104,45 @@ impl SlotReleaser {
     /// Drops the slot if that is due. Returns whether the intent is settled.
     fn release(&mut self, handle: &JobManagerHandle, jobs: &JobsView, release: &SlotRelease) -> Result<bool> {
         let SlotRelease { slot, condition } = release;
-        match condition {
-            ReleaseCondition::Unused => {}
+        let is_retired = match condition {
             ReleaseCondition::Retired { table, job, generation, submitted_ms } => {
-                if !handle.is_retired(table, *job, generation.as_deref(), *submitted_ms)? {
-                    return Ok(false);
-                }
+                handle.is_retired(table, *job, generation.as_deref(), *submitted_ms)?
             }
-            ReleaseCondition::Upgraded { job, upgrade, requested_ms } => {
-                // An ended job is resumed under the id of its upgrade.
-                let successor = jobs.job(upgrade);
-                let documents = successor.or(jobs.job(&job.to_string()));
-                let last = documents.and_then(|documents| last_upgrade(documents));
-                let is_stored = successor.is_some() || last.as_ref().is_some_and(|last| last.id == *upgrade);
-                if last.is_some_and(|last| !last.has_ended())
-                    || (!is_stored && now_ms() < requested_ms + REQUEST_TIMEOUT_MS)
-                {
-                    return Ok(false);
-                }
-
-                let Some(spec) = documents.and_then(|documents| documents.spec.as_ref()) else {
-                    tracing::warn!(
-                        "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
-                    );
-                    return Ok(true);
-                };
-                if handle.slots_of(&spec.value)?.iter().any(|read| read.name == slot.name) {
-                    return Ok(true);
-                }
-            }
+            _ => false,
+        };
+        let mut step = check_condition(release, jobs, is_retired, |spec| handle.slots_of(spec), now_ms())?;
+        if step == Step::Drop {
+            self.update_live_slots(handle, jobs);
+            step = check_readers(slot, self.live_slots.values().flat_map(|(_, slots)| slots));
         }
 
-        self.update_live_slots(handle, jobs);
-        let live = || self.live_slots.values().flat_map(|(_, slots)| slots);
-        if live().any(|read| read.is_same(slot)) {
-            // Another job has adopted a slot that the user has named.
-            return Ok(!slot.is_exclusive);
+        match step {
+            Step::Wait => Ok(false),
+            Step::Dismiss => Ok(true),
+            Step::Retain(job) => {
+                tracing::warn!(
+                    "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
+                );
+                Ok(true)
+            }
+            Step::Drop => Ok(self.drop_slot(handle, slot)),
         }
+    }
 
+    /// Returns whether the slot was dropped. Otherwise, the drop is retried after a delay.
+    fn drop_slot(&mut self, handle: &JobManagerHandle, slot: &ReplicationSlot) -> bool {
         // The slot's own password may have been rotated, so also try that of a live job.
-        let Err(reason) = handle.planner.drop_slot(&slot.name, slot) else { return Ok(true) };
-        if live().any(|peer| peer.place == slot.place && handle.planner.drop_slot(&slot.name, peer).is_ok()) {
-            return Ok(true);
+        let Err(reason) = handle.planner.drop_slot(&slot.name, slot) else { return true };
+        let mut live = self.live_slots.values().flat_map(|(_, slots)| slots);
+        if live.any(|peer| peer.place == slot.place && handle.planner.drop_slot(&slot.name, peer).is_ok()) {
+            return true;
         }
         if self.reported.insert(slot.to_string()) {
             tracing::warn!("{reason} The leader keeps retrying");
         }
         self.failed_at = Some(Instant::now());
         handle.revisit_intents(IntentKind::SlotRelease);
-        Ok(false)
+        false
     }
 
     fn update_live_slots(&mut self, handle: &JobManagerHandle, jobs: &JobsView) {

@@ -10,11 +10,11 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
+use super::slot_releases::steps::is_independent;
 use crate::tables::{generation, job_of};
 
 impl JobManagerHandle {
@@ -53,13 +53,7 @@ impl JobManagerHandle {
     ) -> Result<bool> {
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
         if let Some(current) = object.and_then(|object| job_of(&object.value)) {
-            let is_independent = |current: JobSpec| {
-                // Keep the replication slots if a later job starts from a savepoint: it reads the slots that
-                // the savepoint records.
-                let may_resume =
-                    current.configuration.contains_key(RECOVERY_PATH) && current.submitted_ms >= submitted_ms;
-                generation::of(&current) != generation && !may_resume
-            };
+            let is_independent = |current: JobSpec| is_independent(&current, generation, submitted_ms);
             if current == job || !self.spec_of(current)?.is_some_and(is_independent) {
                 return Ok(false);
             }

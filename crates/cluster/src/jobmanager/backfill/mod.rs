@@ -7,6 +7,7 @@
 //!
 //! - `analysis`: chooses the action for each sink, and plans the new version
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
+//! - `observation`, `transitions`: the pure decisions around the state machine; `promotion`: those for a table
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
 //! - `restores`: backfills the sinks that a restored job cannot revert to its savepoint
@@ -14,13 +15,16 @@
 
 mod analysis;
 mod inheritance;
-mod phases;
+pub(super) mod observation;
+pub(super) mod phases;
 mod progress;
-mod record;
+pub(super) mod promotion;
+pub(super) mod record;
 mod requests;
 mod restores;
 mod supervisor;
 mod tables;
+pub(super) mod transitions;
 
 pub(crate) use self::analysis::BackfillScope;
 pub(crate) use self::progress::BackfillProgress;

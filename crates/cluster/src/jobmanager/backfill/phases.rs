@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The stored progress of a backfill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// The shadow job reads the input.
     Filling,
     /// The shadow job has caught up, and is being cancelled.
@@ -25,7 +25,7 @@ pub(super) enum Phase {
 /// How a backfill has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Completed,
     /// The new version has not touched the sinks.
     Abandoned(String),
@@ -39,19 +39,19 @@ pub(super) enum Outcome {
 
 impl Phase {
     /// Whether the backfill can still be abandoned without any effect on the job.
-    pub(super) fn can_abandon(&self) -> bool {
+    pub(crate) fn can_abandon(&self) -> bool {
         matches!(self, Self::Filling | Self::CaughtUp)
     }
 
     /// Whether the backfill is changing the job, which excludes other upgrades.
-    pub(super) fn is_switching(&self) -> bool {
+    pub(crate) fn is_switching(&self) -> bool {
         matches!(self, Self::TakingOver | Self::Finishing | Self::CleaningUp(Outcome::RolledBack(_)))
     }
 }
 
 /// How the shadow job's result replaces that of the old version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Takeover {
+pub(crate) enum Takeover {
     /// The shadow job ends, and the job continues with its state.
     Graft,
     /// The shadow job keeps running, and replaces the job. The cleanup ends whichever of the two is unused.
@@ -60,7 +60,7 @@ pub(super) enum Takeover {
 
 /// The state of the shadow job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Shadow {
+pub(crate) enum Shadow {
     Missing,
     Filling,
     CaughtUp,
@@ -71,7 +71,7 @@ pub(super) enum Shadow {
 
 /// The state of the job that is being upgraded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Target {
+pub(crate) enum Target {
     /// It runs or restarts, and the current phase has not requested its upgrade.
     Live,
     Upgrading,
@@ -85,7 +85,7 @@ pub(super) enum Target {
 
 /// What the leader does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Wait,
     Enter(Phase),
     SubmitShadow,
@@ -98,7 +98,7 @@ pub(super) enum Step {
     CleanUp(Outcome),
 }
 
-pub(super) fn next_step(phase: &Phase, takeover: Takeover, shadow: Shadow, target: Target) -> Step {
+pub(crate) fn next_step(phase: &Phase, takeover: Takeover, shadow: Shadow, target: Target) -> Step {
     let abandon = |reason: String| Step::Enter(Phase::CleaningUp(Outcome::Abandoned(reason)));
     if phase.can_abandon() && matches!(target, Target::Ended(_)) {
         return abandon(match target {

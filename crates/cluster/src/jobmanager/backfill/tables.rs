@@ -15,12 +15,13 @@ use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
 use streamkeeper_dataflow::base::job_id::JobId;
 
-use super::phases::{Outcome, Shadow, Target};
+use super::phases::{Shadow, Target};
+use super::promotion::{abandoned_details, observe_promotion, promoted_details};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::jobmanager::table_supervisor::{TableEntry, describe_ending};
-use crate::tables::{Replacement, Staleness, TableDetails};
+use crate::jobmanager::table_supervisor::TableEntry;
+use crate::tables::{Replacement, TableDetails};
 
 /// How long a table's shadow job may take to catch up with its input. After that it takes over anyway.
 const FILL_TIMEOUT_MS: i64 = 3_600_000;
@@ -53,34 +54,18 @@ impl JobManagerHandle {
         table: &TableName,
         shadow: Option<&Job>,
     ) -> Result<(JobId, Shadow, Target)> {
-        let id = record.shadow.to_string();
         let object = self.current_object(table)?;
         let details = object.and_then(|(object, _)| TableDetails::from_object(&object)).unwrap_or_default();
-        if details.job == id {
-            return Ok((record.job, Shadow::CaughtUp, Target::Upgraded(Outcome::Completed)));
-        }
-
-        let abandoned = |reason: String| {
-            Ok((record.job, Shadow::Ended(reason.clone()), Target::Ended(Outcome::Abandoned(reason))))
-        };
-        if details.next.as_ref().is_none_or(|next| next.job != id) {
-            return abandoned("another statement has changed the table".to_owned());
-        }
-        let running = match shadow {
-            Some(running) if running.result.is_none() => running,
-            ended => return abandoned(describe_failure(ended)),
-        };
-
-        let is_ready = self.is_filled(&id, running) || self.needs_slots_of(record.shadow, &details.job)?;
-        let shadow = if is_ready { Shadow::CaughtUp } else { Shadow::Filling };
-        Ok((details.jobs().next().unwrap_or(record.job), shadow, Target::Live))
+        observe_promotion(record, &details, shadow, |running| {
+            Ok(self.is_filled(&record.shadow.to_string(), running)
+                || self.needs_slots_of(record.shadow, &details.job)?)
+        })
     }
 
     /// Makes the shadow job the table's job, together with its definition. Returns `false` if it was superseded.
     pub(super) fn promote_shadow(&self, table: &TableName, shadow: JobId) -> Result<bool> {
-        self.resolve_replacement(table, shadow, |table, Replacement { job, inputs, definition }| {
-            let details = TableDetails { job, inputs: Some(inputs), ..TableDetails::default() };
-            self.update_table(table, &definition, &details)
+        self.resolve_replacement(table, shadow, |table, next| {
+            self.update_table(table, &next.definition, &promoted_details(&next))
         })
     }
 
@@ -92,12 +77,7 @@ impl JobManagerHandle {
         shadow: Option<&Job>,
     ) -> Result<()> {
         self.resolve_replacement(table, record.shadow, |table, _| {
-            let mut details = TableDetails { next: None, ..table.details.clone() };
-            if shadow.is_none_or(|shadow| shadow.result.is_some()) {
-                let frozen_ms = details.stale.and_then(|stale| stale.frozen_ms);
-                details.stale = Some(Staleness { reason: describe_failure(shadow), frozen_ms });
-            }
-            self.update_table(table, table.object, &details)
+            self.update_table(table, table.object, &abandoned_details(&table.details, shadow))
         })?;
 
         // An earlier leader may have died right after its catalog write.
@@ -157,11 +137,4 @@ impl JobManagerHandle {
             view.jobs.iter().find(|job| job.id == serving).map_or(0, |job| job.parallelism as usize);
         Ok(serving_parallelism > 1 && free + serving_parallelism >= job.parallelism as usize)
     }
-}
-
-fn describe_failure(shadow: Option<&Job>) -> String {
-    format!(
-        "the job of its last ALTER or REFRESH {}. Its previous definition and rows stay in effect",
-        shadow.map_or_else(|| "has disappeared".to_owned(), describe_ending)
-    )
 }
