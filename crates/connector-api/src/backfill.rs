@@ -45,11 +45,24 @@ pub struct Rereading {
     pub isolate: fn(&mut OptionMap, &str),
     /// Describes the rows that the external system has discarded, if there are any.
     pub find_gap: GapFinder,
+    /// The option with which a running source retains rows that its table has lost, if the table sets one.
+    pub archive_option: fn(&OptionMap) -> Option<&'static str>,
+    /// Whether a row has the same value for this metadata key when it is read again.
+    pub repeats_metadata: fn(&str) -> bool,
+    /// Whether the rows of a partition or a directory are emitted in their original order.
+    pub preserves_order: bool,
 }
 
 impl Rereading {
     /// A source that always starts with the whole table.
-    pub const ALWAYS: Self = Self { is_possible: |_| true, isolate: |_, _| (), find_gap: |_, _, _| Ok(None) };
+    pub const ALWAYS: Self = Self {
+        is_possible: |_| true,
+        isolate: |_, _| (),
+        find_gap: |_, _, _| Ok(None),
+        archive_option: |_| None,
+        repeats_metadata: |_| true,
+        preserves_order: false,
+    };
 }
 
 impl ResolvedConnector {

@@ -66,7 +66,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.operational_options =
         &["source.monitor-interval", "source.max-rows-per-second", "sink.*", "*compaction*"];
-    capabilities.rereading = Some(Rereading { find_gap, ..Rereading::ALWAYS });
+    capabilities.rereading = Some(Rereading { find_gap, preserves_order: true, ..Rereading::ALWAYS });
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(super::statistics::statistics);

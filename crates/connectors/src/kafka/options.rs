@@ -69,6 +69,8 @@ pub(crate) const CAPABILITIES: Capabilities = {
             }
         },
         find_gap: |table, options, _| find_deleted_records(table, options, false),
+        preserves_order: true,
+        ..Rereading::ALWAYS
     });
     capabilities.read_back = |options| {
         read_to_end(options);

@@ -49,7 +49,7 @@ pub struct SinkResult {
     pub obstacle: Option<String>,
     /// The part of the query whose rows depend on more than the current contents of its inputs, and what a backfill
     /// would lose or alter. `None` if a backfill reproduces the result.
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub irreproducible: Option<String>,
     /// The names of the tables that the query scans.
     #[serde(skip)]

@@ -218,8 +218,8 @@ impl Node {
         }
     }
 
-    /// The expressions among the node's [column uses](Self::column_uses), for a caller that only reads them.
-    pub(crate) fn expressions(&self) -> Vec<&ScalarExpr> {
+    /// The expressions among the node's column uses, for a caller that only reads them.
+    pub fn expressions(&self) -> Vec<&ScalarExpr> {
         match self {
             Self::Values { rows } => rows.iter().flatten().collect(),
             Self::Calc { filter, projection, .. } => projection.iter().chain(filter).collect(),

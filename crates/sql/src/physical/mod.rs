@@ -24,5 +24,6 @@ mod narrower_layout;
 pub(crate) mod node;
 mod pacing;
 pub(crate) mod probes;
+mod reproducibility;
 pub(crate) mod sink_results;
 pub mod watermark;

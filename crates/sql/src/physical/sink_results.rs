@@ -17,6 +17,7 @@ use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
 use super::lineage::{Lineage, table_definition, type_text};
 use super::node::NodeId;
+use super::reproducibility::find_loss;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::event_time::{EventTimeUse, watermark_uses};
 use crate::analysis::mirrors::snapshot_id;
@@ -72,6 +73,8 @@ pub(crate) fn describe(
                 && !is_append_only(sink, delivery);
             has_complete_undo_log &= logs_all_writes(sink, physical, physical.outputs[at].node);
             result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
+            result.irreproducible =
+                result.irreproducible.or_else(|| find_loss(sink, delivery, &job.queries[at], &job.config));
             result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));
             undo_targets.push(undo_target(sink));
             add_scanned_columns(&mut result, &sink.plan);

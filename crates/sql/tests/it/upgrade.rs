@@ -554,3 +554,132 @@ fn embedded_sql_uses_the_plan_version_of_its_savepoint() {
         assert_ne!(build(None, None).fingerprint(), old.fingerprint());
     }
 }
+
+/// A log, a changelog and a keyed sink. No server is contacted.
+const HISTORIES: &str = "
+CREATE TABLE log (id BIGINT, k BIGINT, s STRING, pt AS PROCTIME(), ts TIMESTAMP(3), WATERMARK FOR ts AS ts)
+  WITH ('connector' = 'filesystem', 'path' = '.', 'format' = 'json', 'source.monitor-interval' = '1 s');
+CREATE TABLE cdc (
+  id BIGINT PRIMARY KEY NOT ENFORCED, k BIGINT, s STRING, pt AS PROCTIME(), ts TIMESTAMP(3), WATERMARK FOR ts AS ts,
+  op_ts TIMESTAMP_LTZ(3) METADATA VIRTUAL, table_name STRING METADATA VIRTUAL
+) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '1', 'username' = 'u', 'password' = 'p',
+  'database-name' = 'd', 'schema-name' = 's', 'table-name' = 't', 'slot.name' = 's');
+CREATE TABLE dim (id BIGINT, s STRING) WITH ('connector' = 'filesystem', 'path' = '.', 'format' = 'json');
+CREATE TABLE target (k BIGINT PRIMARY KEY NOT ENFORCED, s STRING)
+  WITH ('connector' = 'jdbc', 'url' = 'jdbc:postgresql://127.0.0.1:1/d', 'table-name' = 'target');
+CREATE TABLE other (k BIGINT, s STRING) WITH ('connector' = 'blackhole');
+CREATE MODEL m INPUT (text STRING) OUTPUT (answer STRING) WITH ('provider' = 'openai', 'model' = 'small',
+  'endpoint' = 'http://127.0.0.1:1/v1/chat/completions', 'api-key' = 'k');
+";
+
+/// What a backfill of the table `target` would lose.
+fn backfill_loss(directory: &Path, statements: &str) -> Option<String> {
+    let graph = plan(&mut session(directory), &format!("{HISTORIES}{statements}")).graph;
+    let results = &graph.plan_info().expect("a SQL job").results;
+    results.iter().find(|sink| sink.name.ends_with(".target")).expect("the sink").irreproducible.clone()
+}
+
+#[test]
+fn sink_is_irreproducible_if_its_rows_depend_on_the_past() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let check = |statements: &str, expected: Option<&str>| {
+        let loss = backfill_loss(directory.path(), statements);
+        match expected {
+            None => assert_eq!(loss, None, "{statements}"),
+            Some(part) => {
+                assert!(loss.as_ref().is_some_and(|loss| loss.contains(part)), "{statements}: {loss:?}")
+            }
+        }
+    };
+    let insert = |query: &str| format!("INSERT INTO target {query}");
+
+    // Each query is reproducible over the log. The text is part of its loss over the changelog.
+    const TUMBLE: &str = "TABLE(TUMBLE(TABLE src, DESCRIPTOR(ts), INTERVAL '1' DAY))";
+    let top = |partition: &str, order: &str| {
+        format!(
+            "SELECT k, s FROM src QUALIFY ROW_NUMBER() OVER (PARTITION BY {partition} ORDER BY {order}) = 1"
+        )
+    };
+    for (query, loss) in [
+        ("SELECT id, UPPER(s) FROM src WHERE k > 1".to_owned(), None),
+        ("SELECT k, MAX(s) || LISTAGG(s) FROM src GROUP BY k".into(), None),
+        ("SELECT a.id, b.s FROM src a LEFT JOIN src b ON a.k = b.id".into(), None),
+        ("SELECT src.id, dim.s FROM src JOIN dim ON src.k = dim.id".into(), None),
+        ("SELECT id, u FROM src, UNNEST(ARRAY[s]) AS t(u) UNION ALL VALUES (0, '')".into(), None),
+        ("SELECT id, MAX(s) OVER (PARTITION BY k ORDER BY id) FROM src".into(), None),
+        (top("k", "s"), None),
+        (top("k", "ts"), None),
+        (top("k", "ts DESC"), None),
+        (top("id", "pt DESC"), None),
+        (top("k", "pt"), Some("deduplication or LIMIT depends on the order in which the rows of `cdc`")),
+        (top("k", "pt DESC"), Some("deduplication or LIMIT")),
+        ("SELECT k, LAST_VALUE(s) FROM src GROUP BY k".into(), Some("LAST_VALUE")),
+        ("SELECT id, s FROM src ON CONFLICT DO NOTHING".into(), None),
+        ("SELECT k, s FROM src ON CONFLICT DO NOTHING".into(), Some("ON CONFLICT DO NOTHING")),
+        (
+            format!("SELECT k, MAX(s) FROM {TUMBLE} GROUP BY k, window_start, window_end"),
+            Some("window aggregation over the changes of `cdc`"),
+        ),
+    ] {
+        check(&insert(&query.replace("src", "log")), None);
+        check(&insert(&query.replace("src", "cdc")), loss);
+    }
+
+    let hinted = |option: &str| format!("SELECT id, s FROM cdc /*+ OPTIONS({option}) */");
+    for (query, loss) in [
+        (
+            "SELECT a.id, b.s FROM log a JOIN log b ON a.k = b.id AND a.ts BETWEEN b.ts AND b.ts + INTERVAL '1' DAY",
+            None,
+        ),
+        ("SELECT id, MAX(s) OVER (PARTITION BY k ORDER BY ts) FROM log", None),
+        (
+            "SELECT * FROM log MATCH_RECOGNIZE (PARTITION BY k ORDER BY ts MEASURES A.s AS s PATTERN (A) DEFINE A AS id > 0)",
+            None,
+        ),
+        (
+            "SELECT l.id, r.s FROM log l JOIN cdc FOR SYSTEM_TIME AS OF l.ts r ON l.k = r.id",
+            Some("temporal join with `cdc`"),
+        ),
+        (
+            "SELECT l.id, r.s FROM log l JOIN dim FOR SYSTEM_TIME AS OF l.pt r ON l.k = r.id",
+            Some("lookup join with `dim`"),
+        ),
+        ("SELECT id, answer FROM ML_PREDICT(TABLE log, MODEL m, DESCRIPTOR(s))", Some("model `")),
+        (
+            "SELECT id, CONFIG('fees', 'rate') FROM log",
+            Some("CONFIG has returned the value of each row's time"),
+        ),
+        ("SELECT id, CAST(NOW() AS STRING) FROM log", Some("NOW")),
+        ("SELECT id, CAST(pt AS STRING) FROM log", Some("PROCTIME")),
+        ("SELECT id, s FROM log WHERE ts > CURRENT_WATERMARK(ts)", Some("CURRENT_WATERMARK")),
+        ("SELECT id, UUID() FROM log", Some("UUID is not deterministic")),
+        ("SELECT id, s FROM (SELECT *, UUID() FROM log)", None),
+        ("SELECT id, op FROM TO_CHANGELOG(input => TABLE dim)", None),
+        ("SELECT id, op FROM TO_CHANGELOG(input => TABLE cdc)", Some("TO_CHANGELOG")),
+        ("SELECT id, table_name FROM cdc", None),
+        ("SELECT id, CAST(op_ts AS STRING) FROM cdc", Some("metadata column `op_ts` of `cdc`")),
+        (&hinted("'scan.divergence.mode' = 'suspend'"), None),
+        (&hinted("'scan.divergence.mode' = 'warn'"), Some("makes `cdc` an archive")),
+        (&hinted("'scan.read-changelog-as-append-only.enabled' = 'true'"), Some("makes `cdc` an archive")),
+        (
+            "SELECT /*+ STATE_TTL('log' = '1d') */ k, MAX(s) FROM log GROUP BY k",
+            Some("aggregation has a state TTL"),
+        ),
+    ] {
+        check(&insert(query), loss);
+    }
+
+    const TTL: &str = "SET 'table.exec.state.ttl' = '1 d'; INSERT INTO target";
+    check(&format!("{TTL} SELECT id, s FROM cdc"), None);
+    check(
+        &format!("{TTL} SELECT a.id, b.s FROM cdc a JOIN log b ON a.k = b.id"),
+        Some("join has a state TTL"),
+    );
+
+    // The scan is shared, but only the other sink depends on the metadata.
+    check(
+        "EXECUTE STATEMENT SET BEGIN INSERT INTO target SELECT id, s FROM cdc;
+         INSERT INTO other SELECT id, CAST(op_ts AS STRING) FROM cdc; END",
+        None,
+    );
+}

@@ -22,6 +22,7 @@ mod stages;
 mod status;
 mod table_store;
 
+use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::sharing;
 use streamkeeper_formats::declared::{OptionSpec, flag, text};
@@ -101,8 +102,25 @@ pub(crate) fn takes_snapshot(options: &OptionMap) -> bool {
     matches!(mode.as_deref(), None | Some("initial" | "snapshot"))
 }
 
+/// A CDC table is read again by a new snapshot, which has neither the time nor the kind of earlier changes.
+pub(crate) const REREADING: Rereading = Rereading {
+    is_possible: is_rereadable,
+    archive_option,
+    repeats_metadata: |key| matches!(key, "table_name" | "schema_name" | "database_name"),
+    ..Rereading::ALWAYS
+};
+
+fn archive_option(options: &OptionMap) -> Option<&'static str> {
+    if is_append_only(options) {
+        return Some(APPEND_ONLY.name);
+    }
+    let ignores_divergence =
+        options.get(DIVERGENCE_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("warn"));
+    ignores_divergence.then_some(DIVERGENCE_MODE)
+}
+
 /// Whether a new snapshot reproduces the table's rows. It lacks the history that an append-only table exposes.
-pub(crate) fn is_rereadable(options: &OptionMap) -> bool {
+fn is_rereadable(options: &OptionMap) -> bool {
     takes_snapshot(options) && !is_append_only(options)
 }
 

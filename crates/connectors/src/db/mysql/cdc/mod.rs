@@ -64,7 +64,6 @@ mod xa;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap};
 use streamkeeper_connector_api::sharing::Sharing;
@@ -85,8 +84,7 @@ use self::reader::BinlogReader;
 use self::server::Server;
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    self, APPEND_ONLY, CdcProjection, DivergenceMode, is_append_only, is_rereadable, metadata_type,
-    takes_snapshot,
+    self, APPEND_ONLY, CdcProjection, DivergenceMode, is_append_only, metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 use crate::db::mysql::values::zone;
@@ -121,7 +119,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         options::CASCADES,
         options::DDL_LOOKAHEAD,
     ];
-    capabilities.rereading = Some(Rereading { is_possible: is_rereadable, ..Rereading::ALWAYS });
+    capabilities.rereading = Some(cdc::REREADING);
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);

@@ -78,8 +78,8 @@ use self::relations::{Mode, WalCaptureSpec};
 use self::temporary_slot::TEMPORARY_OPTION;
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    self, APPEND_ONLY, CdcProjection, DivergenceMode, SNAPSHOT_ID, is_append_only, is_rereadable,
-    metadata_type, takes_snapshot,
+    self, APPEND_ONLY, CdcProjection, DivergenceMode, SNAPSHOT_ID, is_append_only, metadata_type,
+    takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Connection, Tls};
 use crate::db::values::{LEGACY_CONVERSIONS, ReadRules};
@@ -111,11 +111,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "scan.lsn-commit.*",
         "scan.catalog-check.interval",
     ];
-    capabilities.rereading = Some(Rereading {
-        is_possible: is_rereadable,
-        isolate: job_slot::assign_to_backfill,
-        ..Rereading::ALWAYS
-    });
+    capabilities.rereading = Some(Rereading { isolate: job_slot::assign_to_backfill, ..cdc::REREADING });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
