@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use streamkeeper_dataflow::base::error::Error;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch_with_reset, max_parallelism};
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -42,9 +43,15 @@ pub(crate) fn start_job(
     let mut graph = planned.graph;
     max_parallelism::resolve(&mut graph, config, restore_path);
     let reset = config.event_time_reset();
-    let mut job =
-        launch_with_reset(graph, &name, settings, restore_path, snapshot, reset, config.stale_sink_policy())
-            .map_err(Failure::job)?;
+    let mut job = launch_with_reset(graph, &name, settings, restore_path, snapshot, reset).map_err(
+        |error| match error {
+            Error::StartRefused(message) => Failure::usage(message),
+            error => Failure::job(error),
+        },
+    )?;
+    if !quiet {
+        job.start_notices().iter().for_each(|notice| tracing::warn!("{notice}"));
+    }
     if let Some(live_config) = live_config {
         let subscription = live_config.follow(job.reconfigurer()).map_err(Failure::live_config)?;
         job.keep(Box::new(subscription));

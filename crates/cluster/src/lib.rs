@@ -57,7 +57,7 @@ pub use jobmanager::{
     JobManager, JobManagerHandle, JobManagerOptions, TableReport, TableStatus, UpgradeRequest, UpgradeState,
     UpgradeStatus,
 };
-pub use plan_version::plan_record;
+pub use plan_version::{known_sinks, plan_record};
 pub(crate) use planner::PLAN_VERSION;
 pub use planner::{JobPlan, PlanError, Planner};
 pub use planner::{ReplicationSlot, SHADOW_SUFFIX};

@@ -5,10 +5,11 @@
 
 use std::path::Path;
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::plan::choose;
-use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, REREAD};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::generations::Generations;
@@ -16,6 +17,7 @@ use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::{
     LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanInfo, PlanRecord, READERS,
 };
+use streamkeeper_dataflow::snapshot::table_identity::{KnownSink, KnownSinks};
 
 use crate::planner::{PLAN_VERSION, Planner};
 
@@ -62,6 +64,20 @@ pub(crate) fn store_generations(spec: &mut JobSpec, generations: &Generations) {
     if record != plan_record(spec) {
         store(spec, &record);
     }
+}
+
+/// What the decision to start the spec's version has found. An entry that cannot be read counts as unknown.
+pub fn known_sinks(spec: &JobSpec) -> KnownSinks {
+    let read = |(name, known): (&String, &Value)| Some((name.clone(), KnownSink::deserialize(known).ok()?));
+    spec.details.known_sinks.iter().filter_map(read).collect()
+}
+
+/// Stores the outcome of the decision to start the spec's version, in place of the user's choice, which must not
+/// apply to a later start.
+pub(crate) fn store_decision(spec: &mut JobSpec, known: &KnownSinks) {
+    spec.details.known_sinks = known.iter().map(|(name, known)| (name.clone(), json!(known))).collect();
+    spec.configuration.remove(FROM_NOW);
+    spec.configuration.remove(REREAD);
 }
 
 /// The plan of a spec whose generations an upgrade has assigned. No other plan may replace it.

@@ -86,6 +86,7 @@ pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
             for details in [&mut one.details, &mut other.details] {
                 details.plan_version = None;
                 details.plan_decisions.clear();
+                details.known_sinks.clear();
                 details.file_store = None;
                 details.script_directory = None;
                 details.files.take_if(|_| !compares_files);

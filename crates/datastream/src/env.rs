@@ -492,9 +492,9 @@ impl StreamExecutionEnvironment {
             restore_path.as_deref(),
             initial_documents,
             config.event_time_reset(),
-            config.stale_sink_policy(),
         )
         .map_err(job_error)?;
+        job.start_notices().iter().for_each(|notice| eprintln!("{notice}"));
         feeds.into_iter().for_each(|feed| feed.connect(&mut job, settings.checkpoint_timeout));
         if let Some(subscribe) = subscribe {
             match subscribe(job.reconfigurer()) {

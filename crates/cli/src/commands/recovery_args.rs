@@ -1,7 +1,7 @@
 //! The restore options that several commands share.
 
 use clap::Args;
-use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME};
+use streamkeeper_dataflow::config::{Config, FROM_NOW, RESET_EVENT_TIME};
 
 use crate::Failure;
 use crate::configuration::set;
@@ -18,6 +18,9 @@ pub(crate) struct RecoveryArgs {
     /// Take a new snapshot of the CDC sources, and replace the contents of the sinks with it.
     #[arg(long, conflicts_with = "restore")]
     resnapshot: bool,
+    /// Keep the rows of a sink that would not equal its query, instead of refusing the start.
+    #[arg(long, conflicts_with = "resnapshot")]
+    from_now: bool,
     #[command(flatten)]
     event_time: EventTimeArgs,
 }
@@ -48,6 +51,9 @@ impl RecoveryArgs {
         }
         if self.resnapshot {
             set(config, streamkeeper_sql::config::RESNAPSHOT, "true")?;
+        }
+        if self.from_now {
+            set(config, FROM_NOW, "true")?;
         }
         if self.claim {
             set(config, "execution.state-recovery.claim-mode", "CLAIM")?;

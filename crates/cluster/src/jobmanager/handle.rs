@@ -75,6 +75,14 @@ pub(super) struct SharedServices {
     pub(super) checkpoint_directory: Arc<Path>,
 }
 
+/// Whether the start decision has been applied to a job that is being submitted.
+#[derive(Clone, Copy)]
+pub(super) enum Sinks {
+    Undecided,
+    /// An upgrade has compared it with the job that it resumes.
+    Decided,
+}
+
 impl JobManagerHandle {
     pub(super) fn new(
         id: String,
@@ -129,11 +137,20 @@ impl JobManagerHandle {
         &self.services.checkpoint_directory
     }
 
-    /// Like [`Self::submit`], and also returns the warnings about the restored state.
+    /// Like [`Self::submit`], and also returns the notices about its sinks.
     pub(crate) fn submit_with_warnings(
         &self,
         job: JobId,
         spec: JobSpec,
+    ) -> Result<(SubmitOutcome, Vec<String>)> {
+        self.submit_job(job, spec, Sinks::Undecided)
+    }
+
+    pub(super) fn submit_job(
+        &self,
+        job: JobId,
+        spec: JobSpec,
+        sinks: Sinks,
     ) -> Result<(SubmitOutcome, Vec<String>)> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
@@ -152,8 +169,8 @@ impl JobManagerHandle {
         }
         let planned = self.plan_submission(&mut spec, existing);
         let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
-        let JobPlan { graph, settings, .. } =
-            planned.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
+        let plan = planned.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
+        let JobPlan { graph, settings, .. } = &plan;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
 
         // A compiled program plans its SQL before it knows whether it recovers a job.
@@ -169,7 +186,7 @@ impl JobManagerHandle {
         }
 
         if let Some(path) = &settings.recovery_path
-            && let Err(reason) = check_restorable_from(&graph, path, settings.allow_non_restored_state)
+            && let Err(reason) = check_restorable_from(graph, path, settings.allow_non_restored_state)
                 .map_err(|error| error.to_string())
                 .and_then(|()| if settings.claim { check_claim(&store, path) } else { Ok(()) })
             // An existing job may already have claimed and deleted its savepoint.
@@ -178,7 +195,10 @@ impl JobManagerHandle {
             return Err(fail(reason));
         }
 
-        let warnings = self.handle_stale_sinks(job, &spec, &graph, &settings)?;
+        let warnings = match sinks {
+            Sinks::Undecided => self.decide_submission(job, &mut spec, &plan)?,
+            Sinks::Decided => Vec::new(),
+        };
 
         // Store the files again: if this is a standby, the leader may have deleted them during planning.
         self.files().add(&local_files)?;

@@ -17,8 +17,8 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
+use streamkeeper_dataflow::snapshot::start::Choice;
 
-use super::backfill::BackfillScope;
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
 };
@@ -356,7 +356,7 @@ impl JobManagerHandle {
         spec.details.plan_decisions.clear();
         let request =
             UpgradeRequest { id: id.to_string(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
-        let planned = self.plan_upgrade(job, request, BackfillScope::None)?;
+        let planned = self.plan_upgrade(job, request, Choice::FromNow)?;
         if self.begin_upgrade(job, &planned)? {
             return Ok(true);
         }

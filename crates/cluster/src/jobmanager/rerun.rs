@@ -9,8 +9,10 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobKind, JobResult, JobSpec, JobState, JobStore, SubmitOutcome};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
 use streamkeeper_zookeeper::block_on;
 
@@ -18,7 +20,7 @@ use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
 use super::documents::{expiry, restore_point};
-use super::handle::JobManagerHandle;
+use super::handle::{JobManagerHandle, Sinks};
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::upgrades::fits_upgrade;
 use super::view::{CheckpointOutcome, JobView};
@@ -30,10 +32,27 @@ const PARALLELISM_KEY: &str = "parallelism.default";
 /// The outcome of a submission, and the path of the checkpoint that the job resumes from.
 type Resumption = (SubmitOutcome, Option<String>);
 
+/// The job that is to resume an ended one with a new spec.
+struct Successor {
+    spec: JobSpec,
+    /// The ended job's spec, if it was retained.
+    current: Option<JobSpec>,
+    point: Option<CheckpointLocation>,
+    /// The successor's graph, if it was checked against the checkpoint.
+    graph: Option<JobGraph>,
+}
+
 impl JobManagerHandle {
     /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
     /// call is idempotent for the same `id`. `reset` is an optional value for the key that resets event time.
-    pub(crate) fn rerun_ended(&self, job: JobId, id: JobId, reset: Option<&str>) -> Result<Resumption> {
+    /// `choice` is the key of the user's choice for its sinks. Also returns the notices about them.
+    pub(crate) fn rerun_ended(
+        &self,
+        job: JobId,
+        id: JobId,
+        reset: Option<&str>,
+        choice: Option<&str>,
+    ) -> Result<(Resumption, Vec<String>)> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let result = resumable_result(job, &documents)?;
         let Some(mut spec) = load(result) else {
@@ -50,8 +69,10 @@ impl JobManagerHandle {
         if restore_path.is_some() || reset.is_some() {
             set_reset(&mut spec, reset);
         }
+        spec.configuration.extend(choice.map(|key| (key.to_owned(), true.to_string())));
         self.supersede_backfills(job)?;
-        Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
+        let (outcome, notices) = self.submit_with_warnings(id, for_rerun(spec, restore_path.as_deref()))?;
+        Ok(((outcome, restore_path), notices))
     }
 
     /// Restarts a job that has not ended, as the upgrade `id`.
@@ -93,6 +114,30 @@ impl JobManagerHandle {
     /// # Errors
     /// As [`Self::upgrade`] and [`Self::rerun`].
     pub(crate) fn upgrade_ended(&self, job: JobId, id: JobId, wanted: UpgradeRequest) -> Result<Resumption> {
+        let Successor { spec, current, point, graph } = self.plan_successor(job, &id.to_string(), wanted)?;
+        if let (Some(current), Some(point), Some(graph)) = (&current, &point, &graph) {
+            let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
+            let storage = CheckpointStorage::directory(&point.directory, &point.lineage);
+            let storage = storage.map_err(|error| fail(error.to_string()))?;
+            let plan_current = || Ok(self.planner.plan(current)?.graph);
+            pending_output::commit(&storage, point.checkpoint, graph, &plan_current, FirstCommitter::Next)
+                .map_err(fail)?;
+        }
+
+        // Without the old spec, only the checkpoint describes the sinks.
+        let sinks = if current.is_some() { Sinks::Decided } else { Sinks::Undecided };
+        let restore_path = point.map(|point| point.path().display().to_string());
+        let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
+        Ok((self.submit_job(id, spec, sinks)?.0, restore_path))
+    }
+
+    /// Makes the checks of [`Self::upgrade_ended`], and changes nothing.
+    pub(super) fn check_resumption(&self, job: JobId, wanted: UpgradeRequest) -> Result<()> {
+        let id = wanted.id.clone();
+        self.plan_successor(job, &id, wanted).map(drop)
+    }
+
+    fn plan_successor(&self, job: JobId, id: &str, wanted: UpgradeRequest) -> Result<Successor> {
         let store = JobStore::new(self.cluster().clone());
         let documents = block_on(store.get(&job.to_string()))?;
         let result = resumable_result(job, &documents)?;
@@ -103,7 +148,7 @@ impl JobManagerHandle {
         if wanted.spec.role().is_table() {
             return Err(fail(format!("job {job} does not refresh a materialized table")));
         }
-        if let Some(successor) = self.successor_of(job)?.filter(|successor| *successor != id.to_string()) {
+        if let Some(successor) = self.successor_of(job)?.filter(|successor| successor != id) {
             return Err(fail(format!("it was resumed as job {successor}: upgrade that job")));
         }
 
@@ -121,36 +166,24 @@ impl JobManagerHandle {
             self.admit_files(&mut spec, current.as_ref())?;
         }
 
-        let Some(point) = restore_point(&documents, now_ms()) else {
-            if let Some(current) = &current {
-                inherit_restore_path(&mut spec, current);
-            }
-            return Ok((self.submit(id, spec)?, None));
-        };
-
+        let point = restore_point(&documents, now_ms());
+        let mut graph = None;
         // Without the old spec, only the submission can derive the plan and the key groups from the checkpoint.
-        if let Some(current) = &current {
-            default_interval::apply(self.planner(), &mut spec);
-            let next =
-                self.planner.plan(&spec).map_err(|error| Error::invalid_job(result.name.clone(), error))?;
-            let allow = next.settings.allow_non_restored_state;
-            self.check_state(&store, &job.to_string(), &next.graph, allow)?.map_err(fail)?;
-
-            let storage = CheckpointStorage::directory(&point.directory, &point.lineage);
-            let storage = storage.map_err(|error| fail(error.to_string()))?;
-            let plan_current = || Ok(self.planner.plan(current)?.graph);
-            pending_output::commit(
-                &storage,
-                point.checkpoint,
-                &next.graph,
-                &plan_current,
-                FirstCommitter::Next,
-            )
-            .map_err(fail)?;
+        match (&current, &point) {
+            (None, _) => {}
+            (Some(current), None) => inherit_restore_path(&mut spec, current),
+            (Some(_), Some(_)) => {
+                default_interval::apply(self.planner(), &mut spec);
+                let next = self
+                    .planner
+                    .plan(&spec)
+                    .map_err(|error| Error::invalid_job(result.name.clone(), error))?;
+                let allow = next.settings.allow_non_restored_state;
+                self.check_state(&store, &job.to_string(), &next.graph, allow)?.map_err(fail)?;
+                graph = Some(next.graph);
+            }
         }
-
-        let restore_path = point.path().display().to_string();
-        Ok((self.submit(id, for_rerun(spec, Some(&restore_path)))?, Some(restore_path)))
+        Ok(Successor { spec, current, point, graph })
     }
 
     /// The id of the live job as which an upgrade has resumed `job`.

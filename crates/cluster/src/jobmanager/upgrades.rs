@@ -13,12 +13,14 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_next_version, fit_next_version};
+use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::{current_spec, restore_point};
 use super::handle::JobManagerHandle;
 use super::{default_interval, key_groups};
+use crate::job_files::content::PackedFile;
 use crate::plan_version::{self, plan_record};
 use crate::tables::{TableMarker, plain, table_path};
 
@@ -46,8 +48,19 @@ impl JobManagerHandle {
         &self,
         job: JobId,
         base: Option<&JobSpec>,
-        mut wanted: UpgradeRequest,
+        wanted: UpgradeRequest,
     ) -> Result<bool> {
+        self.request_upgrade(job, base, self.with_role_of(job, wanted)?)
+    }
+
+    /// Makes the checks of [`Self::upgrade`], and changes nothing.
+    pub(super) fn check_upgrade_request(&self, job: JobId, wanted: UpgradeRequest) -> Result<()> {
+        let _deletion_guard = self.files().block_deletion();
+        self.validate_upgrade(job, self.with_role_of(job, wanted)?).map(drop)
+    }
+
+    /// Rejects an upgrade to another kind of job. A table's job stays suspended if it is.
+    fn with_role_of(&self, job: JobId, mut wanted: UpgradeRequest) -> Result<UpgradeRequest> {
         let stored = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let old = stored.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
         let new = TableMarker::of(&wanted.spec);
@@ -79,7 +92,7 @@ impl JobManagerHandle {
         };
         match reason {
             Some(reason) => Err(Error::invalid_job(wanted.spec.name, reason)),
-            None => self.request_upgrade(job, base, wanted),
+            None => Ok(wanted),
         }
     }
 
@@ -89,14 +102,32 @@ impl JobManagerHandle {
         base: Option<&JobSpec>,
         wanted: UpgradeRequest,
     ) -> Result<bool> {
+        let _deletion_guard = self.files().block_deletion();
+        self.files().claim_uploads(&wanted.spec);
+        let Some((wanted, local_files)) = self.validate_upgrade(job, wanted)? else { return Ok(false) };
+
+        // Store the files again: if this is a standby, the leader may have deleted them during planning.
+        self.files().add(&local_files)?;
+        let interim_parallelism = self.job(job)?.map_or(0, |view| view.wanted_parallelism);
+        block_on(JobStore::new(self.cluster().clone()).desire_of_running(&job.to_string(), |details| {
+            desired::with_upgrade_request(details, &wanted, base, interim_parallelism)
+        }))?;
+        Ok(true)
+    }
+
+    /// Returns the request to store, and the files of this host that it needs. `None` if the job already runs that
+    /// version. The caller must block the deletion of files.
+    fn validate_upgrade(
+        &self,
+        job: JobId,
+        wanted: UpgradeRequest,
+    ) -> Result<Option<(UpgradeRequest, Vec<PackedFile>)>> {
         let store = JobStore::new(self.cluster().clone());
         let id = job.to_string();
         let stored = block_on(store.get(&id))?;
         let current = stored.spec.as_ref().map(|spec| &spec.value);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
 
-        let _deletion_guard = self.files().block_deletion();
-        self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, current)?;
         default_interval::apply(&*self.planner, &mut spec);
         if let Some(current) = &stored.spec {
@@ -120,8 +151,11 @@ impl JobManagerHandle {
                 view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
             let mut resubmitted = wanted.spec.clone();
             resubmitted.submitted_ms = old.submitted_ms;
+            if has_same_verdict(&resubmitted, old) {
+                resubmitted.details.known_sinks.clone_from(&old.details.known_sinks);
+            }
             if is_done && resubmitted == *old && parallelism == current_parallelism {
-                return Ok(false);
+                return Ok(None);
             }
 
             let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
@@ -142,13 +176,7 @@ impl JobManagerHandle {
             plan_version::store_planned(&mut wanted.spec, &planned.graph);
         }
 
-        // Store the files again: if this is a standby, the leader may have deleted them during planning.
-        self.files().add(&local_files)?;
-        let interim_parallelism = view.as_ref().map_or(0, |view| view.wanted_parallelism);
-        block_on(store.desire_of_running(&id, |details| {
-            desired::with_upgrade_request(details, &wanted, base, interim_parallelism)
-        }))?;
-        Ok(true)
+        Ok(Some((wanted, local_files)))
     }
 
     /// Resolves the spec that is to replace a job's `current` one. It inherits the key groups and the plan.
@@ -259,6 +287,15 @@ impl JobManagerHandle {
             }
         }
     }
+}
+
+/// Whether two versions have the same sinks that differ from their queries. They may know more or fewer identities.
+fn has_same_verdict(one: &JobSpec, other: &JobSpec) -> bool {
+    let unequal_sinks = |spec| {
+        let rows = plan_version::known_sinks(spec).into_iter().map(|(name, known)| (name, known.rows));
+        Vec::from_iter(rows.filter(|(_, rows)| *rows != SinkRows::Result))
+    };
+    unequal_sinks(one) == unequal_sinks(other)
 }
 
 pub(super) fn fits_upgrade(spec: &JobSpec) -> bool {

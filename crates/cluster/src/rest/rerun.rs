@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::jobs::SubmitOutcome;
-use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME};
+use streamkeeper_dataflow::config::{Config, FROM_NOW, REREAD, RESET_EVENT_TIME};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::upgrade::await_visibility;
@@ -18,11 +18,15 @@ struct RerunRequest {
     /// A value of `execution.state-recovery.reset-event-time`.
     #[serde(default)]
     reset_event_time: Option<String>,
+    #[serde(default)]
+    from_now: bool,
+    #[serde(default)]
+    reread: bool,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/rerun`.
 pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let RerunRequest { id, reset_event_time } = match request.body.is_empty() {
+    let RerunRequest { id, reset_event_time, from_now, reread } = match request.body.is_empty() {
         true => RerunRequest::default(),
         false => serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
@@ -36,7 +40,22 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
     config.set(RESET_EVENT_TIME, reset.unwrap_or("false")).map_err(RestError::bad_request)?;
     let mut warnings = Vec::from_iter(api.handle.event_time_warning(job, config.event_time_reset())?);
 
-    let (submitted, from) = match api.handle.rerun_ended(job, new_id, reset) {
+    let choice = match (from_now, reread) {
+        (true, true) => {
+            return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out"));
+        }
+        (true, false) => Some(FROM_NOW),
+        (false, true) => Some(REREAD),
+        (false, false) => None,
+    };
+
+    let ((submitted, from), notices) = match api.handle.rerun_ended(job, new_id, reset, choice) {
+        Err(Error::StillRuns(_)) if reread => {
+            let message = format!(
+                "job {job} has not ended: backfill it with `streamkeeper upgrade {job} -f FILE --reread`"
+            );
+            return Err(RestError::new(StatusCode::CONFLICT, message));
+        }
         Err(Error::StillRuns(_)) => {
             api.handle.rerun_in_place(job, &id, reset).map_err(|error| match error {
                 Error::StillRuns(_) => RestError::new(StatusCode::CONFLICT, error.to_string()),
@@ -50,6 +69,7 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
         resumed => resumed?,
     };
 
+    warnings.extend(notices);
     if !api.handle.mixed_targets(job)?.is_empty() {
         warnings.push(
             "a sink may hold rows of an upgrade that did not complete, until the new job has backfilled it"

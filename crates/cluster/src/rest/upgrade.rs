@@ -10,10 +10,12 @@ use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
+use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
+use streamkeeper_dataflow::snapshot::start::Choice;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints, scripts};
-use crate::jobmanager::backfill::{BackfillScope, BackfillStatus};
+use crate::jobmanager::backfill::BackfillStatus;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 use crate::spec_details::event_time_reset;
@@ -87,24 +89,30 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
     let spec = spec.ok_or_else(|| {
         RestError::bad_request("invalid request body for a job upgrade: missing field `spec`")
     })?;
-    let spec = ownership::assign(spec, request);
+    let mut spec = ownership::assign(spec, request);
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
-    let scope = match reread {
+    let choice = match reread {
         Some(_) if from_now => {
             return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out"));
         }
-        Some(names) if names.is_empty() => BackfillScope::All,
-        Some(names) => BackfillScope::Named(names),
-        None if from_now => BackfillScope::None,
-        None => BackfillScope::Changed,
+        Some(names) => Choice::Reread(names),
+        None if from_now => Choice::FromNow,
+        None => Choice::Automatic,
     };
+    // The submission decides on an ended job whose script was not retained, and reads the choice from the spec.
+    let choice_key = match &choice {
+        Choice::FromNow => Some(FROM_NOW),
+        Choice::Reread(names) if names.is_empty() => Some(REREAD),
+        Choice::Reread(_) | Choice::Automatic => None,
+    };
+    spec.configuration.extend(choice_key.map(|key| (key.to_owned(), true.to_string())));
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
 
-    let savepoint_directory = match dry_run || job.state.is_terminal() {
+    let savepoint_directory = match job.state.is_terminal() {
         // No savepoint is taken, so no directory is needed.
         true => PathBuf::new(),
         false => savepoints::target_directory(api, &job, savepoint_directory, "savepoint_directory")?,
@@ -116,7 +124,7 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
         return Ok(Attempt::Answered(Reply::Json(StatusCode::ACCEPTED, body)));
     }
-    let planned = api.handle.plan_upgrade(request.job()?, upgrade, scope)?;
+    let planned = api.handle.plan_upgrade(request.job()?, upgrade, choice)?;
     let upgrade = planned.request.clone();
 
     let state = match api.handle.fit_planned(request.job()?, &planned) {
@@ -132,6 +140,11 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
     body["sinks"] = json!(planned.sinks);
     if dry_run {
+        // A refusal is part of the response, because the reader needs the rest to choose.
+        match api.handle.check_upgrade(request.job()?, &planned, job.state.is_terminal()) {
+            Err(error @ Error::InvalidJob { .. }) => body["refusal"] = error.to_string().into(),
+            checked => checked?,
+        }
         return Ok(Attempt::Answered(body.into()));
     }
 

@@ -1,14 +1,12 @@
 //! Resnapshots and `TRUNCATE TABLE`. In a resnapshot, a job reads its CDC tables from scratch, and replaces
 //! the contents of its sinks.
 //!
-//! - `source`: holds the first barrier back until the snapshot is complete
-//! - `stale_rows`: warns if a job takes a snapshot without replacing anything
+//! `source` holds the first barrier back until the snapshot is complete.
 //!
 //! Invariant: the first barrier follows the whole snapshot. So a job either has no checkpoint, and repeats
 //! the resnapshot, or restores one that includes the replacement. No state records its progress.
 
 mod source;
-mod stale_rows;
 
 use std::sync::Arc;
 
@@ -22,7 +20,6 @@ use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;
-use self::stale_rows::StaleRowsCheck;
 use crate::{registry, table};
 
 /// The names of the connectors that can truncate and replace a table, for error messages.
@@ -102,15 +99,6 @@ pub fn cannot_replace(table: &TableDescriptor) -> ConnectorError {
          pg_drop_replication_slot, and start the job without --resnapshot and without its state",
         table.name
     ))
-}
-
-/// Makes the sink of a CDC job warn if its table has rows when the job starts without state.
-pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTable {
-    let Ok(Some(contents)) = open_contents(table) else { return sink };
-    SinkTable {
-        sink: Arc::new(StaleRowsCheck { inner: sink.sink, contents, table: table.name.clone() }),
-        ..sink
-    }
 }
 
 /// Describes the rows of a source table that can no longer be read, if there are any.

@@ -136,6 +136,8 @@ pub struct JobDetails {
     pub shadow_checkpoint: Option<(PathBuf, String, u64)>,
     /// The positions at which the sources of a resumed job first started, in Base64 by source.
     pub start_positions: Map<String, Value>,
+    /// What the decision to start this version has found about each sink, by name.
+    pub known_sinks: Map<String, Value>,
     /// The entries that this build does not interpret. They are written back unchanged.
     pub unknown: Map<String, Value>,
     /// The order in which the entries were stored.

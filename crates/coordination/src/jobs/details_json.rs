@@ -114,6 +114,7 @@ impl TryFrom<Value> for JobDetails {
             resumes: take(&mut entries, "resumes"),
             shadow_checkpoint: take(&mut entries, "shadow_checkpoint"),
             start_positions: take(&mut entries, "start_positions").unwrap_or_default(),
+            known_sinks: take(&mut entries, "known_sinks").unwrap_or_default(),
             unknown: entries,
             key_order,
         })
@@ -139,6 +140,7 @@ impl JobDetails {
             ("resumes", json!(self.resumes)),
             ("shadow_checkpoint", to_value(&self.shadow_checkpoint)?),
             ("start_positions", json!(Some(&self.start_positions).filter(|positions| !positions.is_empty()))),
+            ("known_sinks", json!(Some(&self.known_sinks).filter(|sinks| !sinks.is_empty()))),
         ];
         known.extend(fields.map(|(key, value)| (key.to_owned(), value)));
         known.retain(|_, value| !value.is_null());

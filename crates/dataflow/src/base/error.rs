@@ -221,6 +221,9 @@ pub enum Error {
     /// The job graph or the configuration is invalid.
     #[error("{0}")]
     InvalidJob(String),
+    /// A sink would not hold its query's result, so the job has not started. The message lists the choices.
+    #[error("{0}")]
+    StartRefused(String),
     /// The process lacks the threads or the memory to run the job.
     #[error("{0}")]
     Resources(CodedError),
@@ -260,7 +263,7 @@ impl Error {
             Self::Task { source, .. } => source.is_recoverable(),
             Self::CheckpointWrite { .. } | Self::CheckpointRead { .. } | Self::Deadlock(_) => true,
             Self::CheckpointDirectory { reason, .. } => is_transient(reason),
-            Self::InvalidJob(_) | Self::Resources(_) => false,
+            Self::InvalidJob(_) | Self::StartRefused(_) | Self::Resources(_) => false,
         }
     }
 }

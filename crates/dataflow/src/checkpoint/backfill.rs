@@ -17,7 +17,9 @@ use crate::graph::JobGraph;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
 use crate::snapshot::plan::PlanInfo;
-use crate::snapshot::sink_results::{SinkAction, SinkResult, compare_sinks};
+use crate::snapshot::sink_change::SinkAction;
+use crate::snapshot::sink_results::SinkResult;
+use crate::snapshot::start::compare_sinks;
 use crate::snapshot::state::items;
 use crate::task::{BACKLOG, SPLITS, decode_split};
 
@@ -112,7 +114,7 @@ pub(crate) fn fresh_operators(graph: &JobGraph, manifest: &Manifest) -> BTreeSet
 }
 
 /// The sinks whose tables request another snapshot than at this checkpoint.
-fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
+pub(crate) fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
     let mut sinks = Vec::from_iter(sinks.iter().filter(|sink| sink.snapshot_id.is_some()));
     if !sinks.is_empty()
         && let Some(stored) = StoredPlan::from_manifest(manifest)
@@ -230,55 +232,10 @@ pub fn unneeded_operators(
 }
 
 /// The checkpoints of 0.2.0 and earlier do not describe their sinks, so only the uids show a change.
-fn sinks_with_new_operators<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
+pub(crate) fn sinks_with_new_operators<'a>(
+    sinks: &'a [SinkResult],
+    manifest: &Manifest,
+) -> Vec<&'a SinkResult> {
     let stored = BTreeSet::from_iter(manifest.operators.iter().cloned());
     sinks.iter().filter(|sink| !sink.is_append_only && !sink.operators.is_subset(&stored)).collect()
-}
-
-fn changed_operator_warnings(sinks: &[SinkResult], manifest: &Manifest) -> Vec<String> {
-    let warning = |sink: &SinkResult| {
-        format!(
-            "sink {} may differ from its query's result: its query or a table option has changed, and the state of \
-             an earlier release does not show which. A restore neither corrects nor deletes existing rows. To \
-             rebuild them, run `streamkeeper upgrade JOB -f FILE --reread` on a cluster",
-            sink.name
-        )
-    };
-    sinks_with_new_operators(sinks, manifest).into_iter().map(warning).collect()
-}
-
-/// A warning for each sink whose query in `graph` differs from the one that wrote this checkpoint.
-pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
-    let Some(info) = graph.plan_info() else { return Vec::new() };
-    if has_unpublished_backfill(graph, manifest) {
-        return Vec::new();
-    }
-    let stored = match StoredPlan::from_manifest(manifest) {
-        Some(stored) if !stored.results.is_empty() => stored,
-        _ => return changed_operator_warnings(&info.results, manifest),
-    };
-
-    let mut warnings = Vec::new();
-    let replaced =
-        BTreeSet::from_iter(resnapshotted_sinks(&info.results, manifest).into_iter().map(|sink| &sink.name));
-    for change in compare_sinks(&stored.results, &info.results) {
-        let remedy = match change.action {
-            _ if replaced.contains(&change.sink) => continue,
-            SinkAction::Keep | SinkAction::Remove => continue,
-            SinkAction::FromNow => {
-                warnings.push(change.to_string());
-                continue;
-            }
-            SinkAction::Backfill => {
-                "resume the old script on a cluster, and change it with `streamkeeper upgrade`"
-            }
-            SinkAction::Refuse => "empty the sink, and run the job on its whole input, without state",
-        };
-        warnings.push(format!(
-            "sink {} will differ from its query's result: {}. A restore neither corrects nor deletes existing rows. \
-             To rebuild them, {remedy}",
-            change.sink, change.reason
-        ));
-    }
-    warnings
 }

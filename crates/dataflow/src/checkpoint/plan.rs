@@ -22,6 +22,7 @@ pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
         sinks: info.sinks,
         sink_state: info.sink_state,
         results: info.results,
+        known_sinks: info.known_sinks,
         canonical_states: info.canonical_states,
     };
     Some((PLAN_KEY.to_owned(), serde_json::to_string(&stored).ok()?))

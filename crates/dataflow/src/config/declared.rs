@@ -223,11 +223,18 @@ pub const JOBS: &[Setting] = &[
          in the future; a timestamp: it lowers later watermarks to that time",
     ),
     setting(
-        super::STALE_SINKS,
-        Kind::OneOf(&["AUTO", "REREAD", "WARN", "FAIL"]),
-        "AUTO",
-        "how a restore treats a keyed sink that it \
-         [cannot revert](../operations/job-upgrades.md#restoring-an-older-savepoint)",
+        super::FROM_NOW,
+        Kind::Boolean,
+        "false",
+        "a start [keeps the rows](../operations/job-upgrades.md#when-a-start-is-refused) of a sink that would not \
+         equal its query",
+    ),
+    setting(
+        super::REREAD,
+        Kind::Boolean,
+        "false",
+        "a start with state [backfills](../operations/job-upgrades.md#when-a-start-is-refused) all keyed sinks, \
+         even if that loses rows",
     ),
 ];
 

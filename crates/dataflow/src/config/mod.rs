@@ -12,7 +12,6 @@ mod ports;
 mod reporters;
 mod scaling;
 mod setting;
-mod stale_sinks;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,7 +27,6 @@ pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
 pub use self::ports::parse_ports;
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
-pub use self::stale_sinks::StaleSinkPolicy;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
@@ -37,6 +35,8 @@ use crate::graph::JobGraph;
 use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 use crate::snapshot::event_time::EventTimeReset;
+pub use crate::snapshot::sink_change::{FROM_NOW, REREAD};
+use crate::snapshot::start::Choice;
 
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";
@@ -83,9 +83,6 @@ pub const RETENTION_AFTER_CANCEL: &str = "execution.checkpointing.retention-afte
 
 /// Key of the time after which an upgrade or a stop uses the last checkpoint instead of a savepoint.
 pub const SAVEPOINT_FALLBACK_TIMEOUT: &str = "execution.checkpointing.savepoint-fallback-timeout";
-
-/// Key that chooses how a cluster treats the sinks that a restore cannot revert.
-pub const STALE_SINKS: &str = "execution.state-recovery.stale-sinks";
 
 /// Key that makes a restore lower the stored watermarks.
 pub const RESET_EVENT_TIME: &str = "execution.state-recovery.reset-event-time";
@@ -193,11 +190,6 @@ impl Config {
         if self.setting(key).is_some_and(|setting| setting.check(key, value).is_ok()) {
             self.inherited.insert(key.to_owned(), value.to_owned());
         }
-    }
-
-    /// How a restore treats the keyed sinks that it cannot revert.
-    pub fn stale_sink_policy(&self) -> StaleSinkPolicy {
-        StaleSinkPolicy::of(self.get(STALE_SINKS))
     }
 
     /// The reset of event time that a restore at this moment applies.
@@ -335,6 +327,11 @@ impl Config {
             savepoint_directory: self.directory("execution.checkpointing.savepoint-dir"),
             recovery_path: self.directory(RECOVERY_PATH),
             allow_non_restored_state: is("execution.state-recovery.ignore-unclaimed-state", "true"),
+            choice: match (is(FROM_NOW, "true"), is(REREAD, "true")) {
+                (true, _) => Choice::FromNow,
+                (false, true) => Choice::Reread(Vec::new()),
+                (false, false) => Choice::Automatic,
+            },
             claim: is("execution.state-recovery.claim-mode", "CLAIM"),
             restart: self.restart_strategy(),
             buffer_timeout: self.duration("execution.buffer-timeout.interval"),
@@ -419,6 +416,8 @@ pub struct JobSettings {
     pub recovery_path: Option<PathBuf>,
     /// `execution.state-recovery.ignore-unclaimed-state`: drop the state of operators that the job does not have.
     pub allow_non_restored_state: bool,
+    /// `execution.state-recovery.from-now`, which takes precedence, and `execution.state-recovery.reread`.
+    pub choice: Choice,
     /// `execution.state-recovery.claim-mode` is `CLAIM`: the job takes ownership of the savepoint.
     pub claim: bool,
     /// `restart-strategy.*`.

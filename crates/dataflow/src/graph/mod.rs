@@ -32,6 +32,7 @@ use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
+use crate::snapshot::table_identity::KnownSinks;
 use crate::spill::limits::StateLimits;
 use crate::task;
 use crate::task::inputs::{AnyInput, ConvertingReceiver, SamplingReceiver};
@@ -493,6 +494,13 @@ impl JobGraph {
     pub fn set_plan_info(&mut self, info: PlanInfo) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.plan_info = Some(Arc::new(info));
+        }
+    }
+
+    /// Sets what the job's checkpoints record about its sinks, if the SQL planner has built the graph.
+    pub fn set_known_sinks(&mut self, known: KnownSinks) {
+        if let Some(info) = self.vertices.first_mut().and_then(|vertex| vertex.plan_info.as_mut()) {
+            Arc::make_mut(info).known_sinks = known;
         }
     }
 

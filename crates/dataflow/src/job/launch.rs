@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::local_decision::LocalStart;
 use super::{JobConfig, JobHandle, open, start};
 use crate::base::error::Error;
 use crate::base::random::new_lineage;
@@ -15,13 +16,13 @@ use crate::checkpoint::import::import;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
-use crate::checkpoint::undo_log::{StaleSink, find_stale_sinks, find_stale_sinks_on_resume};
-use crate::config::{JobSettings, StaleSinkPolicy};
+use crate::checkpoint::undo_log::{find_stale_sinks, find_stale_sinks_on_resume};
+use crate::config::JobSettings;
 use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
 use crate::snapshot::event_time::EventTimeReset;
-use crate::snapshot::manifest::Manifest;
-use crate::snapshot::plan::PlanInfo;
+use crate::snapshot::sink_change::notices;
+use crate::snapshot::start::Decision;
 
 /// Capacity of a channel between two subtasks.
 const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
@@ -29,17 +30,23 @@ const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
 /// Maximum number of attempts to import a live run's latest checkpoint.
 const MAX_FORK_ATTEMPTS: usize = 5;
 
-/// A job's storage, its lineage, and the checkpoint that it restores.
-type StartingPoint = (CheckpointStorage, String, Option<RestoredCheckpoint>);
+/// Where a job starts.
+struct StartingPoint {
+    storage: CheckpointStorage,
+    lineage: String,
+    restore: Option<RestoredCheckpoint>,
+    decision: Decision,
+}
 
 /// Starts a job without state, or from the checkpoint or savepoint at `from` (see [`find`]). The newest
 /// checkpoint of a run that has ended or crashed is resumed in that run's lineage (its sequence of
-/// checkpoints). Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job or of a
-/// live run, or an older checkpoint. A new lineage is stored in `settings.checkpoint_directory`, or in
+/// checkpoints). Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job, an older
+/// checkpoint, or that of a live run with other sinks. A new lineage is stored in `settings.checkpoint_directory`, or in
 /// memory. `config` is the initial live configuration, which [`JobHandle::reconfigure`] changes.
 ///
 /// # Errors
-/// When the graph is invalid, or the checkpoint is missing or incompatible. No task is started then.
+/// When the graph is invalid, the checkpoint is missing or incompatible, or the start is refused. No task is
+/// started then.
 pub fn launch(
     graph: JobGraph,
     name: &str,
@@ -47,22 +54,20 @@ pub fn launch(
     from: Option<&Path>,
     config: Arc<ConfigSnapshot>,
 ) -> Result<JobHandle, Error> {
-    // `JobSettings` cannot hold the policy, so the caller could not override a rejection.
-    launch_with_reset(graph, name, settings, from, config, None, StaleSinkPolicy::Warn)
+    launch_with_reset(graph, name, settings, from, config, None)
 }
 
-/// Like [`launch`], with an optional reset of the restored event time, and a policy for stale sinks.
+/// Like [`launch`], with an optional reset of the restored event time.
 ///
 /// # Errors
 /// As [`launch`].
 pub fn launch_with_reset(
-    graph: JobGraph,
+    mut graph: JobGraph,
     name: &str,
     settings: &JobSettings,
     from: Option<&Path>,
     config: Arc<ConfigSnapshot>,
     reset: Option<EventTimeReset>,
-    policy: StaleSinkPolicy,
 ) -> Result<JobHandle, Error> {
     if let Some(flink) = from.map(FlinkRestore::open).transpose()?.flatten() {
         let (storage, lineage) = create_lineage(settings)?;
@@ -71,23 +76,13 @@ pub fn launch_with_reset(
         return start(graph, job, storage, Some(RestoredCheckpoint { manifest, segments: Arc::default() }));
     }
 
-    let checked_import = |path: &Path| {
-        let directory = settings.checkpoint_directory.as_deref();
-        check_stale_sinks(&graph, policy, |plan| find_stale_sinks(plan, path, &open(path)?.1, directory))?;
-        import_into_new_lineage(path, settings)
-    };
-    let check_resume = |storage: &CheckpointStorage, latest: &Manifest| {
-        // An inaccessible history must not prevent a recovery. The master reads it again, and warns.
-        check_stale_sinks(&graph, policy, |plan| {
-            Ok(find_stale_sinks_on_resume(plan, storage, latest).unwrap_or_default())
-        })
-    };
-    let (storage, lineage, restore) = match from {
+    let local = LocalStart { graph: &graph, settings, resets_event_time: reset.is_some() };
+    let StartingPoint { storage, lineage, restore, decision } = match from {
         Some(path) => match find(path)? {
             RestoreSource::Checkpoint(location)
                 if has_pointer(&location.directory.join(&location.lineage))? =>
             {
-                resume_or_fork(path, location, settings, check_resume, checked_import)?
+                resume_or_fork(path, location, &local)?
             }
             RestoreSource::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
@@ -97,16 +92,18 @@ pub fn launch_with_reset(
                 )));
             }
             _ => {
-                let imported = checked_import(path)?;
-                tracing::info!(path = %path.display(), lineage = imported.1, "starting from a savepoint or a cluster job's checkpoint");
+                let imported = import_into_new_lineage(path, &local, false)?;
+                tracing::info!(path = %path.display(), lineage = imported.lineage, "starting from a savepoint or a cluster job's checkpoint");
                 imported
             }
         },
         None => {
+            let decision = local.without_state()?;
             let (storage, lineage) = create_lineage(settings)?;
-            (storage, lineage, None)
+            StartingPoint { storage, lineage, restore: None, decision }
         }
     };
+    graph.set_known_sinks(decision.known);
 
     if let (Some(reset), Some(RestoredCheckpoint { manifest, .. })) = (reset, &restore) {
         if let Some(warning) =
@@ -124,6 +121,7 @@ pub fn launch_with_reset(
     };
     let mut job = start(graph, job_config(name, lineage, settings, config), storage, restore)?;
     job.checkpoints = checkpoints;
+    job.start_notices = notices(&decision.changes);
     Ok(job)
 }
 
@@ -139,10 +137,9 @@ fn is_specific_checkpoint(path: &Path) -> bool {
 fn resume_or_fork(
     path: &Path,
     location: CheckpointLocation,
-    settings: &JobSettings,
-    check_resume: impl Fn(&CheckpointStorage, &Manifest) -> Result<(), Error>,
-    checked_import: impl Fn(&Path) -> Result<StartingPoint, Error>,
+    local: &LocalStart<'_>,
 ) -> Result<StartingPoint, Error> {
+    let settings = local.settings;
     let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
     let resume = match is_specific_checkpoint(path) {
         true => ResumePoint::Named { checkpoint: location.checkpoint, keep: !settings.claim },
@@ -150,36 +147,39 @@ fn resume_or_fork(
     };
     let reason = match storage.take_over(resume)? {
         Takeover::Owned(manifest) => {
-            check_resume(&storage, &manifest)?;
-            let checkpoint = manifest.checkpoint;
+            let find_stale = |plan: &_| find_stale_sinks_on_resume(plan, &storage, &manifest);
+            let decision = local.with_state(&manifest, false, find_stale)?;
             let lineage = location.lineage;
-            tracing::info!(checkpoint, lineage, "resuming from a checkpoint");
-            return Ok((
-                storage,
-                lineage,
-                Some(RestoredCheckpoint { manifest: *manifest, segments: Arc::default() }),
-            ));
+            tracing::info!(checkpoint = manifest.checkpoint, lineage, "resuming from a checkpoint");
+            let restore = Some(RestoredCheckpoint { manifest: *manifest, segments: Arc::default() });
+            return Ok(StartingPoint { storage, lineage, restore, decision });
         }
         Takeover::Fork(reason) => reason,
     };
-    if settings.claim && storage.has_live_owner()? {
+    // An unreadable pointer names no owner, and is the reason for this fork.
+    let is_alive = match storage.has_live_owner() {
+        Err(_) if !settings.claim => false,
+        is_alive => is_alive?,
+    };
+    if settings.claim && is_alive {
         return Err(Error::InvalidJob(format!(
             "checkpoint {} cannot be claimed: its run is still alive, and may need it; start without --claim",
             location.path().display()
         )));
     }
 
-    let mut fork = checked_import(path);
+    let mut fork = import_into_new_lineage(path, local, is_alive);
     if matches!(resume, ResumePoint::Latest) {
         // Retry after a read error, because the live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
-                fork = checked_import(&location.directory.join(&location.lineage));
+                fork = import_into_new_lineage(&location.directory.join(&location.lineage), local, is_alive);
             }
         }
     }
     let fork = fork?;
-    let fork_directory = settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.1));
+    let fork_directory =
+        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.lineage));
     tracing::warn!(
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
         path.display(),
@@ -188,31 +188,23 @@ fn resume_or_fork(
     Ok(fork)
 }
 
-/// Rejects a restore that can leave stale rows, unless the policy accepts them. Only a cluster can backfill.
-fn check_stale_sinks(
-    graph: &JobGraph,
-    policy: StaleSinkPolicy,
-    find_stale: impl FnOnce(&PlanInfo) -> Result<Vec<StaleSink>, Error>,
-) -> Result<(), Error> {
-    let Some(plan) = graph.plan_info() else { return Ok(()) };
-    if policy == StaleSinkPolicy::Warn || !plan.results.iter().any(|sink| sink.is_upserted) {
-        return Ok(());
-    }
-
-    let mut stale = find_stale(plan)?;
-    stale.retain(|sink| !policy.accepts(sink));
-    if stale.is_empty() {
-        return Ok(());
-    }
-    Err(Error::InvalidJob(StaleSinkPolicy::rejection(&stale, ". A cluster can backfill the sink")))
-}
-
 /// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.
-fn import_into_new_lineage(path: &Path, settings: &JobSettings) -> Result<StartingPoint, Error> {
+fn import_into_new_lineage(
+    path: &Path,
+    local: &LocalStart<'_>,
+    is_alive: bool,
+) -> Result<StartingPoint, Error> {
+    let settings = local.settings;
+    let (_, source) = open(path)?;
+    let find_stale =
+        |plan: &_| find_stale_sinks(plan, path, &source, settings.checkpoint_directory.as_deref());
+    let decision = local.with_state(&source, is_alive, find_stale)?;
+
     let (storage, lineage) = create_lineage(settings)?;
     let manifest = storage.manifest(import(&storage, &lineage, path, settings.claim)?)?;
     storage.verify(&manifest)?;
-    Ok((storage, lineage, Some(RestoredCheckpoint { manifest, segments: Arc::default() })))
+    let restore = Some(RestoredCheckpoint { manifest, segments: Arc::default() });
+    Ok(StartingPoint { storage, lineage, restore, decision })
 }
 
 /// Creates a new lineage and its checkpoint storage.

@@ -8,11 +8,13 @@
 //! restore.
 
 mod alignment;
+pub mod findings;
 mod flink_import;
 pub mod handover;
 pub mod hooks;
 mod launch;
 mod local;
+mod local_decision;
 pub mod master;
 pub mod master_snapshot;
 pub mod max_parallelism;
@@ -135,6 +137,8 @@ pub struct JobHandle {
     resource_guards: Vec<Box<dyn Send + Sync>>,
     /// The checkpoint directory of a local run, if its checkpoints are durable.
     checkpoints: Option<PathBuf>,
+    /// Describes the sinks that a local run changes from now on.
+    start_notices: Vec<String>,
     hooks: hooks::Hooks,
 }
 
@@ -142,6 +146,11 @@ impl JobHandle {
     /// Holds a resource of the job until the handle is dropped or [`JobHandle::wait`] returns.
     pub fn keep(&mut self, guard: Box<dyn Send + Sync>) {
         self.resource_guards.push(guard);
+    }
+
+    /// Describes each sink that changes from now on, if the job runs without a cluster.
+    pub fn start_notices(&self) -> &[String] {
+        &self.start_notices
     }
 
     /// This run's checkpoint directory, if the job runs without a cluster and its checkpoints are durable.
@@ -404,7 +413,16 @@ fn start_with(
     let (resource_guards, hooks) = Default::default();
     Ok((
         master,
-        JobHandle { master: None, events, observed, metrics, resource_guards, checkpoints: None, hooks },
+        JobHandle {
+            master: None,
+            events,
+            observed,
+            metrics,
+            resource_guards,
+            checkpoints: None,
+            start_notices: Vec::new(),
+            hooks,
+        },
     ))
 }
 
@@ -460,6 +478,11 @@ pub fn choose_plan(
         Ok(plan::choose(&manifest, LATEST_VERSION, build))
     });
     if streamkeeper_files::path::is_remote(path) { chosen.map(Some) } else { Ok(chosen.ok()) }
+}
+
+/// Whether `path` is a readable savepoint of Apache Flink.
+pub fn is_flink_savepoint(path: &Path) -> bool {
+    matches!(FlinkRestore::open(path), Ok(Some(_)))
 }
 
 /// Opens the checkpoint or savepoint at `path`, and returns its storage and manifest.

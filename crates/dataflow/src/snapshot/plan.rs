@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::sink_results::SinkResult;
-use super::table_identity::TableProbes;
+use super::table_identity::{KnownSinks, TableProbes};
 
 /// The newest plan version of this build.
 pub const LATEST_VERSION: u32 = 5;
@@ -130,6 +130,8 @@ pub struct PlanInfo {
     pub replacing_sources: BTreeSet<String>,
     /// Asks the servers about the tables that the job scans or writes.
     pub probes: TableProbes,
+    /// What the decision to start the job has found. The plan does not depend on it.
+    pub known_sinks: KnownSinks,
 }
 
 /// Identifies an operator's state independently of the query's spelling.

@@ -32,6 +32,34 @@ impl TableIdentity {
     }
 }
 
+/// How a keyed sink's rows relate to its query.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum SinkRows {
+    /// They are its result.
+    #[default]
+    Result,
+    /// They include rows from before it, which the user has kept.
+    Kept,
+    /// They may include rows of another run, until a backfill completes.
+    Mixed,
+}
+
+/// What the decision to start a version has found about one sink. Specs and checkpoints store it for the next one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KnownSink {
+    /// The identity of its table.
+    pub table: Option<TableIdentity>,
+    /// The identities of its inputs.
+    pub inputs: Vec<TableIdentity>,
+    /// How its rows relate to its query.
+    pub rows: SinkRows,
+}
+
+/// The [`KnownSink`]s of a version, by table name. A sink of which nothing is known is omitted.
+pub type KnownSinks = BTreeMap<String, KnownSink>;
+
 /// Asks a table's server about it. Only the decision to start a job does so, because planning must not depend on
 /// the server.
 pub trait TableProbe: Send + Sync {

@@ -95,9 +95,9 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
     // Each case: whether the first run is alive, the second run's restore path, and whether it forks the
     // lineage.
     let cases = [
-        (true, "chk-2", true),
-        (true, "chk-1", true),
-        (true, "", true),
+        (true, "chk-2", false),
+        (true, "chk-1", false),
+        (true, "", false),
         (false, "chk-1", true),
         (false, "chk-2", false),
         (false, "", false),
@@ -121,6 +121,16 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
             let claim_result = run(counting_graph(&committed, LONG_PAUSE), &claiming, Some(&from)).map(drop);
             assert!(claim_result.is_err_and(|error| error.to_string().contains("cannot be claimed")));
         }
+        if let Some(job) = job {
+            let refused = run(counting_graph(&committed, LONG_PAUSE), &settings, Some(&from)).map(drop);
+            assert!(matches!(refused, Err(Error::StartRefused(_))), "from {name:?}: {refused:?}");
+            assert_eq!(list_files(&lineage), before, "from {name:?}");
+            assert_eq!(checkpoint(&job), Ok(3), "from {name:?}");
+            cancel(job);
+            assert_restorable(&lineage);
+            continue;
+        }
+
         // A fork of the older checkpoint commits the same rows again, so it needs a separate sink.
         let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
         let next =
@@ -130,10 +140,6 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
 
         let case = format!("alive: {is_alive}, from {name:?}");
         assert_eq!((list_files(&lineage) == before, locate(second.path()).is_ok()), (forks, forks), "{case}");
-        if let Some(job) = job {
-            assert_eq!(checkpoint(&job), Ok(3), "{case}");
-            cancel(job);
-        }
         assert_restorable(&lineage);
     }
 }

@@ -13,7 +13,9 @@ use streamkeeper_cluster::pipeline::PipelineController;
 use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSummary};
 use streamkeeper_cluster::tables::subscriptions::{self, Connection, CopyDefinition, SubscriptionRequest};
 use streamkeeper_cluster::tables::{TableMarker, generation};
-use streamkeeper_cluster::{JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, plan_record};
+use streamkeeper_cluster::{
+    JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, known_sinks, plan_record,
+};
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
 use streamkeeper_connectors::resnapshot::find_gap;
@@ -185,6 +187,7 @@ impl SqlPlanner {
             job = Some(planned?);
         }
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
+        job.graph.set_known_sinks(known_sinks(spec));
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
         Ok((session, job))
     }

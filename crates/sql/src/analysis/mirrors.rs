@@ -18,7 +18,7 @@ pub(crate) fn is_snapshotted(table: &Table) -> bool {
 }
 
 /// Whether the sink stores its rows in an external system.
-fn is_external(sink: &SinkPlan) -> bool {
+pub(crate) fn is_external(sink: &SinkPlan) -> bool {
     sink.collect.is_none() && !sink.table.is_materialized() && stores_rows(&sink.table.options)
 }
 

@@ -20,7 +20,7 @@ use super::node::NodeId;
 use super::reproducibility::find_loss;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::event_time::{EventTimeUse, watermark_uses};
-use crate::analysis::mirrors::snapshot_id;
+use crate::analysis::mirrors::{is_external, is_mirror, snapshot_id};
 use crate::analysis::tables::{input_paths, tables};
 use crate::optimizer::OptimizedJob;
 use crate::optimizer::generations::can_combine;
@@ -68,6 +68,10 @@ pub(crate) fn describe(
             context.extend(settings(&sink.plan, &job.config));
             optimized_form.push(insert_text(sink, &Lineage::of(&job.queries[at])));
             result.snapshot_id = snapshot_id(sink);
+            let is_resnapshot = job.config.resnapshot || result.snapshot_id.is_some();
+            result.is_external = is_external(sink);
+            result.adds_snapshot |= is_mirror(sink) && !is_resnapshot;
+            result.replaces_contents |= is_mirror(sink) && is_resnapshot;
             result.is_append_only &= is_append_only(sink, delivery);
             result.is_upserted |= matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract)
                 && !is_append_only(sink, delivery);

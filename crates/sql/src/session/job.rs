@@ -162,7 +162,6 @@ impl Session {
         let definitions = self.required_definitions();
         self.warn_of_stale_tables();
         self.warn_of_old_plan(&graph);
-        self.warn_of_changed_sinks(&graph);
 
         Ok(PlannedJob {
             graph,

@@ -6,9 +6,8 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::checkpoint::backfill::restore_warnings;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::{choose_plan, open};
+use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::features::PlanFeatures;
@@ -206,21 +205,6 @@ impl Session {
         self.choose_plan(&self.empty_graph(), |graph| {
             self.plan(bind()?, Purpose::Inspection)?.physical.instantiate(graph)
         })
-    }
-
-    /// Warns of each sink whose query differs from the one that wrote the restored state.
-    pub(super) fn warn_of_changed_sinks(&self, graph: &JobGraph) {
-        let choice = &self.plan_choice;
-        let path = choice.restore_path.clone().or_else(|| self.config.job().recovery_path);
-        // An unreadable checkpoint is ignored here, because the restore reports it.
-        if !choice.is_fixed
-            && let Some(path) = path
-            && let Ok((_, manifest)) = open(&path)
-        {
-            restore_warnings(graph, &manifest)
-                .into_iter()
-                .for_each(|warning| self.planner_warnings.add(warning));
-        }
     }
 
     /// Warns if the graph's plan version can lose rows, or lacks corrections of results.

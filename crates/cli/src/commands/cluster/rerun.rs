@@ -24,6 +24,12 @@ pub(crate) struct RerunArgs {
     /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
+    /// Keep the rows of a sink that would not equal its query, instead of backfilling it or refusing the start.
+    #[arg(long)]
+    from_now: bool,
+    /// Backfill all keyed sinks of an ended job, even if that loses rows.
+    #[arg(long, conflicts_with = "from_now")]
+    reread: bool,
     #[command(flatten)]
     event_time: EventTimeArgs,
     #[command(flatten)]
@@ -39,7 +45,7 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
 
     // A client-generated id makes the request safe to retry after a failover.
     let id = JobId::random().to_string();
-    let mut body = json!({ "id": id });
+    let mut body = json!({ "id": id, "from_now": args.from_now, "reread": args.reread });
     if config.event_time_reset().is_some() {
         body["reset_event_time"] = config.get(RESET_EVENT_TIME).into();
     }

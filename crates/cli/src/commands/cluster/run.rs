@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
+use streamkeeper_dataflow::config::{Config, FROM_NOW, RECOVERY_PATH, REREAD};
 use streamkeeper_flink_client::EntryPoint;
 use streamkeeper_text::one_line;
 
@@ -71,9 +71,12 @@ pub(crate) struct RunArgs {
     /// Requires a script with one job.
     #[arg(short = 's', long, value_name = "PATH", group = "restore")]
     from_savepoint: Option<PathBuf>,
+    /// Backfill all keyed sinks of the restored job, even if that loses rows.
+    #[arg(long, requires = "restore", conflicts_with = "from_now")]
+    reread: bool,
     /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
     /// is queried for failure causes.
-    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot"])]
+    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot", "from_now", "reread"])]
     gateway: Option<String>,
     /// The output format for query results with --target [default: table on a terminal, changelog otherwise].
     #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]
@@ -183,6 +186,9 @@ fn apply_job_options(args: &RunArgs, config: &mut Config) -> Result<(), Failure>
         config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
     }
     args.recovery.apply(config)?;
+    if args.reread {
+        config.set(REREAD, "true").map_err(Failure::usage)?;
+    }
     if let Some(path) = &args.from_savepoint {
         config.set(RECOVERY_PATH, &absolute_path(path)?.display().to_string()).map_err(Failure::usage)?;
     }
@@ -203,6 +209,9 @@ fn run_program_on_flink(args: &RunArgs, entry_point: &EntryPoint) -> Result<(), 
         return Err(Failure::usage(
             "--engine flink does not support --resnapshot: start without a savepoint",
         ));
+    }
+    if [FROM_NOW, REREAD].iter().any(|key| options.entries().contains_key(*key)) {
+        return Err(Failure::usage("--engine flink supports neither --from-now nor --reread"));
     }
     program::flink_engine::run(entry_point, &args.program, &args.target, options.entries())
 }

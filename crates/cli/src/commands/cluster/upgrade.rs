@@ -67,13 +67,14 @@ pub(crate) struct UpgradeArgs {
     /// Apply the change only to future rows, instead of backfilling or refusing it.
     #[arg(long)]
     from_now: bool,
-    /// Backfill this sink even if its query is unchanged; without a name, all keyed sinks. May be repeated.
+    /// Backfill this sink even if its query is unchanged, or rows are lost; without a name, all keyed sinks. May be
+    /// repeated.
     #[arg(long, value_name = "SINK", num_args = 0..=1, conflicts_with_all = ["from_now", "cancel"])]
     reread: Option<Vec<String>>,
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "init", "dialect", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
-    /// Show what would happen to each sink and to the state, without changing the job.
+    /// Show what would happen to each sink and to the state, and change nothing. Fails if the upgrade would be refused.
     #[arg(long, conflicts_with = "detached")]
     dry_run: bool,
     /// Do not wait for the upgrade to finish.
@@ -166,7 +167,13 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     print_warnings(&response);
     let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
     if args.dry_run {
-        return print(&if args.target.json { format!("{response}\n") } else { report });
+        print(&if args.target.json { format!("{response}\n") } else { report })?;
+        // The real command has the catalog recompute a table.
+        let recomputes_table = !session.table_jobs().is_empty() && backfill::has_backfill(&response);
+        return match response["refusal"].as_str() {
+            Some(refusal) if !recomputes_table => Err(Failure::usage(refusal)),
+            _ => Ok(()),
+        };
     }
 
     catalog::store(&loaded_catalog, &client, &session)?;

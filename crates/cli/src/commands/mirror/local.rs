@@ -199,7 +199,7 @@ impl LocalMirror<'_> {
         let Some(StatementResult::Job(planned)) = last_result else {
             return Err(Failure::usage("the pipeline defines no job"));
         };
-        // A restore warns of each changed query, which the controller has already dealt with.
+        // The first start has printed the same warnings.
         if restore_path.is_none() {
             self.printer.problems(session.take_warnings());
         }

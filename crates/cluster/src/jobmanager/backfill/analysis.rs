@@ -1,4 +1,5 @@
-//! Chooses how an upgrade treats each sink, and assigns the sinks of the new version to generations.
+//! Completes the findings for the start decision, and assigns the sinks of the new version to generations. The two
+//! depend on each other, because a backfill can change the state that its sink shared with others.
 //!
 //! Invariant: a keyed sink keeps its state only if its rows are unchanged, and all of that state is restored.
 
@@ -11,7 +12,10 @@ use streamkeeper_dataflow::checkpoint::backfill::{
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
-use streamkeeper_dataflow::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};
+use streamkeeper_dataflow::snapshot::predecessors::Version;
+use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange};
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
+use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, Decision, SinkFindings, Start};
 
 use crate::job_files::files_of;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;
@@ -20,17 +24,6 @@ use crate::planner::{JobPlan, Planner};
 use crate::spec_details::event_time_reset;
 
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
-
-/// Which keyed sinks an upgrade backfills.
-#[derive(PartialEq, Eq)]
-pub(crate) enum BackfillScope {
-    /// None: changes apply from now on.
-    None,
-    Changed,
-    /// The changed sinks, and these. A name may omit its catalog and database.
-    Named(Vec<String>),
-    All,
-}
 
 /// The current version of a job, with indexes that keep its analysis linear in the number of sinks.
 pub(super) struct CurrentVersion<'a> {
@@ -62,18 +55,24 @@ impl<'a> CurrentVersion<'a> {
     }
 }
 
-/// The current version of a job, and the circumstances of its upgrade.
+/// Adds the other writers of the new version's tables to its findings.
+pub(super) type WriterSearch<'a> = &'a dyn Fn(&mut [SinkFindings]) -> Result<(), String>;
+
+/// The state that a job continues, and the circumstances of its start.
 pub(super) struct Analysis<'a> {
     pub(super) planner: &'a dyn Planner,
+    /// The version that runs until a backfill takes over.
     pub(super) old: CurrentVersion<'a>,
+    /// The version that has written the state. In an upgrade, that is `old`.
+    pub(super) previous: Version<'a>,
     pub(super) checkpoint: Option<&'a Manifest>,
     /// Reads the progress of the sources from the latest checkpoint.
     pub(super) read_progress: &'a dyn Fn() -> Result<Vec<SourceProgress>, String>,
+    pub(super) find_writers: WriterSearch<'a>,
     /// The targets that a failed takeover has written, or a restore has not reverted.
     pub(super) mixed_targets: &'a BTreeSet<String>,
-    /// The ids of the other running jobs, by the address of each table that they write.
-    pub(super) other_writers: BTreeMap<String, String>,
-    pub(super) scope: BackfillScope,
+    pub(super) choice: &'a Choice,
+    pub(super) backfills: Backfills<'a>,
     /// The id for a new generation.
     pub(super) generation: String,
 }
@@ -81,8 +80,8 @@ pub(super) struct Analysis<'a> {
 /// The result of an [`Analysis`].
 pub(super) struct NextVersion {
     pub(super) spec: JobSpec,
-    pub(super) plan: JobPlan,
-    pub(super) sinks: Vec<SinkChange>,
+    pub(super) graph: JobGraph,
+    pub(super) decision: Decision,
     pub(super) backfilled_targets: BTreeSet<String>,
 }
 
@@ -94,71 +93,86 @@ fn results_by_name(graph: &JobGraph) -> BTreeMap<&str, &SinkResult> {
     results(graph).iter().map(|sink| (sink.name.as_str(), sink)).collect()
 }
 
-fn backfilled(changes: &mut [SinkChange]) -> impl Iterator<Item = &mut SinkChange> {
-    changes.iter_mut().filter(|change| change.action == SinkAction::Backfill)
+fn is_backfilled(change: &SinkChange) -> bool {
+    change.action == SinkAction::Backfill
 }
 
 impl Analysis<'_> {
-    /// Analyzes the upgrade to `spec`, which has inherited the current plan.
-    pub(super) fn run(&self, spec: &JobSpec) -> Result<NextVersion, String> {
-        let plan = self.planner.plan(spec)?;
+    /// Analyzes the start of `spec`, which has inherited the current plan. `findings` are those about its sinks.
+    pub(super) fn run(
+        &self,
+        spec: &JobSpec,
+        plan: &JobPlan,
+        mut findings: Vec<SinkFindings>,
+    ) -> Result<NextVersion, String> {
         let sinks = results(&plan.graph);
-        let mut changes = compare_sinks(results(self.old.graph), sinks);
-        self.invalidate_unequal_sinks(spec, sinks, &mut changes)?;
-        self.invalidate_requested_sinks(sinks, &mut changes)?;
+        let decide = |findings: &[SinkFindings]| {
+            let start = Start {
+                sinks,
+                findings,
+                previous: Some(self.previous),
+                choice: self.choice,
+                accepts_changes: plan.settings.allow_non_restored_state || event_time_reset(spec).is_some(),
+                backfills: self.backfills,
+            };
+            start.decide()
+        };
+        let changes = decide(&findings)?.changes;
+        self.find_hidden_differences(spec, sinks, &changes, &mut findings)?;
 
-        // Moving a sink to a new generation can change the state that it shared with the others.
+        // A materialized table is recomputed by a new refresh job, and has no other writer.
+        let is_table = spec.role().is_table();
+        let mut knows_writers = is_table;
         let mut next = spec.clone();
         let mut graph = plan.graph.clone();
-        // With these options, the user has chosen to continue from the restored state.
-        let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
-        let is_table = spec.role().is_table();
         let mut pinned_sinks = BTreeSet::from_iter(self.old.generations.pinned_columns.keys().cloned());
-        loop {
-            self.rule_out_backfills(sinks, &mut changes, accepts_differences);
-            // A materialized table is recomputed by a new refresh job instead, from the same inputs.
-            if is_table && self.refuse_gaps(&next, &graph, &mut changes)? {
+        // Each round adds a finding or pins a sink, so the loop ends.
+        let mut decision = loop {
+            let decision = decide(&findings)?;
+            let changes = &decision.changes;
+            if !knows_writers
+                && changes.iter().any(|change| is_backfilled(change) || change.action == SinkAction::Refuse)
+            {
+                knows_writers = true;
+                (self.find_writers)(&mut findings)?;
                 continue;
             }
-            if is_table {
-                break;
-            }
 
-            next = spec.clone();
-            store_generations(&mut next, &self.assign_generations(sinks, &changes, &pinned_sinks));
-            graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
-            store_planned(&mut next, &graph);
-            if !self.invalidate_lost_state(&graph, &mut changes, &mut pinned_sinks)
-                && !self.refuse_gaps(&next, &graph, &mut changes)?
-            {
-                break;
+            if !is_table {
+                next = spec.clone();
+                store_generations(&mut next, &self.assign_generations(sinks, changes, &pinned_sinks));
+                graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
+                store_planned(&mut next, &graph);
+                if self.find_lost_state(&graph, changes, &mut findings, &mut pinned_sinks) {
+                    continue;
+                }
             }
-        }
+            if !self.find_gaps(&next, &graph, changes, &mut findings)? {
+                break decision;
+            }
+        };
 
         let mut backfilled_targets = BTreeSet::new();
-        for (sink, change) in sinks.iter().zip(&mut changes) {
-            if change.action == SinkAction::Backfill {
-                change.deletes_other_rows = !is_table && self.has_written(sink, change);
-                backfilled_targets.insert(sink.target.clone());
-            }
+        for (sink, change) in
+            sinks.iter().zip(&mut decision.changes).filter(|(_, change)| is_backfilled(change))
+        {
+            change.deletes_other_rows &= !is_table;
+            backfilled_targets.insert(sink.target.clone());
         }
-        Ok(NextVersion { spec: next, plan: JobPlan { graph, ..plan }, sinks: changes, backfilled_targets })
-    }
-
-    fn is_from_now(&self) -> bool {
-        self.scope == BackfillScope::None
+        Ok(NextVersion { spec: next, graph, decision, backfilled_targets })
     }
 
     fn predecessor(&self, change: &SinkChange) -> Option<&SinkResult> {
         self.old.sinks.get(change.previous.as_deref()?).copied()
     }
 
-    /// Invalidates the sinks that differ from their result although their SQL is unchanged.
-    fn invalidate_unequal_sinks(
+    /// Finds the sinks that differ from their result although their SQL is unchanged.
+    fn find_hidden_differences(
         &self,
         spec: &JobSpec,
         sinks: &[SinkResult],
-        changes: &mut [SinkChange],
+        changes: &[SinkChange],
+        findings: &mut [SinkFindings],
     ) -> Result<(), String> {
         let code =
             |spec| files_of(spec).map(|files| BTreeSet::from_iter(files.into_iter().map(|file| file.chunks)));
@@ -166,102 +180,28 @@ impl Analysis<'_> {
             || spec.configuration.get(UDF_PARAMETERS_KEY)
                 != self.old.spec.configuration.get(UDF_PARAMETERS_KEY);
 
+        // A restored job publishes the backfill of its spec by itself.
         let old = &self.old.generations;
-        let is_unpublished =
-            self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old.graph, manifest));
-        let unpublished = match &old.backfill {
-            Some(backfill) if is_unpublished => Some(&*backfill.generation),
-            _ => None,
-        };
+        let is_unpublished = self.backfills == Backfills::BeforeWriting
+            && self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old.graph, manifest));
+        let unpublished =
+            old.backfill.as_ref().filter(|_| is_unpublished).map(|backfill| &*backfill.generation);
 
-        for (sink, change) in
-            sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
-        {
+        for ((sink, change), found) in sinks.iter().zip(changes).zip(findings) {
+            let is_mixed = self.mixed_targets.contains(&sink.target);
+            found.was_written = old.former_targets.contains(&sink.address)
+                || (is_mixed && self.predecessor(change).is_none_or(|old| old.target != sink.target));
+
             let generation = change.previous.as_ref().map(|name| old.of_sink(name));
-            if self.mixed_targets.contains(&sink.target) {
-                change.invalidate(sink, "it may hold rows of another version or run");
-            } else if generation == unpublished {
-                change.invalidate(sink, "an earlier backfill did not complete");
+            if is_mixed {
+                found.doubt = Some("it may hold rows of another version or run".to_owned());
+            } else if unpublished.is_some() && generation == unpublished {
+                found.doubt = Some("an earlier backfill did not complete".to_owned());
             } else if sink.calls_udf && has_other_udfs {
-                change.invalidate(sink, "the files or parameters of the job's UDFs have changed");
-            } else if self.scope == BackfillScope::All && !sink.is_append_only {
-                change.invalidate(sink, "a reread was requested");
+                found.change = Some("the files or parameters of the job's UDFs have changed".to_owned());
             }
         }
         Ok(())
-    }
-
-    fn invalidate_requested_sinks(
-        &self,
-        sinks: &[SinkResult],
-        changes: &mut [SinkChange],
-    ) -> Result<(), String> {
-        let BackfillScope::Named(names) = &self.scope else { return Ok(()) };
-        for name in names {
-            let suffix = format!(".{name}");
-            let mut named = sinks
-                .iter()
-                .zip(&mut *changes)
-                .filter(|(sink, _)| sink.name == *name || sink.name.ends_with(&suffix));
-            let (Some((sink, change)), None) = (named.next(), named.next()) else {
-                return Err(format!(
-                    "cannot reread `{name}`: it must name exactly one of the sinks that --dry-run lists"
-                ));
-            };
-            if sink.is_append_only {
-                return Err(format!(
-                    "cannot reread `{name}`: the sink is append-only, so its rows cannot be replaced"
-                ));
-            }
-            change.invalidate(sink, "a reread was requested");
-        }
-        Ok(())
-    }
-
-    /// Whether the job has written to the sink's target, so that a backfill must delete rows from it.
-    fn has_written(&self, sink: &SinkResult, change: &SinkChange) -> bool {
-        self.predecessor(change).is_some_and(|old| old.target == sink.target)
-            || self.mixed_targets.contains(&sink.target)
-            || self.old.generations.former_targets.contains(&sink.address)
-    }
-
-    /// Applies the user's choice, and refuses the backfills that would delete the rows of another writer.
-    fn rule_out_backfills(
-        &self,
-        sinks: &[SinkResult],
-        changes: &mut [SinkChange],
-        accepts_differences: bool,
-    ) {
-        let mut writers: BTreeMap<&String, Vec<&SinkResult>> = BTreeMap::new();
-        for sink in sinks {
-            writers.entry(&sink.address).or_default().push(sink);
-        }
-
-        for (sink, change) in sinks.iter().zip(changes) {
-            if change.action == SinkAction::Backfill && !self.is_from_now() {
-                let sibling = writers[&sink.address].iter().find(|other| other.name != sink.name);
-                let other_job = self.other_writers.get(&sink.address).map(|job| format!("job {job}"));
-                let other_writer = sibling.map(|sibling| format!("sink {}", sibling.name)).or(other_job);
-                if let Some(writer) = other_writer
-                    && self.has_written(sink, change)
-                {
-                    change.refuse(&format!(
-                        "a backfill would delete the rows that {writer} writes to the same table"
-                    ));
-                }
-            }
-
-            let is_overridden = match change.action {
-                SinkAction::Backfill => self.is_from_now(),
-                SinkAction::Refuse => self.is_from_now() || accepts_differences,
-                _ => false,
-            };
-            if is_overridden {
-                change.action = SinkAction::FromNow;
-                change.reason += "; its existing rows are not corrected";
-                change.inputs.clear();
-            }
-        }
     }
 
     /// The scans of `pinned_sinks`, which are names in the current version, keep their columns.
@@ -285,7 +225,7 @@ impl Analysis<'_> {
                     is_shadow: false,
                     replaced_sinks: BTreeSet::new(),
                 });
-                if self.has_written(sink, change) {
+                if change.deletes_other_rows {
                     backfill.replaced_sinks.insert(sink.name.clone());
                 }
                 &self.generation
@@ -355,8 +295,9 @@ impl Analysis<'_> {
         let mut needed = BTreeSet::new();
         for change in changes {
             let Some(old) = self.predecessor(change) else { continue };
-            let is_rebuildable =
-                change.action == SinkAction::Remove && old.obstacle.is_none() && !self.is_from_now();
+            let is_rebuildable = change.action == SinkAction::Remove
+                && old.obstacle.is_none()
+                && *self.choice != Choice::FromNow;
             if is_rebuildable || change.action == SinkAction::Backfill {
                 retired.extend(old.operators.iter().cloned());
             } else {
@@ -376,10 +317,11 @@ impl Analysis<'_> {
     /// Finds the unchanged sinks whose state `graph` cannot restore, and returns whether there were any. Such a sink
     /// first pins its scans, which may have read further columns for another INSERT, and is then backfilled. If it
     /// cannot be, the check of the checkpoint reports the lost state.
-    fn invalidate_lost_state(
+    fn find_lost_state(
         &self,
         graph: &JobGraph,
-        changes: &mut [SinkChange],
+        changes: &[SinkChange],
+        findings: &mut [SinkFindings],
         pinned_sinks: &mut BTreeSet<String>,
     ) -> bool {
         // A move to another plan version is meant to keep the state, or else to be rejected.
@@ -391,43 +333,44 @@ impl Analysis<'_> {
         let heirs = inheriting_operators(self.old.graph, graph);
         let heir = |uid: &String| heirs.get(uid).unwrap_or(uid).clone();
         let sinks = results_by_name(graph);
-        let mut has_invalidated = false;
-        for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
+        let mut has_found = false;
+        for (change, found) in
+            changes.iter().zip(findings).filter(|(change, _)| change.action == SinkAction::Keep)
+        {
             let new = sinks.get(change.sink.as_str()).copied();
             if let Some((old, new)) = self.predecessor(change).zip(new)
                 && BTreeSet::from_iter(old.stateful_operators.iter().map(heir)) != new.stateful_operators
             {
                 if old.scanned_columns != new.scanned_columns && pinned_sinks.insert(old.name.clone()) {
-                    has_invalidated = true;
-                } else if new.obstacle.is_none() {
-                    change.invalidate(new, "the new plan cannot restore its state");
-                    has_invalidated = true;
+                    has_found = true;
+                } else if new.obstacle.is_none() && found.change.is_none() {
+                    found.change = Some("the new plan cannot restore its state".to_owned());
+                    has_found = true;
                 }
             }
         }
-        has_invalidated
+        has_found
     }
 
-    /// Refuses the backfills whose input is no longer complete. Returns whether there were any.
-    fn refuse_gaps(
+    /// Finds the backfills whose input is no longer complete. Returns whether there were any.
+    fn find_gaps(
         &self,
         next: &JobSpec,
         graph: &JobGraph,
-        changes: &mut [SinkChange],
+        changes: &[SinkChange],
+        findings: &mut [SinkFindings],
     ) -> Result<bool, String> {
-        if backfilled(changes).next().is_none() {
+        if !changes.iter().any(is_backfilled) {
             return Ok(false);
         }
 
         let version = BackfillVersion { planner: self.planner, spec: next, graph };
         let gaps = version.input_gaps((self.read_progress)()?)?;
-        let mut has_refused = false;
-        for change in backfilled(changes) {
-            if let Some(gap) = change.inputs.iter().find_map(|table| gaps.get(table)) {
-                change.refuse(gap);
-                has_refused = true;
-            }
+        let mut has_found = false;
+        for (change, found) in changes.iter().zip(findings).filter(|(change, _)| is_backfilled(change)) {
+            found.gap = change.inputs.iter().find_map(|table| gaps.get(table)).cloned();
+            has_found |= found.gap.is_some();
         }
-        Ok(has_refused)
+        Ok(has_found)
     }
 }

@@ -5,12 +5,12 @@
 //! resnapshot does. A second upgrade then returns to the sinks' normal writers. ALTER and REFRESH of a
 //! materialized table are backfills too.
 //!
-//! - `analysis`: chooses the action for each sink, and plans the new version
+//! - `analysis`: applies the start decision, and plans the new version; `writers`: finds other writers for it
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `observation`, `transitions`: the pure decisions around the state machine; `promotion`: those for a table
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
-//! - `restores`: backfills the sinks that a restored job cannot revert to its savepoint
+//! - `submissions`: applies the decision to a submitted job, and backfills the sinks of a restored one
 //! - `tables`: the takeover of a materialized table; `progress`: follows the backfill of a shared reader
 
 mod analysis;
@@ -21,11 +21,11 @@ mod progress;
 pub(super) mod promotion;
 pub(super) mod record;
 mod requests;
-mod restores;
+mod submissions;
 mod supervisor;
 mod tables;
 pub(super) mod transitions;
+mod writers;
 
-pub(crate) use self::analysis::BackfillScope;
 pub(crate) use self::progress::BackfillProgress;
 pub(crate) use self::requests::BackfillStatus;

@@ -7,7 +7,7 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
-use streamkeeper_dataflow::snapshot::sink_results::SinkChange;
+use streamkeeper_dataflow::snapshot::sink_change::SinkChange;
 
 use super::phases::{Phase, Takeover};
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeRequest};

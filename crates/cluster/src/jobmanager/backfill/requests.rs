@@ -1,6 +1,6 @@
 //! Plans, starts, cancels and reports backfills, for the REST API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -16,17 +16,22 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::snapshot::generations::Generations;
-use streamkeeper_dataflow::snapshot::sink_results::{SinkAction, SinkChange};
+use streamkeeper_dataflow::job::findings::{identify_sinks, probe_sinks};
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
+use streamkeeper_dataflow::snapshot::predecessors::Version;
+use streamkeeper_dataflow::snapshot::sink_change::{SinkChange, refusal};
+use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, SinkFindings};
+use streamkeeper_dataflow::snapshot::table_identity::KnownSinks;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::{Analysis, BackfillScope, CurrentVersion, results};
+use super::analysis::{Analysis, CurrentVersion, results};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::default_interval;
 use crate::jobmanager::documents::desired::{
     SpecDigest, UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade, pending_upgrade,
 };
+use crate::jobmanager::documents::restore_point;
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
@@ -66,14 +71,8 @@ impl PlannedUpgrade {
     }
 
     fn check_refusals(&self) -> Result<()> {
-        let refused = self.sinks.iter().filter(|change| change.action == SinkAction::Refuse);
-        let refused = Vec::from_iter(refused.map(ToString::to_string));
-        if !refused.is_empty() {
-            return Err(self.error(format!(
-                "{}. Either apply the change only to future rows, with --from-now (`from_now`), or run the new query \
-                 as a new job, into an empty table",
-                refused.join("; ")
-            )));
+        if let Some(message) = refusal(&self.sinks) {
+            return Err(self.error(message));
         }
         if self.has_backfill() && self.request.spec.role().is_table() {
             return Err(self.error(
@@ -122,12 +121,13 @@ impl JobManagerHandle {
         self.write_intent(IntentKind::Backfill, &record.shadow.to_string(), record, version)
     }
 
-    /// Compares the requested version with the job's current one. Changes nothing.
+    /// Decides on each sink of the requested version. Changes nothing. Without a `choice`, that of the version's
+    /// settings applies.
     pub(crate) fn plan_upgrade(
         &self,
         job: JobId,
         request: UpgradeRequest,
-        scope: BackfillScope,
+        choice: Choice,
     ) -> Result<PlannedUpgrade> {
         let mixed_targets = self.mixed_targets(job)?;
         let current = self.spec_of(job)?;
@@ -180,9 +180,14 @@ impl JobManagerHandle {
                 &plan_version::infer_unversioned_plan(self.planner(), current, manifest),
             );
         }
+        let plan = self.planner.plan(&spec).map_err(|error| planned.error(error))?;
+        let choice = if choice == Choice::Automatic { plan.settings.choice.clone() } else { choice };
         let old = match self.planner.plan(&old_spec) {
             Ok(old) => old,
-            Err(_) if scope == BackfillScope::None => return Ok(planned),
+            Err(_) if choice == Choice::FromNow => {
+                plan_version::store_decision(&mut planned.request.spec, &plan_version::known_sinks(current));
+                return Ok(planned);
+            }
             Err(error) => {
                 return Err(planned.error(format!(
                     "cannot plan the current version to compare it: {error}. --from-now skips the comparison"
@@ -190,28 +195,54 @@ impl JobManagerHandle {
             }
         };
 
-        let is_table = current.role().is_table();
+        let no_sinks = PlanInfo::default();
+        let info = plan.graph.plan_info().unwrap_or(&no_sinks);
+
+        // A shared reader's copies never change, and its subscribers examine their own inputs.
+        let is_probed = !current.role().is_shared_reader();
+        let mut findings = probe_sinks(info, |_| is_probed);
+        let known = known_sinks_of(current, &old.graph, &findings);
+        let documents = block_on(store.get(&id))?;
+        // A repeated request finds the job that it has submitted itself.
+        if documents.result.is_some()
+            && !self.has_successor(&planned.request)?
+            && let Some((point, manifest)) = restore_point(&documents, now_ms()).zip(checkpoint.as_ref())
+        {
+            self.examine_restore(&spec, &plan, &point.path(), manifest, &mut findings)?;
+        }
+
         let analysis = Analysis {
             planner: self.planner(),
             old: CurrentVersion::new(&old_spec, &old.graph),
+            previous: Version { sinks: results(&old.graph), known: &known },
             checkpoint: checkpoint.as_ref(),
             read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
+            find_writers: &|findings| {
+                self.find_other_writers(&id, info, findings).map_err(|error| error.to_string())
+            },
             mixed_targets: &planned.mixed_targets,
-            other_writers: if is_table { BTreeMap::new() } else { self.other_writers(&id)? },
-            scope,
+            choice: &choice,
+            backfills: Backfills::BeforeWriting,
             generation: generation::random_id(),
         };
-        let next = analysis.run(&spec).map_err(|reason| planned.error(reason))?;
+        let next = analysis.run(&spec, &plan, findings).map_err(|reason| planned.error(reason))?;
         if generations(&next.spec) != generations(current) {
             planned.request.spec = next.spec;
         }
+        plan_version::store_decision(&mut planned.request.spec, &next.decision.known);
         Ok(PlannedUpgrade {
-            sinks: next.sinks,
+            sinks: next.decision.changes,
             targets: next.backfilled_targets,
             old_plan: Some(old),
-            new_plan: Some(next.plan),
+            new_plan: Some(JobPlan { graph: next.graph, ..plan }),
             ..planned
         })
+    }
+
+    /// Whether the job exists as which `request` resumes an ended one.
+    fn has_successor(&self, request: &UpgradeRequest) -> Result<bool> {
+        let Ok(successor) = request.id.parse() else { return Ok(false) };
+        Ok(self.read_job_documents(successor)?.is_some())
     }
 
     fn read_source_progress(
@@ -243,18 +274,6 @@ impl JobManagerHandle {
             }
             _ => Ok(Vec::new()),
         }
-    }
-
-    pub(super) fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {
-        let mut writers = BTreeMap::new();
-        for other in self.view()?.jobs.iter().filter(|other| other.id != job && !other.state.is_terminal()) {
-            if let Some(plan) = &other.notices.plan
-                && !Generations::of(&plan.record).is_shadow()
-            {
-                writers.extend(plan.results.iter().map(|sink| (sink.address.clone(), other.id.clone())));
-            }
-        }
-        Ok(writers)
     }
 
     /// Waits until no other upgrade is switching the job's version, so that a comparison with it stays valid.
@@ -303,6 +322,16 @@ impl JobManagerHandle {
         }
     }
 
+    /// Makes all checks of the upgrade, and changes nothing. The request is accepted if and only if this succeeds,
+    /// unless the job changes in between.
+    pub(crate) fn check_upgrade(&self, job: JobId, planned: &PlannedUpgrade, has_ended: bool) -> Result<()> {
+        planned.check_refusals()?;
+        if has_ended {
+            return self.check_resumption(job, planned.request.clone());
+        }
+        self.check_upgrade_request(job, planned.request.clone())
+    }
+
     /// Supersedes the job's earlier backfills, and starts the one that `planned` needs. Returns `false` if it needs
     /// none, and the caller has yet to request the upgrade.
     pub(crate) fn begin_upgrade(&self, job: JobId, planned: &PlannedUpgrade) -> Result<bool> {
@@ -310,7 +339,13 @@ impl JobManagerHandle {
             return Ok(true);
         }
         planned.check_refusals()?;
-        let record = if planned.has_backfill() { Some(self.new_backfill(job, planned)?) } else { None };
+        let mut record = None;
+        if planned.has_backfill() {
+            // The takeover repeats these checks, but only after the whole input has been read.
+            let has_ended = self.read_job_documents(job)?.is_some_and(|documents| documents.result.is_some());
+            self.check_upgrade(job, planned, has_ended)?;
+            record = Some(self.new_backfill(job, planned)?);
+        }
         // A client that has timed out repeats its request while the first one is still being planned.
         if self.is_requested(job, &planned.request.id)? {
             return Ok(true);
@@ -513,6 +548,23 @@ impl JobManagerHandle {
             message,
         }))
     }
+}
+
+/// What is known about the sinks of a job's `current` version. Their servers are asked for the identities that it has
+/// not stored, if the next version has any to compare.
+fn known_sinks_of(current: &JobSpec, graph: &JobGraph, next: &[SinkFindings]) -> KnownSinks {
+    let mut known = plan_version::known_sinks(current);
+    let Some(plan) = graph.plan_info().filter(|_| next.iter().any(|found| found.table.is_some())) else {
+        return known;
+    };
+
+    let is_identified = |name: &String| known.get(name).is_some_and(|sink| sink.table.is_some());
+    for (name, identity) in
+        identify_sinks(plan, plan.results.iter().filter(|sink| !is_identified(&sink.name)))
+    {
+        known.entry(name.clone()).or_default().table = Some(identity);
+    }
+    known
 }
 
 fn has_cdc_source(plan: &JobPlan) -> bool {

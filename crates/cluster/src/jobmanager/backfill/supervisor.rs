@@ -15,9 +15,9 @@ use streamkeeper_dataflow::checkpoint::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{commit_checkpoint, has_pending_output};
+use streamkeeper_dataflow::snapshot::start::Choice;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::BackfillScope;
 use super::observation::{Observation, has_recovered, observe_shadow, observe_target};
 use super::phases::{Outcome, Phase, Step};
 use super::record::BackfillRecord;
@@ -263,7 +263,7 @@ impl JobManagerHandle {
             parallelism: 0,
             savepoint_directory: PathBuf::new(),
         };
-        let planned = self.plan_upgrade(job, request, BackfillScope::Changed)?;
+        let planned = self.plan_upgrade(job, request, Choice::Automatic)?;
         if !planned.has_backfill() {
             return Ok(());
         }

@@ -27,6 +27,7 @@ pub use self::archive::{Garbage, StaleCause, StaleSink, find_garbage, find_stale
 pub(super) use self::archive::{RestorePoint, START_MARK_FILE};
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
+pub(crate) use self::subtask_log::has_initial_log;
 use super::listing::LineageListing;
 use super::storage::CheckpointStorage;
 use crate::base::error::Error;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::path::Path as FilePath;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::ThreadId;
@@ -26,6 +27,9 @@ use crate::checkpoint::inherit::state_mapping;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::JobGraph;
 use crate::processing::interrupt;
+use crate::snapshot::generations::Generations;
+use crate::snapshot::plan::PlanInfo;
+use crate::snapshot::sink_results::SinkResult;
 use crate::snapshot::undo_log::{LogPosition, UndoLog, UndoLogScope, UndoLogStore};
 
 /// The directory of the initial segments, beside the lineages.
@@ -38,6 +42,23 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// An append is retried for ten minutes, like a checkpoint by default: a restart would need the storage too.
 const MAX_APPEND_ATTEMPTS: u32 = 2400;
+
+/// Whether a run that ended before its first checkpoint in `directory` has left a log for the sink.
+pub(crate) fn has_initial_log(
+    directory: &FilePath,
+    plan: &PlanInfo,
+    sink: &SinkResult,
+) -> Result<bool, Error> {
+    let storage = CheckpointStorage::unchecked(directory, INITIAL_DIRECTORY)?;
+    let continued = Generations::of(&plan.record).undo_targets;
+    for target in &sink.undo_targets {
+        let name = format!("{:x}", name_hash(continued.get(target).unwrap_or(target)));
+        if !storage.list_segments(&storage.path(&name))?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
 
 /// The undo logs of the tasks that restore one checkpoint.
 pub struct StoredUndoLogs {

@@ -60,8 +60,7 @@ impl Lowering<'_> {
         if self.replaces_contents(sink) {
             return resnapshot::create_sink(table, request);
         }
-        let created = create_sink(table, request)?;
-        Ok(if is_mirror(sink) { resnapshot::warning_of_stale_rows(table, created) } else { created })
+        create_sink(table, request)
     }
 
     /// Rejects a resnapshot that cannot safely replace a sink's contents. Call it after all sinks are

@@ -1,0 +1,154 @@
+//! Gathers what the [start decision](crate::snapshot::start) needs from the tables' servers and from the restored
+//! state. Nothing here changes either.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use crate::base::error::{Error, OperatorResult};
+use crate::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
+use crate::checkpoint::undo_log::{StaleSink, has_initial_log};
+use crate::snapshot::manifest::{Manifest, StoredPlan};
+use crate::snapshot::plan::PlanInfo;
+use crate::snapshot::predecessors::Version;
+use crate::snapshot::sink_results::SinkResult;
+use crate::snapshot::start::{Contents, SinkFindings};
+use crate::snapshot::table_identity::{KnownSinks, TableIdentity, TableProbe};
+
+/// How many tables are probed at a time, so that a server that is down delays a start only a few times.
+const MAX_CONCURRENT_PROBES: usize = 16;
+
+/// Asks the probes of the tables with these names. The result omits the tables that have none.
+fn ask<'a, T: Send>(
+    plan: &'a PlanInfo,
+    names: impl IntoIterator<Item = &'a String>,
+    question: impl Fn(&dyn TableProbe) -> OperatorResult<Option<T>> + Sync,
+) -> BTreeMap<&'a String, OperatorResult<Option<T>>> {
+    let names = BTreeSet::from_iter(names);
+    let probes = Vec::from_iter(names.into_iter().filter_map(|name| plan.probes.0.get_key_value(name)));
+
+    let mut responses = BTreeMap::new();
+    for group in probes.chunks(MAX_CONCURRENT_PROBES) {
+        std::thread::scope(|scope| {
+            let threads =
+                Vec::from_iter(group.iter().map(|(_, probe)| scope.spawn(|| question(probe.as_ref()))));
+            for ((name, _), thread) in group.iter().zip(threads) {
+                responses
+                    .insert(*name, thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            }
+        });
+    }
+    responses
+}
+
+/// The identities of the tables of these sinks, by name, as far as their servers respond.
+pub fn identify_sinks<'a>(
+    plan: &'a PlanInfo,
+    sinks: impl IntoIterator<Item = &'a SinkResult>,
+) -> BTreeMap<&'a String, TableIdentity> {
+    let responses = ask(plan, sinks.into_iter().map(|sink| &sink.name), |probe| probe.identity());
+    responses.into_iter().filter_map(|(name, response)| Some((name, response.ok()??))).collect()
+}
+
+/// The findings about each sink of `plan`. Only the servers of the sinks that are `selected` are asked.
+pub fn probe_sinks(plan: &PlanInfo, is_selected: impl Fn(&SinkResult) -> bool) -> Vec<SinkFindings> {
+    // A sink with a snapshot id belongs to a mirror, whose controller examines its tables.
+    let is_selected = |sink: &SinkResult| sink.snapshot_id.is_none() && is_selected(sink);
+    let sinks = Vec::from_iter(plan.results.iter().filter(|sink| is_selected(sink)));
+    let tables = sinks.iter().flat_map(|sink| sink.inputs.iter().chain([&sink.name]));
+    let identities = ask(plan, tables, |probe| probe.identity());
+    let replaceable = sinks.iter().filter(|sink| !sink.is_append_only || sink.adds_snapshot);
+    let replaceable = replaceable.filter(|sink| !matches!(identities.get(&sink.name), Some(Err(_))));
+    let contents = ask(plan, replaceable.map(|sink| &sink.name), |probe| probe.has_rows());
+
+    let examine = |sink: &SinkResult| {
+        let mut found = SinkFindings::default();
+        if !is_selected(sink) {
+            return found;
+        }
+
+        match identities.get(&sink.name) {
+            Some(Ok(identity)) => found.table.clone_from(identity),
+            Some(Err(error)) => found.probe_error = Some(error.to_string()),
+            None => {}
+        }
+        let inputs = sink.inputs.iter().filter_map(|input| identities.get(input));
+        let inputs: Option<Vec<_>> = inputs.map(|response| response.as_ref().ok()).collect();
+        found.inputs = inputs.map(|inputs| inputs.into_iter().flatten().cloned().collect());
+        found.contents = match contents.get(&sink.name) {
+            Some(Ok(Some(true))) => Contents::Filled,
+            Some(Ok(Some(false))) => Contents::Empty,
+            Some(Err(error)) => Contents::Unreadable(error.to_string()),
+            Some(Ok(None)) => Contents::Unexamined,
+            None => found.probe_error.clone().map_or(Contents::Unexamined, Contents::Unreadable),
+        };
+        found
+    };
+    plan.results.iter().map(examine).collect()
+}
+
+/// Discounts the rows of a run that ended before its first checkpoint in `directory`, since its log reverts them.
+///
+/// # Errors
+/// When the directory cannot be read.
+pub fn discount_logged_rows(
+    plan: &PlanInfo,
+    directory: &Path,
+    findings: &mut [SinkFindings],
+) -> Result<(), Error> {
+    for (sink, found) in plan.results.iter().zip(findings) {
+        if found.contents == Contents::Filled && has_initial_log(directory, plan, sink)? {
+            found.contents = Contents::Empty;
+        }
+    }
+    Ok(())
+}
+
+/// Records the doubt about each sink that the restore cannot revert.
+pub fn doubt_stale_sinks(plan: &PlanInfo, stale: &[StaleSink], findings: &mut [SinkFindings]) {
+    let causes = BTreeMap::from_iter(stale.iter().map(|sink| (&sink.name, &sink.cause)));
+    for (sink, found) in plan.results.iter().zip(findings) {
+        if let Some(cause) = causes.get(&sink.name) {
+            found.doubt = Some(format!("it can have rows from after the restored state ({cause})"));
+        }
+    }
+}
+
+/// The version of a job that wrote a checkpoint.
+pub struct RestoredVersion {
+    sinks: Vec<SinkResult>,
+    known: KnownSinks,
+}
+
+impl RestoredVersion {
+    /// Reads the version from a `manifest`, and adds what that shows about the sinks of `plan` to their `findings`.
+    pub fn read(plan: &PlanInfo, manifest: &Manifest, findings: &mut [SinkFindings]) -> Self {
+        let names =
+            |sinks: Vec<&SinkResult>| BTreeSet::from_iter(sinks.into_iter().map(|sink| sink.name.clone()));
+        let replaced = names(resnapshotted_sinks(&plan.results, manifest));
+        let (version, changed) = match StoredPlan::from_manifest(manifest) {
+            Some(stored) if !stored.results.is_empty() => {
+                (Self { sinks: stored.results, known: stored.known_sinks }, BTreeSet::new())
+            }
+            _ => (
+                Self { sinks: plan.results.clone(), known: KnownSinks::new() },
+                names(sinks_with_new_operators(&plan.results, manifest)),
+            ),
+        };
+
+        for (sink, found) in plan.results.iter().zip(findings) {
+            found.is_replaced = replaced.contains(&sink.name);
+            if changed.contains(&sink.name) {
+                found.change = Some(
+                    "its query or a table option has changed, and the state of an earlier release does not show which"
+                        .to_owned(),
+                );
+            }
+        }
+        version
+    }
+
+    /// The version, for the decision.
+    pub fn version(&self) -> Version<'_> {
+        Version { sinks: &self.sinks, known: &self.known }
+    }
+}

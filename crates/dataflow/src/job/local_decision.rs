@@ -1,0 +1,83 @@
+//! Applies the [start decision](crate::snapshot::start) to a job that runs without a cluster.
+
+use super::findings::{RestoredVersion, discount_logged_rows, doubt_stale_sinks, probe_sinks};
+use crate::base::error::Error;
+use crate::checkpoint::undo_log::StaleSink;
+use crate::config::JobSettings;
+use crate::graph::JobGraph;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::plan::PlanInfo;
+use crate::snapshot::sink_change::refusal;
+use crate::snapshot::start::{Backfills, Decision, SinkFindings, Start};
+
+/// A job that is about to run in this process.
+pub(super) struct LocalStart<'a> {
+    pub(super) graph: &'a JobGraph,
+    pub(super) settings: &'a JobSettings,
+    pub(super) resets_event_time: bool,
+}
+
+impl LocalStart<'_> {
+    /// Decides on a start without state.
+    pub(super) fn without_state(&self) -> Result<Decision, Error> {
+        let Some(plan) = self.graph.plan_info() else { return Ok(Decision::default()) };
+        let directory = self.settings.checkpoint_directory.as_deref();
+        // Only a checkpoint passes the findings on to a later start.
+        let may_be_resumed = directory.is_some() && self.settings.checkpoint_interval.is_some();
+        let mut findings = probe_sinks(plan, |sink| may_be_resumed || sink.adds_snapshot);
+        if let Some(directory) = directory.filter(|_| may_be_resumed) {
+            discount_logged_rows(plan, directory, &mut findings)?;
+        }
+        self.decide(plan, &findings, None)
+    }
+
+    /// Decides on a start from `manifest`. `is_alive` tells whether the run that wrote it still runs.
+    pub(super) fn with_state(
+        &self,
+        manifest: &Manifest,
+        is_alive: bool,
+        find_stale: impl FnOnce(&PlanInfo) -> Result<Vec<StaleSink>, Error>,
+    ) -> Result<Decision, Error> {
+        let Some(plan) = self.graph.plan_info() else {
+            // A program does not describe its sinks, so they may be those of the live run.
+            let message = "the run that wrote this checkpoint is still alive, and both would write each row: stop \
+                           that run first";
+            return if is_alive {
+                Err(Error::StartRefused(message.to_owned()))
+            } else {
+                Ok(Decision::default())
+            };
+        };
+
+        let mut findings = probe_sinks(plan, |_| true);
+        let restored = RestoredVersion::read(plan, manifest, &mut findings);
+        if plan.results.iter().any(|sink| sink.is_upserted) {
+            doubt_stale_sinks(plan, &find_stale(plan)?, &mut findings);
+        }
+        for (sink, found) in plan.results.iter().zip(&mut findings) {
+            found.live_run = (is_alive && sink.is_external).then(|| "the run of this checkpoint".to_owned());
+        }
+        self.decide(plan, &findings, Some(&restored))
+    }
+
+    fn decide(
+        &self,
+        plan: &PlanInfo,
+        findings: &[SinkFindings],
+        restored: Option<&RestoredVersion>,
+    ) -> Result<Decision, Error> {
+        let start = Start {
+            sinks: &plan.results,
+            findings,
+            previous: restored.map(RestoredVersion::version),
+            choice: &self.settings.choice,
+            accepts_changes: self.settings.allow_non_restored_state || self.resets_event_time,
+            backfills: Backfills::Impossible("only a cluster can backfill it"),
+        };
+        let decision = start.decide().map_err(Error::InvalidJob)?;
+        match refusal(&decision.changes) {
+            Some(message) => Err(Error::StartRefused(message)),
+            None => Ok(decision),
+        }
+    }
+}
