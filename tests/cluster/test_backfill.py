@@ -58,7 +58,7 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
     ]
     for old, new, actions in [(*pair, ["KEEP"]) for pair in equivalents] + changes:
         assert old in script
-        report = json.loads(shop.command("upgrade", shop.job, "-e", script.replace(old, new), "--dry-run", "--json").stdout)
+        report = json.loads(shop.command("upgrade", shop.job, "-e", script.replace(old, new), "--dry-run", "--json", code=2 if "REFUSE" in actions else 0).stdout)
         assert [sink["action"] for sink in report["sinks"]] == actions, (new, report)
 
     refused = script.replace(*changes[-1][:2])
@@ -93,8 +93,8 @@ def test_repeated_backfills_leave_other_sinks_alone(shop, options):
 
     savepoint = shop.command("stop", shop.job).stdout.split()[-1]
     restored = shop.command("run", "-d", "-e", shop.script(a=COPY, b=TOTALS), "--from-savepoint", savepoint)
-    assert re.findall(r"\.(\w) will differ", restored.stderr) == ["a"]
-    shop.follows(b=TOTALS + "; SELECT -1, 0")
+    assert re.findall(r"\.(\w): is backfilled", restored.stderr) == ["a"]
+    shop.follows(a=COPY, b=TOTALS + "; SELECT -1, 0")
 
 
 @pytest.mark.nightly

@@ -236,12 +236,14 @@ def test_readers_see_the_old_or_the_new_rows_through_kills(binary, directory, cl
 
     insert_stale_row(binary, target)
     until("the stale row is visible", target.rows)
+    refused = subprocess.run(job.command, check=False, capture_output=True, text=True, timeout=120, cwd=directory)
+    assert refused.returncode == 2 and "already has rows" in refused.stderr and len(target.rows()) == 1
+    job.command += ["--set", "execution.state-recovery.from-now=true"]
     job.start()
     wait_for(lambda: len(target.rows()) == ROWS + 1 and job.has_checkpoint(), "the first snapshot", job)
-    assert "already has rows" in Path(job.log).read_text()
 
     # The key stays set when the job resumes, as in a cluster.
-    job.command += ["--set", "execution.resnapshot=true"]
+    job.command[-1] = "execution.resnapshot=true"
     for kill in range(settings.kills):
         job.kill()
         shutil.rmtree(job.checkpoints, ignore_errors=True)
@@ -268,7 +270,6 @@ def test_readers_see_the_old_or_the_new_rows_through_kills(binary, directory, cl
         job.start()
         catch_up(source, target, job)
     job.kill()
-    assert Path(job.log).read_text().count("already has rows") == 1
 
     sql_rows(binary, f"{target.ddl} TRUNCATE TABLE {target.name}")
     assert target.rows() == []

@@ -352,19 +352,21 @@ def test_replaced_process_is_fenced(runner):
                 process.wait()
 
 
-def test_restore_from_a_live_run_forks(runner):
-    """A run that starts from the checkpoints of a live one is a fork, although the live one takes no further checkpoint."""
+def test_restore_from_a_live_run_forks_only_into_other_sinks(runner):
+    """The first run counts as alive, although it takes no further checkpoint."""
     script = PACED.format(rate=100, rows=100_000, last=99_999) + table("f", "forked") + "INSERT INTO f SELECT id, 'x' FROM made;"
 
-    def start(name, *arguments, pause):
+    def start(name, script, *arguments, pause):
+        """Returns the run's exit code, or None once it has completed a checkpoint."""
         keys = {"execution.checkpointing.interval": "200 ms", "execution.checkpointing.min-pause": pause,
                 "execution.checkpointing.dir": f"s3://{BUCKET}/{name}"}
         process = subprocess.Popen(runner.command("sql", "--quiet", "-e", script, *arguments, **keys), stderr=subprocess.DEVNULL)
         processes.append(process)
         end = time.monotonic() + 60
-        while not pointers(name) and process.poll() is None and time.monotonic() < end:
+        while not pointers(name) and process.poll() is None:
+            check(time.monotonic() < end, f"the run with checkpoints in {name} has completed none there")
             time.sleep(0.05)
-        check(pointers(name), f"the run with checkpoints in {name} has completed none there")
+        return process.poll()
 
     def pointers(name):
         keys = [key for key in runner.s3.keys(f"{name}/") if key.endswith("/_latest")]
@@ -372,9 +374,11 @@ def test_restore_from_a_live_run_forks(runner):
 
     processes = []
     try:
-        start("original", pause="1 h")
+        assert start("original", script, pause="1 h") is None
         before = pointers("original")
-        start("fork", "--from-checkpoint", f"s3://{BUCKET}/original", pause="0 ms")
+        restore = ["--from-checkpoint", f"s3://{BUCKET}/original"]
+        assert start("fork", script, *restore, pause="0 ms") == 2
+        assert start("fork", script.replace("forked", "elsewhere"), *restore, pause="0 ms") is None
         check(pointers("original") == before and processes[0].poll() is None, "the fork has taken the original run over")
     finally:
         for process in processes:

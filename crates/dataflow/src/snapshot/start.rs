@@ -324,15 +324,13 @@ impl Case<'_> {
         self.found.change.as_deref().and_then(change)
     }
 
-    /// Whether an input has been exchanged for another table, in a query that is otherwise the same.
+    /// Whether an input has been exchanged for another table, although the SQL names the same one.
     fn has_other_input(&self) -> bool {
         let Some(inputs) = &self.found.inputs else { return false };
-        let has_extra = |some: &[TableIdentity], others: &[TableIdentity]| {
-            some.iter().any(|table| !others.iter().any(|other| other.is_same(table)))
-        };
-        self.old.is_some_and(|old| old.has_same_rows(self.sink))
-            && has_extra(inputs, &self.known.inputs)
-            && has_extra(&self.known.inputs, inputs)
+        let added = without(inputs, &self.known.inputs);
+        let removed = without(&self.known.inputs, inputs);
+        let has_same_query = self.old.is_some_and(|old| old.has_same_rows(self.sink));
+        added.iter().any(|new| removed.iter().any(|old| has_same_query || old.name == new.name))
     }
 
     /// Whether the sink's address has changed, and its server did not say whether that is the same table.
@@ -407,6 +405,10 @@ impl Case<'_> {
             rows,
         }
     }
+}
+
+fn without<'a>(tables: &'a [TableIdentity], others: &[TableIdentity]) -> Vec<&'a TableIdentity> {
+    tables.iter().filter(|table| !others.iter().any(|other| other.is_same(table))).collect()
 }
 
 fn has_name(sink: &SinkResult, name: &str) -> bool {

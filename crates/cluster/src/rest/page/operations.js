@@ -189,8 +189,14 @@ export const upgrade = async (job, spec, changes, showJob) => {
   const losesState = preview.state.lost.length > 0;
   const allow = losesState && el("label", {}, el("input", { type: "checkbox", name: "allow", required: true }), " Continue without the lost state");
   const has = (action, { sinks = [] }) => sinks.some((sink) => sink.action === action);
-  const fromNowBox = el("input", { type: "checkbox", name: "from_now", required: has("REFUSE", preview) });
-  const fromNow = (has("REFUSE", preview) || has("BACKFILL", preview)) && el("label", {}, fromNowBox, " Apply the change only to future rows");
+  const refused = (preview.sinks ?? []).filter((sink) => sink.action === "REFUSE");
+  const canReread = refused.length > 0 && refused.every((sink) => sink.remedies?.includes("REREAD"));
+  // A refusal needs one of the choices. Otherwise the only one is optional.
+  const choice = (value) => el("input", { type: canReread ? "radio" : "checkbox", name: "from_now", value, required: refused.length > 0 });
+  const fromNowBox = choice("from_now");
+  const rereadBox = choice("reread");
+  const fromNow = (refused.length > 0 || has("BACKFILL", preview)) && el("label", {}, fromNowBox, " Apply the change only to future rows");
+  const reread = canReread && el("label", {}, rereadBox, " Backfill despite the loss");
   const values = await confirm(
     `${hasEnded ? "Resume" : "Upgrade"} ${job.name}`,
     [
@@ -203,11 +209,12 @@ export const upgrade = async (job, spec, changes, showJob) => {
       stateCompatibility(preview.state),
     ],
     hasEnded ? "Resume job" : "Upgrade job",
-    [allow, fromNow].filter(Boolean),
-    { isDangerous: losesState || (preview.sinks ?? []).some((sink) => sink.deletes_other_rows) },
+    [allow, fromNow, reread].filter(Boolean),
+    { isDangerous: losesState || canReread || (preview.sinks ?? []).some((sink) => sink.deletes_other_rows) },
   );
   if (!values) return false;
   if (fromNowBox.checked) body.from_now = true;
+  if (rereadBox.checked) body.reread = refused.map((sink) => sink.sink);
   if (losesState) spec.configuration["execution.state-recovery.ignore-unclaimed-state"] = "true";
   return runOperation(`Upgrading ${job.name}`, async () => {
     const started = await post(extension(`jobs/${job.jobid}/upgrade`), body);

@@ -119,6 +119,7 @@ fn usual_starts_get_their_verdict() {
         (&[DOUBTED, LOCAL, ACCEPTED], Refuse),
         (&[CHANGED, APPEND_ONLY], FromNow),
         (&[OTHER_INPUT, APPEND_ONLY], Refuse),
+        (&[OTHER_INPUT, CHANGED, APPEND_ONLY], Refuse),
         (&[LIVE_RUN, APPEND_ONLY], Refuse),
         (&[STATELESS], Refuse),
         (&[STATELESS, EMPTY], Keep),

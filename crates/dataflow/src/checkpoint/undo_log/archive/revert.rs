@@ -65,16 +65,6 @@ pub struct StaleSink {
     pub cause: StaleCause,
 }
 
-impl fmt::Display for StaleSink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "sink {} can retain rows that were written after the restored state: {}",
-            self.name, self.cause
-        )
-    }
-}
-
 /// The sinks that a new job with this checkpoint `directory` could not revert to the `manifest` at `path`. Writes
 /// nothing.
 ///
