@@ -239,14 +239,27 @@ class Copies:
         with urllib.request.urlopen(request, timeout=60) as response:
             return json.load(response)
 
-    def replace_with(self, name):
-        """Makes `name` the only znode of the source, and waits until it is the only one of each sink."""
+    def stop_with_savepoint(self, directory):
+        trigger = self.request("stop", json.dumps({"targetDirectory": f"file://{directory}/savepoints"}).encode())
+        status = f"savepoints/{trigger['request-id']}"
+        # Requests to the JobManager are in flight while the job stops.
+        until("the job stops", lambda: self.client.set("/source/restored", b'{"n":1}') and self.request(status).get("operation"), 120)
+        return self.request(status)["operation"]["location"]
+
+    def start_afresh(self, job_id, rows):
+        """Waits for the rejection of a restore, which must leave the sinks alone, and follows its advice."""
+        until("the restore is rejected", lambda: self.has_logged(f"/flink-skipped-values: start-afresh {job_id}"), 300)
+        assert self.client.get_children("/stream") == self.client.get_children("/table") == rows
+        self.client.set("/flink-skipped-values", f"start-afresh {job_id}".encode())
+
+    def replace_with(self, name, stale=()):
+        """Makes `name` the only znode of the source, and waits until it is the only one of each sink, besides the stale ones."""
         for child in self.client.get_children("/source"):
             self.client.delete(f"/source/{child}")
         self.client.create(f"/source/{name}", b'{"n":1}')
         for sink in ("/stream", "/table"):
             until(f"{name} is in {sink}", lambda sink=sink: self.client.exists(f"{sink}/{name}"), 300)
-            until(f"only {name} is in {sink}", lambda sink=sink: self.client.get_children(sink) == [name], 30)
+            until(f"only {name} is in {sink}", lambda sink=sink: set(self.client.get_children(sink)) == {name, *stale}, 30)
 
     def errors(self, text):
         return [entry["stacktrace"] for entry in self.request("exceptions")["exceptionHistory"]["entries"] if text in entry["stacktrace"]]
@@ -267,7 +280,7 @@ class Copies:
         self.replace_with("decodable")
 
         value = self.fail_twice(b'{"n":0}', "by zero")
-        assert self.errors(f"/flink-skipped-values: {value}")
+        assert "keeps a stale row" in self.errors(f"/flink-skipped-values: {value}")[0]
         self.client.create("/flink-skipped-values", value.encode())
         self.replace_with("divisible")
 
@@ -307,13 +320,18 @@ def test_sinks_follow_znodes_through_kills_bad_values_and_a_new_job(binary, dire
     run.process.terminate()
     run.finish(143)
     (checkpoint,) = checkpoints.glob("*/chk-*")
-    # The second job must retract a row that only the first one's last checkpoint has.
-    for name in ("new-job", "rolled-back"):
-        run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
-        copies.replace_with(name)
-        empty_logs(copies.request("")["jid"])
-        run.process.terminate()
-        run.finish(143)
+    run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
+    copies.replace_with("new-job")
+    empty_logs(copies.request("")["jid"])
+    run.process.terminate()
+    run.finish(143)
+
+    # No log has the row of the last job's checkpoint, so a rollback cannot retract it.
+    run = Run(binary, directory, cleanup, "-p", 3, "-s", checkpoint, *job, version=version)
+    copies.start_afresh(checkpoint.parent.name, ["new-job"])
+    copies.replace_with("rolled-back", stale=["new-job"])
+    run.process.terminate()
+    run.finish(143)
 
 
 class PlainCluster:
@@ -375,11 +393,30 @@ def test_sinks_follow_znodes_without_a_checkpoint_directory(binary, directory, c
     copies.request("checkpoints", b"{}")
     until("a checkpoint resumes the source", lambda: copies.client.get("/large-size")[0] == b"7", 30)
 
-    # Requests to the JobManager are in flight while the job stops.
-    trigger = copies.request("stop", json.dumps({"targetDirectory": f"file://{directory}/savepoints"}).encode())
-    status = f"savepoints/{trigger['request-id']}"
-    until("the job stops", lambda: copies.client.set("/source/restored", b'{"n":1}') and copies.request(status).get("operation"), 120)
-    cluster.run_client("run", "-d", "-s", copies.request(status)["operation"]["location"], "-c", "Copies", copies.jar)
+    job_id = copies.request("")["jid"]
+    cluster.run_client("run", "-d", "-s", copies.stop_with_savepoint(directory), "-c", "Copies", copies.jar)
+    copies.start_afresh(job_id, ["restored"])
+    copies.replace_with("new-job")
+
+
+@nightly
+def test_a_full_log_fails_a_job_without_checkpoints_and_its_savepoint_resumes_with_them(binary, directory, cleanup):
+    copies = Copies(binary, directory, cleanup, FLINK_VERSION)
+    cluster = PlainCluster(directory, cleanup, FLINK_VERSION, [*copies.settings, f"-Dexecution.checkpointing.dir=file://{directory}/checkpoints"])
+    cluster.start("runtime.entrypoint.StandaloneSessionClusterEntrypoint", "--configDir", directory)
+    cluster.start_task_manager()
+    cluster.run_client("run", "-d", "-c", "Copies", copies.jar)
+    copies.replace_with("restored")
+
+    until("a log is full", lambda: copies.client.set("/large", bytes(1_000_000)) and copies.has_logged("/large is full"), 300)
+    copies.client.set("/large", bytes(7))
+    until("the job fails", lambda: copies.errors("Set 'execution.checkpointing.interval'"), 180)
+    assert copies.client.get("/large-size")[0] == b"1000000"
+    until("the job has restarted", lambda: copies.has_logged("The last ids are [/large@"), 120)
+
+    savepoint = copies.stop_with_savepoint(directory)
+    cluster.run_client("run", "-d", "-Dexecution.checkpointing.interval=3s", "-s", savepoint, "-c", "Copies", copies.jar)
+    until("the source resumes", lambda: copies.client.get("/large-size")[0] == b"7", 120)
     copies.replace_with("new-job")
 
 

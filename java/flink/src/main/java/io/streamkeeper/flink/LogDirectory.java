@@ -9,6 +9,9 @@ import java.util.UUID;
 
 /** The files of a {@link ReplayLog}, on one of Flink's file systems. */
 final class LogDirectory implements ReplayLog.Storage {
+    /** The prefix of a location that is no directory, because the log is in a JobManager's memory. */
+    static final String IN_MEMORY = "jobmanager:/";
+
     final LogHistory history;
 
     private final String directory;
@@ -18,6 +21,18 @@ final class LogDirectory implements ReplayLog.Storage {
         this.directory = directory;
         files = new ChecksummedFiles(directory);
         history = new LogHistory(directory);
+    }
+
+    /** Opens a log that a job has used, and fails if it is lost. Only its history tells it from an empty one. */
+    static LogDirectory existing(String location) throws IOException {
+        if (location.startsWith(IN_MEMORY)) {
+            throw new IOException("It was in a JobManager's memory: set 'execution.checkpointing.dir' from now on.");
+        }
+        LogDirectory log = new LogDirectory(location);
+        if (log.history.checkpoint() == null) {
+            throw new IOException("It does not exist: put its job's directory back, or mount it on this TaskManager.");
+        }
+        return log;
     }
 
     @Override

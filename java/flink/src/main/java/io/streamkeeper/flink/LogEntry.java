@@ -6,15 +6,12 @@ final class LogEntry {
     private static final long POSITIONS_PER_MS = 1_000_000;
 
     final long position;
-    /** When it was logged, in milliseconds since 1970. */
-    final long time;
     final String path;
     /** Null if the znode was deleted. */
     final Znode znode;
 
-    LogEntry(long position, long time, String path, Znode znode) {
+    LogEntry(long position, String path, Znode znode) {
         this.position = position;
-        this.time = time;
         this.path = path;
         this.znode = znode;
     }

@@ -18,6 +18,9 @@ import org.slf4j.LoggerFactory;
  * split's version and the split. Each file ends with the CRC-32 of its content.
  */
 final class LogFileCodec {
+    /** Fills a field that only the library of 0.3.0 reads. */
+    static final long UNUSED_FIELD = -1;
+
     private static final Logger LOG = LoggerFactory.getLogger(LogFileCodec.class);
     private static final int FORMAT_VERSION = 1;
 
@@ -29,7 +32,7 @@ final class LogFileCodec {
         content.writeInt(entries.size());
         for (LogEntry entry : entries) {
             content.writeLong(entry.position);
-            content.writeLong(entry.time);
+            content.writeLong(UNUSED_FIELD);
             content.writeUTF(entry.path);
             ZnodeCodec.writeNullable(entry.znode, content);
         }
@@ -50,7 +53,9 @@ final class LogFileCodec {
 
         List<LogEntry> entries = new ArrayList<>();
         for (int remaining = in.readInt(); remaining > 0; remaining--) {
-            entries.add(new LogEntry(in.readLong(), in.readLong(), in.readUTF(), ZnodeCodec.readNullable(in)));
+            long position = in.readLong();
+            in.skipBytesToRead(Long.BYTES);
+            entries.add(new LogEntry(position, in.readUTF(), ZnodeCodec.readNullable(in)));
         }
         return entries;
     }

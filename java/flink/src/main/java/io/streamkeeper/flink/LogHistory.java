@@ -3,15 +3,15 @@ package io.streamkeeper.flink;
 import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.util.Locale;
-import java.util.Map;
-import java.util.TreeMap;
+import java.util.Set;
+import java.util.TreeSet;
 import java.util.UUID;
 import org.apache.flink.core.memory.DataInputDeserializer;
 import org.apache.flink.core.memory.DataOutputSerializer;
 
 /**
- * What a job that restores an older snapshot needs besides a {@link ReplayLog}: the checkpoint at which that log
- * starts, its last replay, and the locations of the logs that continue it. It is not thread-safe.
+ * What a restore needs to verify that a {@link ReplayLog} is complete: the checkpoint at which that log starts, its
+ * last replay, and the locations of the logs that continue it. It is not thread-safe.
  *
  * <p>Invariant: a file is deleted only after a later one is complete.
  */
@@ -74,24 +74,23 @@ final class LogHistory {
         }
     }
 
-    /** The location of each successor's log, and the position up to which that log includes this one. */
-    Map<String, Long> successors() throws IOException {
-        Map<String, Long> copiedPositions = new TreeMap<>();
+    /** The locations of the logs of the jobs that have copied this one. */
+    Set<String> successors() throws IOException {
+        Set<String> locations = new TreeSet<>();
         for (byte[] file : successors.readAll()) {
-            DataInputDeserializer in = new DataInputDeserializer(file);
-            copiedPositions.merge(in.readUTF(), in.readLong(), Math::max);
+            locations.add(new DataInputDeserializer(file).readUTF());
         }
-        return copiedPositions;
+        return locations;
     }
 
-    void addSuccessor(String logLocation, long copiedPosition) throws IOException {
-        if (successors().getOrDefault(logLocation, Long.MIN_VALUE) >= copiedPosition) {
+    void addSuccessor(String logLocation) throws IOException {
+        if (successors().contains(logLocation)) {
             return;
         }
 
         DataOutputSerializer content = new DataOutputSerializer(256);
         content.writeUTF(logLocation);
-        content.writeLong(copiedPosition);
+        content.writeLong(LogFileCodec.UNUSED_FIELD);
         successors.write(UUID.randomUUID().toString(), content.getCopyOfBuffer());
     }
 }

@@ -6,15 +6,11 @@ import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Deque;
-import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.NavigableMap;
-import java.util.Set;
 import java.util.TreeMap;
 import java.util.function.Predicate;
-import org.slf4j.Logger;
-import org.slf4j.LoggerFactory;
 
 /**
  * A source's write-ahead log: the changes since the last completed checkpoint. It is not thread-safe.
@@ -54,25 +50,17 @@ final class ReplayLog {
         }
     }
 
-    private static final Logger LOG = LoggerFactory.getLogger(ReplayLog.class);
+    /** How long a full log waits for a checkpoint at least. The sinks catch up meanwhile. */
+    static final Duration FULL_LOG_TIMEOUT = Duration.ofMinutes(1);
     /** A source cannot ask whether checkpoints are periodic, so it assumes so for this long after each. */
     private static final Duration MAX_CHECKPOINT_INTERVAL = Duration.ofHours(1);
-    /** A log that checkpoints truncate is rarely full, so it may be larger than one that stays full. */
-    private static final int CHECKPOINTED_HISTORY_FACTOR = 4;
-    /** Without checkpoints, an entry counts as applied if its attempt has outlived it by this long. */
-    private static final Duration MAX_SINK_DELAY = Duration.ofMinutes(10);
-    private static final Duration COMPACTION_INTERVAL = Duration.ofMinutes(1);
 
     private final Storage storage;
     private final long maxHistoryBytes;
     private final NavigableMap<Long, LogEntry> entries = new TreeMap<>();
     private final Deque<Segment> segments = new ArrayDeque<>();
-    /** The size after the last compaction. */
-    private long compactedBytes;
     private long expectsCheckpointUntil;
-    /** Null until this attempt has replayed the log. */
-    private Long nextCompactionAt;
-    private boolean hasWarnedOfCompaction;
+    private boolean isFull;
 
     ReplayLog(Storage storage, ZnodeSplit restored, long maxHistoryBytes) throws IOException {
         this.storage = storage;
@@ -92,7 +80,8 @@ final class ReplayLog {
         for (List<LogEntry> file : files.values()) {
             file.forEach(entry -> union.put(entry.position, entry));
         }
-        return union.tailMap(position, true);
+        union.headMap(position).clear();
+        return union;
     }
 
     List<LogEntry> entries() {
@@ -132,7 +121,6 @@ final class ReplayLog {
         entries.headMap(position).clear();
         while (!segments.isEmpty() && segments.getFirst().last < position) {
             storage.delete(segments.removeFirst().file);
-            compactedBytes = 0;
         }
     }
 
@@ -144,72 +132,27 @@ final class ReplayLog {
 
     /**
      * Returns false if the source must wait for a checkpoint, which alone proves that the sinks have applied an entry.
-     * If none will come, the oldest entries are compacted instead. This attempt must have emitted all entries.
+     * Throws if none comes. The log stays complete, so that a restart can replay it and take a checkpoint.
      */
-    boolean makeRoom(long existingZnodeBytes, long now) throws IOException {
-        if (nextCompactionAt == null) {
-            // Time that the job has spent failing proves nothing about the sinks.
-            nextCompactionAt = now + MAX_SINK_DELAY.toMillis();
-        }
-
+    boolean hasRoom(long existingZnodeBytes, long now) throws IOException {
         long storedBytes = segments.stream().mapToLong(segment -> segment.bytes).sum();
+        if (storedBytes <= existingZnodeBytes + maxHistoryBytes) {
+            isFull = false;
+            return true;
+        }
+
+        if (!isFull) {
+            isFull = true;
+            expectsCheckpointUntil = Math.max(expectsCheckpointUntil, now + FULL_LOG_TIMEOUT.toMillis());
+        }
         if (now < expectsCheckpointUntil) {
-            return storedBytes <= existingZnodeBytes + CHECKPOINTED_HISTORY_FACTOR * maxHistoryBytes;
+            return false;
         }
-
-        if (storedBytes > compactedBytes + maxHistoryBytes) {
-            compactBefore(startOfRecentHistory());
-        }
-        // A restart must not repeat the job's whole life.
-        if (now >= nextCompactionAt) {
-            nextCompactionAt = now + COMPACTION_INTERVAL.toMillis();
-            compactOlderThan(now - MAX_SINK_DELAY.toMillis());
-        }
-        return true;
-    }
-
-    private long startOfRecentHistory() {
-        long bytes = 0;
-        for (LogEntry entry : entries.descendingMap().values()) {
-            bytes += entry.sizeInBytes();
-            if (bytes > maxHistoryBytes) {
-                return entry.position;
-            }
-        }
-        return 0;
-    }
-
-    private void compactOlderThan(long time) throws IOException {
-        for (LogEntry entry : entries.descendingMap().values()) {
-            if (entry.time < time) {
-                compactBefore(entry.position + 1);
-                return;
-            }
-        }
-    }
-
-    /** Keeps the last state of each existing znode, which is all that a sink holds once it has applied the rest. */
-    private void compactBefore(long position) throws IOException {
-        Set<String> seen = new HashSet<>();
-        for (LogEntry entry : List.copyOf(entries.headMap(position, false).descendingMap().values())) {
-            boolean isLast = seen.add(entry.path);
-            if (!isLast || entry.znode == null) {
-                entries.remove(entry.position);
-                warnOfCompaction();
-            }
-        }
-
-        compactedBytes = sizeInBytes(entries.values());
-        rewriteFrom(0);
-    }
-
-    private void warnOfCompaction() {
-        if (!hasWarnedOfCompaction) {
-            hasWarnedOfCompaction = true;
-            LOG.warn("This job takes no checkpoints, so its replay log drops changes after {} minutes or {} MiB. "
-                    + "A sink that lags by more, and then fails, can keep stale rows. To prevent that, set "
-                    + "execution.checkpointing.interval.", MAX_SINK_DELAY.toMinutes(), maxHistoryBytes >> 20);
-        }
+        throw new IOException("The znode source's replay log has reached its limit of " + (maxHistoryBytes >> 20)
+                + " MiB, and no checkpoint has truncated it. Set 'execution.checkpointing.interval', and in the "
+                + "DataStream API pass the job's configuration to withReplayLog. If Flink restarts this job, stop it "
+                + "with a savepoint, and restore that. A job that starts without a snapshot cannot retract this job's "
+                + "rows, so empty the sinks first.");
     }
 
     /** Replaces the segments that start at or after the position by one. */

@@ -69,7 +69,7 @@ final class ZnodeEmitter<T> {
     /** Takes and logs the next batch of changes. Returns false if the log is full until the next checkpoint. */
     boolean fetch(Changes changes, long now) throws IOException {
         assert pending.isEmpty();
-        if (log != null && !log.makeRoom(emittedBytes, now)) {
+        if (log != null && !log.hasRoom(emittedBytes, now)) {
             return false;
         }
 
@@ -80,7 +80,7 @@ final class ZnodeEmitter<T> {
             if (change == null) {
                 break;
             }
-            LogEntry entry = new LogEntry(nextPosition++, now, change.lastState().path, change.after);
+            LogEntry entry = new LogEntry(nextPosition++, change.lastState().path, change.after);
             batch.add(entry);
             bytes += entry.sizeInBytes();
         }
@@ -105,7 +105,7 @@ final class ZnodeEmitter<T> {
             return;
         }
 
-        // Compaction can drop the deletion between two znodes with one path.
+        // The logs of two jobs, or one that 0.3.0 compacted, can lack the deletion between two znodes with one path.
         boolean isRecreated = before != null && entry.znode != null && before.czxid != entry.znode.czxid;
         ZnodeChange change = new ZnodeChange(before, isRecreated ? null : entry.znode);
         try {
@@ -116,8 +116,7 @@ final class ZnodeEmitter<T> {
             }
             if (hasCollected || entry.position < replayEnd) {
                 throw new IOException("Cannot process a change of " + entry.path + ", which a restart replays. If the "
-                        + "value is bad, overwrite it, and add this line to the znode " + SkippedValues.PATH + ": "
-                        + SkippedValues.id(change.lastState()), e);
+                        + "value is bad, " + SkippedValues.HOW_TO_SKIP + SkippedValues.id(change.lastState()), e);
             }
 
             // No sink has seen these entries, so correcting the znode suffices.

@@ -17,7 +17,6 @@ import org.slf4j.LoggerFactory;
 /** A subtask of a {@link ZnodeSource}. */
 final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     private static final Logger LOG = LoggerFactory.getLogger(ZnodeReader.class);
-    private static final long FULL_LOG_RETRY_SECONDS = 60;
 
     private final ZooKeeperSettings settings;
     private final ZnodeSelection selection;
@@ -35,7 +34,6 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     /** Incomplete while the reader waits for a checkpoint to truncate the log. */
     private CompletableFuture<Void> truncated = CompletableFuture.completedFuture(null);
     private ZnodeSplit restored;
-    private ReplayLog log;
     private ZnodeWatch skippedValuesWatch;
     /** Null until the log is recovered. */
     private ZnodeEmitter<T> emitter;
@@ -97,19 +95,17 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
     }
 
     private InputStatus recover() throws IOException {
-        if (recovery != null && log == null) {
-            log = recovery.open(restored, selection, System.currentTimeMillis());
-            if (!log.entries().isEmpty()) {
+        ReplayLog log = null;
+        if (recovery != null) {
+            if (skippedValuesWatch == null) {
                 ZnodeSelection list = new ZnodeSelection(SkippedValues.PATH, ZnodeSelection.Mode.NODE);
                 skippedValuesWatch = ZnodeWatch.start(settings, list, List.of(), Boundedness.BOUNDED);
             }
-        }
-
-        if (skippedValuesWatch != null) {
             if (!skippedValuesWatch.firstResult().isDone()) {
                 return waitFor(skippedValuesWatch.firstResult());
             }
-            LogRecovery.prepareReplay(log, new SkippedValues(readSkippedValues()));
+            SkippedValues skipped = new SkippedValues(readSkippedValues());
+            log = recovery.open(restored, selection, skipped, System.currentTimeMillis());
         }
 
         emitter = new ZnodeEmitter<>(decoder, restored, log, System.currentTimeMillis());
@@ -122,7 +118,7 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
             ZnodeChange list = skippedValuesWatch.poll();
             return list == null ? "" : list.after.text();
         } catch (IOException e) {
-            LOG.warn("Cannot read {}, so all logged values are replayed.", SkippedValues.PATH, e);
+            LOG.warn("Cannot read {}, so none of its requests apply.", SkippedValues.PATH, e);
             return "";
         }
     }
@@ -148,7 +144,8 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
         if (truncated.isDone()) {
             LOG.warn("The replay log of {} is full, so changes wait for a checkpoint. Take them more often.",
                     selection);
-            truncated = new CompletableFuture<Void>().completeOnTimeout(null, FULL_LOG_RETRY_SECONDS, TimeUnit.SECONDS);
+            truncated = new CompletableFuture<Void>()
+                    .completeOnTimeout(null, ReplayLog.FULL_LOG_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS);
         }
         return waitFor(truncated);
     }

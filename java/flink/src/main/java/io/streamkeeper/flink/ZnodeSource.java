@@ -20,7 +20,8 @@ import org.apache.flink.core.io.SimpleVersionedSerializer;
  * One subtask reads, whatever the parallelism, and the others are idle.
  *
  * <p>An unbounded source logs each change before it emits it. A restore first repeats the changes since its
- * checkpoint, so that a sink without transactions ends with the right rows.
+ * checkpoint, so that a sink without transactions ends with the right rows. The source fails if its log is lost, or
+ * if it is full and no checkpoint comes.
  */
 public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSplit>>, ResultTypeQueryable<T> {
     private static final long serialVersionUID = 1;

@@ -25,9 +25,10 @@ class LogRecoveryTest {
     private final Deque<LogEvents.Request> requests = new ArrayDeque<>();
     private LogStore store = new LogStore(10_000);
     private JobManagerLog jobManager;
+    private String skipped = "";
 
-    private static LogEntry entry(long position, long time, String path, String data) {
-        return new LogEntry(position, time, path, data == null ? null : new Znode(path, data.getBytes()));
+    private static LogEntry entry(long position, String path, String data) {
+        return new LogEntry(position, path, data == null ? null : new Znode(path, data.getBytes()));
     }
 
     private void sync() {
@@ -37,16 +38,21 @@ class LogRecoveryTest {
         }
     }
 
-    private ReplayLog open(String name, ZnodeSplit restored, String... roots) throws IOException {
-        jobManager = new JobManagerLog(name, JobManagerLog.CHUNK_BYTES, requests::add);
+    private static String logName(String job) {
+        return job + "/taskowned/log";
+    }
+
+    private ReplayLog open(String job, ZnodeSplit restored, String... roots) throws IOException {
+        jobManager = new JobManagerLog(job, JobManagerLog.CHUNK_BYTES, requests::add);
         sync();
-        ReplayLog log = new LogRecovery(name, List.of(roots), false, jobManager).open(restored, TREE, HOUR_MS);
+        ReplayLog log = new LogRecovery(logName(job), List.of(roots), false, jobManager)
+                .open(restored, TREE, new SkippedValues(skipped), HOUR_MS);
         sync();
         return log;
     }
 
     private void append(ReplayLog log, String data) throws IOException {
-        log.append(List.of(entry(0, HOUR_MS, "/t/a", data)));
+        log.append(List.of(entry(0, "/t/a", data)));
         sync();
     }
 
@@ -57,8 +63,8 @@ class LogRecoveryTest {
 
     @Test
     void incompleteFilesAreSkipped() throws IOException {
-        String name = new LogDirectory(root + "/job").write(List.of(entry(0, 0, "/t/a", "1")));
-        Path file = root.resolve("job").resolve(name);
+        String name = new LogDirectory(root + "/" + logName("job")).write(List.of(entry(0, "/t/a", "1")));
+        Path file = root.resolve(logName("job")).resolve(name);
         byte[] whole = Files.readAllBytes(file);
         for (int length = 0; length <= whole.length; length++) {
             Files.write(file, Arrays.copyOf(whole, length));
@@ -68,26 +74,51 @@ class LogRecoveryTest {
 
     @Test
     void eachNewJobReplaysTheLogOfTheRestoredOne() throws IOException {
-        new LogDirectory(root + "/old").write(List.of(entry(0, 0, "/t/a", "1"), entry(1, 0, "/t/a", "2"),
-                entry(2, 0, "/u/a", "3"), entry(3, 0, "/t/a", null)));
-        ZnodeSplit restored = new ZnodeSplit(List.of(), root + "/old", 1);
-        for (String job : List.of("/first", "/first", "/second")) {
+        ReplayLog log = open("old", FRESH, root.toString());
+        log.append(List.of(entry(0, "/t/a", "1"), entry(1, "/t/a", "2"), entry(2, "/t/a", null)));
+        ZnodeSplit restored = new ZnodeSplit(List.of(), jobManager.location(), 1);
+        for (String job : List.of("first", "first", "second")) {
             assertEquals("/t/a=2 null", replayed(job, restored));
         }
-        assertEquals("", replayed("/moved", new ZnodeSplit(List.of(), "unknown:///old", 1)));
+    }
+
+    @Test
+    void anIncompleteReplayNeedsARequest() throws IOException {
+        ReplayLog log = open("other-znodes", FRESH, root.toString());
+        log.append(List.of(entry(0, "/u/a", "1"), entry(1, "/t/a", "2")));
+        assertEquals("/t/a=2", replayedOnlyAfresh("other-znodes", jobManager.location(), 0));
+
+        assertEquals("", replayedOnlyAfresh("moved", "unknown:///" + logName("moved"), 0));
+
+        append(open("restarted-after-savepoint", FRESH, root.toString()), "1");
+        replayed("restarted-after-savepoint", FRESH);
+        assertEquals("", replayedOnlyAfresh("restarted-after-savepoint", jobManager.location(), 1));
+
+        append(open("continued-in-memory", FRESH, root.toString()), "1");
+        String location = jobManager.location();
+        open("successor", new ZnodeSplit(List.of(), location, 0));
+        assertEquals("/t/a=1", replayedOnlyAfresh("continued-in-memory", location, 0));
+    }
+
+    private String replayedOnlyAfresh(String job, String location, long position) throws IOException {
+        store = new LogStore(10_000);
+        ZnodeSplit restored = new ZnodeSplit(List.of(), location, position);
+        assertThrows(IOException.class, () -> replayed("after-" + job, restored));
+        skipped = "start-afresh " + job;
+        return replayed("after-" + job, restored);
     }
 
     @Test
     void laterAttemptsFindTheLogWhereTheFirstCouldWrite() throws IOException {
         append(open("elsewhere", FRESH, "unknown:///", root + "/ha"), "1");
-        assertEquals(root + "/ha/elsewhere", jobManager.location());
+        assertEquals(root + "/ha/" + logName("elsewhere"), jobManager.location());
         append(open("in-memory", FRESH, "unknown:///"), "2");
 
-        assertEquals("/t/a=1", replayed("elsewhere", FRESH));
         assertEquals("/t/a=2", replayed("in-memory", FRESH));
+        assertEquals("/t/a=1", replayed("elsewhere", FRESH));
 
         store = new LogStore(10_000);
-        assertEquals("/t/a=1", replayed("elsewhere", new ZnodeSplit(List.of(), root + "/ha/elsewhere", 0)));
+        assertEquals("/t/a=1", replayed("elsewhere", new ZnodeSplit(List.of(), jobManager.location(), 0)));
     }
 
     @Test
@@ -95,7 +126,7 @@ class LogRecoveryTest {
         append(open("old", FRESH, root.toString()), "1");
         ZnodeSplit restored = new ZnodeSplit(List.of(), jobManager.location(), 0);
         for (String job : List.of("old", "new")) {
-            Path unreadable = Files.createDirectory(root.resolve("old/unreadable"));
+            Path unreadable = Files.createDirectory(root.resolve(logName("old") + "/unreadable"));
             assertThrows(IOException.class, () -> replayed(job, restored));
             Files.delete(unreadable);
             assertEquals("/t/a=1", replayed(job, restored));

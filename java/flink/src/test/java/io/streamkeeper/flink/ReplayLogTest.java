@@ -2,6 +2,7 @@ package io.streamkeeper.flink;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNotSame;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -12,6 +13,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Collection;
 import java.util.Deque;
 import java.util.HashMap;
@@ -33,7 +35,7 @@ import org.junit.jupiter.api.io.TempDir;
 class ReplayLogTest {
     private static final ZnodeSelection TREE = new ZnodeSelection("/t", ZnodeSelection.Mode.TREE);
     private static final ZnodeSplit.Serializer SERIALIZER = new ZnodeSplit.Serializer();
-    private static final int HISTORY_BYTES = 8000;
+    private static final int HISTORY_BYTES = 32_000;
     private static final int CHUNK_BYTES = 500;
     private static final List<String> BAD_VALUES = List.of("malformed", "rejected", "unwritable");
 
@@ -105,12 +107,12 @@ class ReplayLogTest {
         /** The state of a downstream operator, which checks each retraction. */
         final Map<String, Znode> state = new HashMap<>();
         final NavigableMap<Long, byte[]> pendingCheckpoints = new TreeMap<>();
-        final LogStore store = new LogStore(Long.MAX_VALUE);
+        LogStore store = new LogStore(Long.MAX_VALUE);
         final Deque<LogEvents.Request> requests = new ArrayDeque<>();
         final Set<String> skipped = new HashSet<>();
         final Location location;
         final boolean hasCheckpoints;
-        /** The parent of the logs in {@link Location#DIRECTORY}. */
+        /** The parent of the logs in {@link Location#DIRECTORY}. Without one, they are in the JobManager's memory. */
         final Path root;
         int submissions;
         int historyBytes = HISTORY_BYTES;
@@ -146,20 +148,51 @@ class ReplayLogTest {
 
         ReplayLog openLog(ZnodeSplit split) throws IOException {
             requests.clear();
-            jobManager = new JobManagerLog("log", CHUNK_BYTES, requests::add);
+            String name = location == Location.DIRECTORY ? "job-" + submissions + "/taskowned/log" : "log";
+            jobManager = new JobManagerLog(name, CHUNK_BYTES, requests::add);
             while (!jobManager.isSynced()) {
                 exchangeMessages();
             }
 
-            ReplayLog log = location == Location.DIRECTORY
-                    ? new LogRecovery("job-" + submissions, List.of(root.toString()), false, jobManager)
-                            .open(split, TREE, clock)
-                    : new ReplayLog(location == Location.DISK ? disk : jobManager, split, historyBytes);
+            SkippedValues list = new SkippedValues(String.join("\n", skipped));
+            if (location == Location.DIRECTORY) {
+                List<String> roots = root == null ? List.of() : List.of(root.toString());
+                return new LogRecovery(name, roots, hasCheckpoints, jobManager).open(split, TREE, list, clock);
+            }
+
+            ReplayLog log = new ReplayLog(location == Location.DISK ? disk : jobManager, split, historyBytes);
             if (hasCheckpoints) {
                 log.expectCheckpoints();
             }
-            LogRecovery.prepareReplay(log, new SkippedValues(String.join("\n", skipped)));
+            LogRecovery.prepareReplay(log, list);
             return log;
+        }
+
+        /** Starts a new job, which shares the sink. */
+        void submit(byte[] snapshot) throws IOException {
+            submissions++;
+            clock += 10;
+            completed = snapshot;
+            restore();
+        }
+
+        /** Writes a change to the sink. */
+        void write(String path, String data) throws Exception {
+            change(path, data);
+            emit(20);
+            flush(0);
+        }
+
+        byte[] checkpoint() throws IOException {
+            startCheckpoint();
+            endCheckpoint(true, true);
+            return completed;
+        }
+
+        /** Adds the line at the end of the error to the skipped values. */
+        void request(IOException error) {
+            assertTrue(error.getMessage().contains("stale row"), error.getMessage());
+            skipped.add(error.getMessage().split(SkippedValues.PATH + ": ")[1]);
         }
 
         void exchangeMessages() throws IOException {
@@ -193,8 +226,8 @@ class ReplayLogTest {
 
         void startCheckpoint() throws IOException {
             flush(0);
-            ZnodeSplit split = emitter.onCheckpoint(++clock, root + "/job-" + submissions);
-            pendingCheckpoints.put(clock, SERIALIZER.serialize(split));
+            String log = location == Location.DIRECTORY ? jobManager.location() : "";
+            pendingCheckpoints.put(++clock, SERIALIZER.serialize(emitter.onCheckpoint(clock, log)));
         }
 
         void endCheckpoint(boolean succeeds, boolean notifies) throws IOException {
@@ -209,7 +242,7 @@ class ReplayLogTest {
 
         void emit(int limit) throws Exception {
             for (int count = 0; count < limit; count++) {
-                if (location == Location.JOB_MANAGER && !jobManager.isSynced()) {
+                if (jobManager != null && !jobManager.isSynced()) {
                     exchangeMessages();
                 } else if (emitter.hasPending()) {
                     emitter.emitNext((change, timestamp) -> collect(change));
@@ -254,8 +287,7 @@ class ReplayLogTest {
             restore();
             for (int round = 0; round < 3; round++) {
                 emit(1000);
-                startCheckpoint();
-                endCheckpoint(true, true);
+                checkpoint();
             }
             assertEquals(Map.of(), disk.files);
             assertNull(store.handle(new LogEvents.Request("log", "")).key);
@@ -271,9 +303,9 @@ class ReplayLogTest {
         boolean hasCheckpoints = seed % 3 > 0;
         Job job = new Job(location, hasCheckpoints);
         job.sinkBufferSize = random.nextInt(5);
-        if (seed % 3 == 2) {
+        if (seed % 2 == 0) {
             // The sink lags by more than the log's limit.
-            job.historyBytes = 500;
+            job.historyBytes = 2000;
             job.sinkBufferSize = random.nextInt(30);
         }
         job.disk.fails = () -> random.nextInt(60) == 0;
@@ -285,6 +317,7 @@ class ReplayLogTest {
                 data = BAD_VALUES.get(random.nextInt(BAD_VALUES.size()));
             }
             job.skipAndOverwrite("/t/" + random.nextInt(8), data);
+            job.clock += ReplayLog.FULL_LOG_TIMEOUT.toMillis() / 4;
 
             int event = random.nextInt(16);
             try {
@@ -322,35 +355,44 @@ class ReplayLogTest {
         assertTrue(controlDiverges);
     }
 
-    /** New jobs restore any snapshot of any earlier job, and share its sink. */
+    /** New jobs restore any snapshot of any earlier job. After a rejection, they restore the latest. */
     private static boolean sinkConvergesThroughRollbacks(int seed, Path root) throws Exception {
         Random random = new Random(seed);
         Job job = new Job(Location.DIRECTORY, true, root);
+        byte[] latest = job.checkpoint();
+        List<byte[]> snapshots = new ArrayList<>(List.of(latest));
         job.disk.fails = () -> random.nextInt(100) == 0;
-        List<byte[]> snapshots = new ArrayList<>();
 
         boolean hasFailed = false;
         for (int step = 0; step < 150; step++) {
             job.clock += 10;
-            job.change("/t/" + random.nextInt(8), random.nextBoolean() ? "" + random.nextInt(50) : null);
+            job.change("/t/" + random.nextInt(1 + seed % 8), random.nextBoolean() ? "" + random.nextInt(50) : null);
             int event = random.nextInt(12);
             try {
-                if (event == 0 && !snapshots.isEmpty()) {
-                    job.submissions++;
-                    job.completed = snapshots.get(random.nextInt(snapshots.size()));
-                }
-                if (hasFailed || event < 2) {
+                if (event == 0) {
+                    int age = random.nextInt(1 + random.nextInt(snapshots.size()));
+                    job.submit(snapshots.get(snapshots.size() - 1 - age));
+                } else if (hasFailed || event == 1) {
+                    job.store = random.nextBoolean() ? job.store : new LogStore(Long.MAX_VALUE);
                     job.restore();
                 } else if (event < 5) {
+                    boolean isReplaying = job.emitter.hasPending();
                     job.startCheckpoint();
                     snapshots.add(job.pendingCheckpoints.lastEntry().getValue());
-                    // An intermediate savepoint is like a checkpoint that fails.
-                    job.endCheckpoint(random.nextInt(4) > 0, random.nextInt(4) > 0);
+                    // An intermediate savepoint is like a checkpoint that fails. So, for a new job, is a checkpoint
+                    // during a replay whose completion is not reported.
+                    job.endCheckpoint(random.nextInt(4) > 0, isReplaying || random.nextInt(4) > 0);
                 }
+                latest = job.completed;
                 job.emit(random.nextInt(1 << random.nextInt(8)));
                 hasFailed = false;
             } catch (IOException | UncheckedIOException e) {
                 hasFailed = true;
+                if (e.getMessage().contains(SkippedValues.START_AFRESH)) {
+                    assertNotSame(latest, job.completed, "seed " + seed);
+                }
+                job.submissions += job.completed == latest ? 0 : 1;
+                job.completed = latest;
             }
         }
 
@@ -359,7 +401,7 @@ class ReplayLogTest {
     }
 
     @Test
-    void sinkConvergesAfterRestoresOfOlderSnapshots(@TempDir Path root) throws Exception {
+    void aRestoreOfAnySnapshotConvergesOrIsRejected(@TempDir Path root) throws Exception {
         for (int seed = 0; seed < Integer.getInteger("seeds", 1000) / 20; seed++) {
             Path directory = root.resolve("" + seed);
             assertTrue(sinkConvergesThroughRollbacks(seed, directory), "seed " + seed);
@@ -368,94 +410,96 @@ class ReplayLogTest {
     }
 
     @Test
-    void valuesFromBeforeASavepointAreReplayedOnlyIfARestartHasWrittenThemAgain(@TempDir Path root) throws Exception {
-        for (boolean restarts : List.of(false, true)) {
-            Job job = new Job(Location.DIRECTORY, true, root.resolve("" + restarts));
-            for (String data : List.of("1", "2")) {
-                job.change("/t/a", data);
-                job.emit(10);
-            }
-            job.startCheckpoint();
-            byte[] savepoint = job.pendingCheckpoints.lastEntry().getValue();
+    void aRestoreWithoutItsLogIsRejectedUntilTheUserStartsAfresh(@TempDir Path root) throws Exception {
+        for (Path directory : Arrays.asList(root, null)) {
+            for (int newJobs : List.of(0, 1)) {
+                Job job = new Job(Location.DIRECTORY, true, directory);
+                job.write("/t/a", "old");
+                job.checkpoint();
+                job.write("/t/b", "lost");
+                job.change("/t/a", "new");
+                job.change("/t/b", null);
 
-            job.clock += 10;
-            if (restarts) {
+                FileUtils.cleanDirectory(root.toFile());
+                job.store = directory == null ? new LogStore(Long.MAX_VALUE) : job.store;
+                job.submissions += newJobs;
+                job.skipped.add("start-afresh another-job");
+                assertThrows(IOException.class, job::restore);
+                job.request(assertThrows(IOException.class, job::restore));
+                assertFalse(job.convergesAfterRestore());
+                assertEquals(Set.of("/t/a=new", "/t/b=lost"), job.sink.keySet());
+
+                job.skipped.clear();
                 job.restore();
-                job.emit(1);
-                job.flush(0);
+                FileUtils.cleanDirectory(root.toFile());
             }
-
-            job.submissions++;
-            job.completed = savepoint;
-            job.restore();
-            assertEquals(restarts, job.emitter.hasPending());
-            assertTrue(job.convergesAfterRestore());
         }
+    }
+
+    @Test
+    void anOlderSnapshotIsRejectedOnceItsChangesAreTruncated(@TempDir Path root) throws Exception {
+        Job job = new Job(Location.DIRECTORY, true, root);
+        job.write("/t/a", "1");
+        byte[] older = job.checkpoint();
+        job.write("/t/b", "2");
+        job.write("/t/b", null);
+        job.checkpoint();
+        job.submit(older);
+
+        job.write("/t/b", "3");
+        byte[] latest = job.checkpoint();
+        job.change("/t/b", null);
+        IOException error = assertThrows(IOException.class, () -> job.submit(older));
+        job.submit(latest);
+        assertTrue(job.convergesAfterRestore());
+
+        job.request(error);
+        job.submit(older);
+        job.write("/t/c", "4");
+        assertEquals(Set.of("/t/a=1", "/t/c=4"), job.sink.keySet());
+        job.skipped.clear();
+        assertThrows(IOException.class, () -> job.submit(latest));
     }
 
     @Test
     void failedSubmissionsDoNotGrowTheLog(@TempDir Path root) throws Exception {
         Job job = new Job(Location.DIRECTORY, true, root);
-        job.startCheckpoint();
-        job.endCheckpoint(true, true);
-        job.change("/t/a", "written");
-        job.emit(10);
-        job.flush(0);
+        job.checkpoint();
+        job.write("/t/a", "written");
         job.change("/t/a", null);
 
-        while (++job.submissions < 20) {
-            job.clock += 10;
-            job.restore();
-            assertEquals(1, ReplayLog.union(new LogDirectory(root + "/job-" + job.submissions).readAll(), 0).size());
+        while (job.submissions < 20) {
+            job.submit(job.completed);
+            assertEquals(1, ReplayLog.union(new LogDirectory(job.jobManager.location()).readAll(), 0).size());
         }
         assertTrue(job.convergesAfterRestore());
     }
 
     @Test
-    void aLongOutageOfTheSinkLosesNoDeletionWithoutCheckpoints(@TempDir Path root) throws Exception {
-        Job job = new Job(Location.DIRECTORY, false, root);
-        job.change("/t/a", "written");
-        job.emit(10);
-        job.flush(0);
-
+    void withoutCheckpointsAFullLogFailsTheJobAndLosesNoChange() throws Exception {
+        Job job = new Job(Location.DISK, false);
+        job.write("/t/a", "written");
         job.sinkBufferSize = Integer.MAX_VALUE;
         job.change("/t/a", null);
-        for (int attempt = 0; attempt < 20; attempt++) {
-            job.change("/t/b", "" + attempt);
-            job.emit(100);
-            job.clock += Duration.ofMinutes(5).toMillis();
-            job.emit(100);
+
+        // Age alone neither fails the job nor drops the deletion, which the sink has not applied.
+        for (int day = 0; day < 100; day++) {
+            job.clock += Duration.ofDays(1).toMillis();
+            job.emit(10);
+        }
+        for (int attempt = 0; attempt < 3; attempt++) {
+            for (int step = 0; step < 1000; step++) {
+                job.change("/t/b", "" + step);
+                job.emit(3);
+            }
+            job.clock += ReplayLog.FULL_LOG_TIMEOUT.toMillis();
+            String message = assertThrows(IOException.class, () -> job.emit(1)).getMessage();
+            assertTrue(message.contains("execution.checkpointing.interval"), message);
+            assertTrue(job.disk.files.size() < 8);
+            assertTrue(ReplayLog.union(job.disk.files, 0).size() < 200);
             job.restore();
         }
-        assertTrue(job.convergesAfterRestore());
-    }
-
-    @Test
-    void aJobWithoutCheckpointsRepeatsOnlyRecentHistory() throws Exception {
-        Job job = new Job(Location.DISK, false);
-        job.historyBytes = Integer.MAX_VALUE;
-        job.restore();
-        for (int minute = 0; minute < 100; minute++) {
-            job.clock += Duration.ofMinutes(1).toMillis();
-            job.change("/t/a", "" + minute);
-            job.emit(3);
-        }
-        assertEquals("89", ReplayLog.union(job.disk.files, 0).firstEntry().getValue().znode.text());
-    }
-
-    @Test
-    void logIsBoundedWithoutCheckpoints() throws Exception {
-        Job job = new Job(Location.DISK, false);
-        for (int step = 0; step < 10_000; step++) {
-            job.change("/t/" + step, "new");
-            job.change("/t/" + (step - 5), null);
-            job.emit(4);
-
-            assertTrue(job.disk.files.size() < 8);
-            long bytes = job.disk.files.values().stream().flatMap(List::stream).mapToLong(LogEntry::sizeInBytes).sum();
-            assertTrue(bytes < 3 * HISTORY_BYTES);
-        }
-        job.server.clear();
+        assertEquals(Set.of("/t/a=written"), job.sink.keySet());
         assertTrue(job.convergesAfterRestore());
     }
 
@@ -479,22 +523,23 @@ class ReplayLogTest {
     void aFullLogWaitsForACheckpointOnlyWhileOneIsLikely() throws Exception {
         Job job = new Job(Location.DISK, false);
         for (boolean checkpointComes : List.of(true, false)) {
-            job.startCheckpoint();
-            job.endCheckpoint(true, true);
+            job.checkpoint();
             for (int step = 0; step < 1000; step++) {
                 job.change("/t/a", "" + step);
                 job.emit(3);
             }
             assertTrue(Integer.parseInt(job.state.get("/t/a").text()) < 200);
 
-            if (checkpointComes) {
-                job.startCheckpoint();
-                job.endCheckpoint(true, true);
-            } else {
-                job.clock += Duration.ofHours(1).toMillis();
-            }
+            job.clock += Duration.ofMinutes(59).toMillis();
             job.emit(3);
-            assertEquals("999", job.state.get("/t/a").text());
+            if (checkpointComes) {
+                job.checkpoint();
+                job.emit(3);
+                assertEquals("999", job.state.get("/t/a").text());
+            } else {
+                job.clock += Duration.ofMinutes(1).toMillis();
+                assertThrows(IOException.class, () -> job.emit(1));
+            }
         }
     }
 
@@ -502,8 +547,7 @@ class ReplayLogTest {
     void existingZnodesDoNotFillTheLog() throws Exception {
         Job job = new Job(Location.DISK, true);
         for (int step = 0; step < 1000; step++) {
-            job.change("/t/" + step, "new");
-            job.emit(3);
+            job.write("/t/" + step, "new");
         }
         assertEquals(1000, job.state.size());
     }
@@ -526,17 +570,30 @@ class ReplayLogTest {
     void theErrorOfAReplayedValueHasTheLineThatSkipsIt() throws Exception {
         for (String bad : List.of("malformed", "rejected")) {
             Job job = new Job(Location.DISK, true);
-            job.change("/t/a", "first");
-            job.emit(10);
-            job.flush(0);
+            job.write("/t/a", "first");
             job.change("/t/a", bad);
             job.emit(1);
 
             job.restore();
             job.change("/t/a", "corrected");
-            String message = assertThrows(IOException.class, () -> job.emit(10)).getMessage();
-            job.skipped.add(message.substring(message.lastIndexOf(' ')));
+            job.request(assertThrows(IOException.class, () -> job.emit(10)));
             assertTrue(job.convergesAfterRestore());
         }
+    }
+
+    @Test
+    void aSkippedValueThatTheSinkHasStoredIsItsOnlyStaleRow() throws Exception {
+        Job job = new Job(Location.DISK, true);
+        job.write("/t/a", "stored");
+        job.write("/t/b", "deleted");
+        job.change("/t/a", "corrected");
+        job.change("/t/b", null);
+
+        job.restore();
+        job.disk.fails = () -> true;
+        job.request(assertThrows(IOException.class, () -> job.emit(1)));
+        job.disk.fails = () -> false;
+        assertFalse(job.convergesAfterRestore());
+        assertEquals(Set.of("/t/a=stored", "/t/a=corrected"), job.sink.keySet());
     }
 }
