@@ -237,7 +237,8 @@ def test_rows_that_only_the_new_query_rejects_become_dead_letters(shop, request,
 
     # The old version and the backfill write dead letters at the same time.
     shop.ask("UPDATE orders SET note = 'x' WHERE id = 101; UPDATE orders SET note = '2000000' WHERE id = 102; UPDATE customers SET bonus = -1 WHERE id = 5")
-    shop.upgrade(a=parsed, b=bonuses)
+    shop.upgrade(a=parsed, b=bonuses, code=1)
+    shop.confirm()
     shop.ask("UPDATE orders SET note = 'y' WHERE id = 103")
     until("the last letter", lambda: 103 in letters())
     assert letters() == [5, 101, 102, 103]
@@ -279,6 +280,7 @@ def test_materialized_table_writes_dead_letters(shop, request):
     until("the letter of the new job", lambda: letters() == [1, 2, 2] and ids() == ["1", "3"])
 
     alter("AS SELECT id, CAST(note AS INT) AS n, 6 / (id - 3) AS m FROM orders", f"SET {setting};")
+    shop.confirm(shop.refresh_job("parsed"))
     until("the letter of the new query", lambda: 3 in letters() and ids() == ["1"])
 
 
@@ -331,10 +333,13 @@ def test_files_and_tables_are_read_again(any_memory, shop):
     shop.run(a=COPY, b=COPY)
 
     numbers = f"SELECT n, n % 7 FROM generate_series(0, {rows - 1}) n"
-    for query, expected in [("SELECT id, SUM(v) FROM watched GROUP BY id", numbers), ("SELECT * FROM bounded WHERE v = 1", numbers + " WHERE n % 7 = 1"),
-                            ("SELECT * FROM plain WHERE v = 2", "SELECT 2, 2")]:
+    for query, expected in [("SELECT id, SUM(v) FROM watched GROUP BY id", numbers), ("SELECT * FROM bounded WHERE v = 1", numbers + " WHERE n % 7 = 1")]:
         shop.upgrade(a=query, b=COPY)
         assert shop.holds("a", expected)
+
+    shop.upgrade(a="SELECT * FROM plain WHERE v = 2", b=COPY, code=1)
+    shop.confirm()
+    assert shop.holds("a", "SELECT 2, 2")
 
 
 @pytest.mark.nightly
@@ -775,6 +780,7 @@ def test_postgres_subquery_is_repaired_by_a_dead_letter_table(shop, request):
     rejected = shop.command("sql", "-e", f"USE nested; ALTER MATERIALIZED TABLE totals RESUME WITH ({setting})", code=2)
     assert f"SET {setting}; ALTER MATERIALIZED TABLE … REFRESH" in rejected.stderr
     shop.command("sql", "-e", f"USE nested; SET {setting}; ALTER MATERIALIZED TABLE totals REFRESH")
+    shop.confirm(shop.refresh_job("totals"))
     until("the letter", lambda: letters() == [1] and has_valid_totals())
     shop.change()
     until("later changes", has_valid_totals)

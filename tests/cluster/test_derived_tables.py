@@ -355,6 +355,10 @@ def test_create_reports_a_table_that_cannot_run(db: Client) -> None:
     db.sql("DROP MATERIALIZED TABLE starved")
     # The new job can only run in the slots of the old one.
     db.sql("ALTER MATERIALIZED TABLE wide AS SELECT n + 1 AS n FROM few")
+    job = db.status("wide")["jobid"]
+    until("the backfill waits", lambda: "waits for free slots" in db.command("info", job))
+    assert db.sql("SELECT n FROM wide") == [(1,)]
+    db.command("upgrade", job, "--confirm")
     db.becomes("SELECT n FROM wide", [(2,)])
     db.sql("SET 'parallelism.default' = '1'")
     assert "slots" not in db.sql("CREATE MATERIALIZED TABLE small AS SELECT * FROM few")

@@ -469,8 +469,16 @@ def test_backfill_replaces_the_contents(binary, directory, cleanup, request, ori
     def wait_for_rows(condition):
         until(condition, lambda: target.rows() == sorted(source.ask(ROWS_OF + "{t} WHERE " + condition)))
 
-    job = cluster.submit(script("id < 100"))
-    wait_for_rows("id < 100")
-    subprocess.run([binary, "upgrade", job, "-e", script("id < 200 AND p > 0"), "--savepoint-dir", directory, *cluster.keys_of("tm0")], check=True, timeout=240)
+    def upgrade(condition):
+        command = [binary, "upgrade", job, "-e", script(condition), "--savepoint-dir", directory, *cluster.keys_of("tm0")]
+        return subprocess.run(command, check=False, stderr=subprocess.PIPE, text=True, timeout=240)
+
+    job = cluster.submit(script("id <= 100"))
+    wait_for_rows("id <= 100")
+    assert "95 of its 100 rows" in upgrade("id <= 5").stderr
+    wait_for_rows("id <= 100")
+
+    upgraded = upgrade("id < 200 AND p > 0")
+    assert upgraded.returncode == 0, upgraded.stderr
     change(source)
     wait_for_rows("id < 200 AND p > 0")

@@ -81,6 +81,15 @@ class Shop:
     def backfill(self):
         return (self.cluster.job(self.job) or {}).get("backfill") or {}
 
+    def confirm(self, job=None):
+        """Confirms a job's backfill once it waits for that."""
+        job = job or self.job
+        until("the backfill waits", lambda: ((self.cluster.job(job) or {}).get("backfill") or {}).get("phase") == "WAITING")
+        self.command("upgrade", job, "--confirm")
+
+    def refresh_job(self, table):
+        return next(each["jobid"] for each in self.cluster.ask("/v1/streamkeeper/tables", timeout=30)["tables"] if each["name"] == table)
+
     def change(self):
         self.ask("""UPDATE orders SET amount = (amount + 3) % 7 WHERE id % 4 = 0; UPDATE customers SET bonus = bonus + 1 WHERE id = 1;
             DELETE FROM orders WHERE id IN (SELECT id FROM orders ORDER BY id LIMIT 5); INSERT INTO orders SELECT max(id) + 1, 1, 5, 1 FROM orders""")

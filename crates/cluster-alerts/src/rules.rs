@@ -276,6 +276,18 @@ pub const DEAD_LETTERS: Rule = Rule {
     follows: &[],
 };
 
+/// A backfill does not take over.
+pub const BACKFILL_WAITS: Rule = Rule {
+    name: "backfill-waits",
+    severity: Severity::Warning,
+    when: "a backfill waits for a confirmation, or for something that may not happen by itself",
+    threshold: None,
+    time: RuleTiming::For(MINUTE),
+    means: "the old version keeps running, while the backfill holds its job, its state and its replication slots",
+    change: "read the reasons, and run `streamkeeper upgrade JOB --confirm` or `streamkeeper upgrade JOB --cancel`",
+    follows: &[],
+};
+
 /// Rows are lost.
 pub const ROWS_LOST: Rule = Rule {
     name: "rows-lost",
@@ -517,6 +529,7 @@ pub const ALL_RULES: &[Rule] = &[
     LATE_ROWS,
     MALFORMED_ROWS,
     DEAD_LETTERS,
+    BACKFILL_WAITS,
     ROWS_LOST,
     LOSSY_PLAN,
     SLOTS,

@@ -1,5 +1,6 @@
 //! Whole-table operations that some connectors support: checking for rows, truncating and replacing.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
@@ -11,6 +12,15 @@ use streamkeeper_types::ConnectorError;
 use crate::connector::TableFactoryFn;
 use crate::table::{SinkRequest, TableDescriptor};
 
+/// Receives a batch of rows, and returns whether it needs more.
+pub type BatchVisitor<'a> = &'a mut dyn FnMut(RecordBatch) -> OperatorResult<ControlFlow<()>>;
+
+/// Passes rows with a table's physical columns to a visitor.
+pub type RowFeed<'a> = &'a mut dyn FnMut(BatchVisitor<'_>) -> OperatorResult<()>;
+
+/// Receives one rejected row with its error, and returns whether it needs more.
+pub type RejectionVisitor<'a> = &'a mut dyn FnMut(&RecordBatch, &str) -> ControlFlow<()>;
+
 /// Checks and truncates the contents of a table in an external system.
 pub trait TableContents: Send + Sync {
     /// Whether the table has any rows. A missing table has none.
@@ -18,6 +28,22 @@ pub trait TableContents: Send + Sync {
 
     /// Deletes all rows.
     fn truncate(&self) -> OperatorResult<()>;
+
+    /// The number of rows. A backfill asks for it if the connector has no source.
+    fn count_rows(&self) -> OperatorResult<Option<u64>> {
+        Ok(None)
+    }
+
+    /// Visits those of the `rows` that the table would reject, without changing it. By default it finds none.
+    fn find_rejected_rows(
+        &self,
+        _table: &TableDescriptor,
+        _insert: &SinkRequest,
+        _rows: RowFeed<'_>,
+        _visit: RejectionVisitor<'_>,
+    ) -> OperatorResult<()> {
+        Ok(())
+    }
 }
 
 /// Creates a table's [`TableContents`] from its options, without contacting the external system.

@@ -30,9 +30,10 @@ use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation};
 use super::join::placeholder_key_table;
 use super::join::row_store::NO_ROW;
-use super::keyed::containers::{ContainerStorage, Containers, UniqueRows};
+use super::keyed::containers::{Container, ContainerStorage, Containers, UniqueRows};
 use super::keyed::{KeyedLogic, KeyedOperator, LastAccess, state_names};
 use super::keys::GroupTable;
+use crate::materialized_table::rows::Snapshot;
 use crate::row_kinds::missing_row_kind;
 
 const ROWS_STATE: &str = state_names::NORMALIZED_ROWS;
@@ -73,6 +74,14 @@ impl Normalize {
             deletes_unknown_keys: false,
         })
         .with_state_ttls([ttl])
+    }
+
+    /// Takes a snapshot of all rows, without copying them.
+    pub(crate) fn snapshot_rows(&self) -> OperatorResult<Snapshot> {
+        Ok(Snapshot {
+            in_memory: self.tiers.state.stored.capture(),
+            on_disk: self.tiers.spilled_rows_reader()?,
+        })
     }
 
     /// Configures the operator for a full changelog whose events may be repeated, or whose old rows are

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{
-    BACK_PRESSURE, DEAD_LETTERS, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, LOSSY_PLAN,
-    MALFORMED_ROWS, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
+    BACK_PRESSURE, BACKFILL_WAITS, DEAD_LETTERS, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS,
+    LOSSY_PLAN, MALFORMED_ROWS, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
@@ -212,6 +212,21 @@ fn detect_lost_rows(job: &JobView, settings: &Settings, now: i64) -> Option<Aler
     let last = job.notices.iter().filter(is_recent_loss).max_by_key(|notice| notice.last_ms)?;
     let text = Some(format!("{}: {}", job_label(job), last.sentence()));
     Some(AlertCondition { happened: Some(last.last_ms), ..AlertCondition::new(&ROWS_LOST, &*job.id, text) })
+}
+
+/// Detects the backfills that do not take over. `waits` describes them by job id, and is `None` while they are unknown.
+pub(super) fn detect_blocked_backfills(
+    jobs: &[JobView],
+    waits: Option<&BTreeMap<String, String>>,
+) -> Vec<AlertCondition> {
+    let to_condition = |job: &JobView| {
+        let text = match waits {
+            Some(waits) => Some(format!("{}: {}", job_label(job), waits.get(&job.id)?)),
+            None => None,
+        };
+        Some(AlertCondition::new(&BACKFILL_WAITS, &*job.id, text))
+    };
+    jobs.iter().filter_map(to_condition).collect()
 }
 
 /// Detects a job whose plan can lose rows. The condition is unknown until this leader has planned the job.

@@ -35,7 +35,7 @@ use streamkeeper_zookeeper::{State as Session, block_on};
 
 use super::certificates::first_to_expire;
 use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected_peers};
-use super::observe::JobObservations;
+use super::observe::{JobObservations, detect_blocked_backfills};
 use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
 use super::{AlertOptions, Alerts, DeliveryStatus, standby};
 use crate::jobmanager::JobManagerHandle;
@@ -401,6 +401,7 @@ impl AlertingThread {
         let Some(leading) = &mut self.leader_state else { return };
         let mut conditions = leading.job_observations.evaluate(view, settings, now);
         conditions.extend(leading.task_manager_tracker.evaluate(view, settings, now));
+        conditions.extend(detect_blocked_backfills(&view.jobs, self.handle.blocked_backfills().as_ref()));
         conditions.extend(detect_full_disks(&self.disks, settings));
         conditions.extend(rejected_peers(&self.handle.rejected_peers()));
 

@@ -60,6 +60,7 @@ pub struct JobManagerHandle {
     journal: Journal,
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
+    pub(super) comparisons: Arc<super::backfill::Comparisons>,
     /// The current problems of each pipeline job.
     pub(super) pipeline_problems: Arc<Mutex<BTreeMap<JobId, Vec<String>>>>,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
@@ -102,6 +103,7 @@ impl JobManagerHandle {
             journal,
             services,
             intent_cache: Arc::default(),
+            comparisons: Arc::default(),
             pipeline_problems: Arc::default(),
             statement_lock: Arc::default(),
         }

@@ -76,6 +76,11 @@ impl Documents {
     fn values(&self) -> impl Iterator<Item = &Value> {
         self.by_name.values().map(|(_, document)| document)
     }
+
+    fn select<T: DeserializeOwned>(&self, is_selected: impl Fn(&Value) -> bool) -> Vec<T> {
+        let selected = self.values().filter(|intent| is_selected(intent));
+        selected.filter_map(|intent| T::deserialize(intent).ok()).collect()
+    }
 }
 
 impl JobManagerHandle {
@@ -133,9 +138,18 @@ impl JobManagerHandle {
             self.intents::<Value>(kind)?;
         }
 
+        Ok(self.cache_of(kind).documents.select(is_selected))
+    }
+
+    /// Like [`Self::cached_intents`], but returns `None` instead of waiting.
+    pub(super) fn loaded_intents<T: DeserializeOwned>(
+        &self,
+        kind: IntentKind,
+        is_selected: impl Fn(&Value) -> bool,
+    ) -> Option<Vec<T>> {
+        let epoch = self.leader().ok()??.epoch;
         let cache = self.cache_of(kind);
-        let selected = cache.documents.values().filter(|intent| is_selected(intent));
-        Ok(selected.filter_map(|intent| T::deserialize(intent).ok()).collect())
+        (cache.loaded_epoch == Some(epoch)).then(|| cache.documents.select(is_selected))
     }
 
     /// Whether an intent is stored. Only an unknown one costs a read.

@@ -54,7 +54,11 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 
 /// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.
 pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let view = api.handle.view()?;
+    let mut view = api.handle.view()?;
+    let mut blocked_backfills = api.handle.blocked_backfills().unwrap_or_default();
+    for job in &mut view.jobs {
+        job.problems.extend(blocked_backfills.remove(&job.id));
+    }
     let plain_table_jobs = api.handle.plain_table_jobs()?;
     let jobs: Vec<Value> =
         view.jobs.iter().map(|job| job_summary_json(job, plain_table_jobs.contains(&job.id))).collect();
@@ -92,7 +96,10 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
     let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, .. } = &view;
     let error = view.error.as_ref().map(ToString::to_string);
     let backfill = api.handle.backfill_status(&view)?;
-    let problems = [view.problems.clone(), api.handle.problems_of_pipeline(request.job()?)].concat();
+    let mut problems = [view.problems.clone(), api.handle.problems_of_pipeline(request.job()?)].concat();
+    problems.extend(
+        backfill.iter().filter(|backfill| backfill.can_confirm).map(|backfill| backfill.message.clone()),
+    );
     let history = &view.history;
     let latest = history.latest_completed();
     let last_error = match history.checkpoints.back().map(|checkpoint| &checkpoint.outcome) {

@@ -139,6 +139,7 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::last_status),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::upgrade),
     (DELETE, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::cancel_backfill),
+    (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade/confirm", upgrade::confirm_backfill),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/sql", scripts::job_script),
     (GET, SEE, "/v1/streamkeeper/files", files::limits),
     (POST, OPERATE, "/v1/streamkeeper/files", files::upload),

@@ -239,6 +239,16 @@ pub(super) fn cancel_backfill(api: &ApiState, request: &RestRequest) -> Result<R
     Ok(Reply::Json(StatusCode::ACCEPTED, json!({})))
 }
 
+/// `POST /v1/streamkeeper/jobs/:jobid/upgrade/confirm`: lets the job's waiting backfill take over.
+pub(super) fn confirm_backfill(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let job = api.job(request)?;
+    if !api.handle.confirm_backfill(request.job()?)? {
+        let message = format!("job {} has no backfill that waits for a confirmation", job.id);
+        return Err(RestError::new(StatusCode::CONFLICT, message));
+    }
+    Ok(Reply::Json(StatusCode::ACCEPTED, json!({})))
+}
+
 /// The status of a job's last upgrade. A backfill counts as one upgrade.
 pub(super) fn last_upgrade_json(job: &JobView, backfill: Option<&BackfillStatus>) -> Option<Value> {
     match backfill {

@@ -161,6 +161,24 @@ Ok(Err(ShardError::Passing(cause.context(format_args!("its job {id} has ended, a
         Ok(self.locate(&shard_assignment(id, job)?))
     }
 
+    /// Locates the shards from `first_shard` on, one in each of a job's slots. An operator with a lower parallelism
+    /// serves only the first ones. The result is not cached.
+    pub(crate) fn locate_slots(
+        &self,
+        id: JobId,
+        job: &Job,
+        first_shard: usize,
+    ) -> Result<TableLocation, ShardError> {
+        let lineage = shard_assignment(&id.to_string(), job)?.lineage;
+        let details = job
+            .assignment
+            .as_ref()
+            .and_then(|found| AssignmentDetails::from_assignment(&found.value).ok()?);
+        let workers = details.map(|details| details.workers()).unwrap_or_default();
+        let numbers = Vec::from_iter(first_shard..first_shard + workers.len());
+        Ok(self.locate(&ShardAssignment { lineage, workers, numbers }))
+    }
+
     fn locate(&self, assignment: &ShardAssignment) -> TableLocation {
         let mut peers = lock(&self.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);

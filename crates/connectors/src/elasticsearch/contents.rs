@@ -74,6 +74,12 @@ impl TableContents for IndexContents {
         Ok(self.post("_count", "")?.is_some_and(|response| response["count"] != 0))
     }
 
+    fn count_rows(&self) -> OperatorResult<Option<u64>> {
+        // A count sees only the documents written before the last refresh.
+        self.post("_refresh", "")?;
+        Ok(self.post("_count", "")?.map_or(Some(0), |response| response["count"].as_u64()))
+    }
+
     fn truncate(&self) -> OperatorResult<()> {
         let query = json!({"query": {"match_all": {}}}).to_string();
         for _ in 0..MAX_DELETE_ROUNDS {

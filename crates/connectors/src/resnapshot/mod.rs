@@ -1,12 +1,14 @@
 //! Resnapshots and `TRUNCATE TABLE`. In a resnapshot, a job reads its CDC tables from scratch, and replaces
 //! the contents of its sinks.
 //!
-//! `source` holds the first barrier back until the snapshot is complete.
+//! - `source`: holds the first barrier back until the snapshot is complete
+//! - `stored_keys`: inspects the table that a backfill would replace
 //!
 //! Invariant: the first barrier follows the whole snapshot. So a job either has no checkpoint, and repeats
 //! the resnapshot, or restores one that includes the replacement. No state records its progress.
 
 mod source;
+mod stored_keys;
 
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;
+pub use self::stored_keys::{find_rejected_rows, scan_once, scan_stored_keys};
 use crate::{registry, table};
 
 /// The names of the connectors that can truncate and replace a table, for error messages.

@@ -18,6 +18,7 @@ use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
 use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_change::SinkAction;
+use crate::snapshot::sink_progress::ProgressByGeneration;
 use crate::snapshot::sink_results::SinkResult;
 use crate::snapshot::start::compare_sinks;
 use crate::snapshot::state::items;
@@ -172,6 +173,10 @@ pub fn graft(
         let reason = "it was not written by the backfill of this version".to_owned();
         return Err(Error::CheckpointRead { location: shadow.path().display().to_string(), reason });
     }
+
+    let mut progress = ProgressByGeneration::of(&manifest);
+    progress.graft(ProgressByGeneration::of(&staged));
+    progress.record_in(&mut manifest);
 
     retain_operators(&mut staged, |uid| info.backfill_operators.contains(uid));
     staged.states.retain(|state| state.name != BACKLOG.0);

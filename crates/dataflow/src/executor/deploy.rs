@@ -32,6 +32,7 @@ use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::mailbox::{Mail, Mailbox};
+use crate::task::progress::FedSinks;
 use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};
 use crate::transport::exchange::{EdgeSetup, Peer};
 use crate::transport::network::EdgeId;
@@ -169,6 +170,7 @@ impl ExecutorLoop {
         // backpressure these sources for being ahead, and could wait for them at the same time.
         let replays_watermarks = manifest.as_ref().is_some_and(has_in_flight);
 
+        let fed_sinks = FedSinks::new(&graph, manifest.as_ref());
         let mut shared_monitors = HashMap::new();
         for &id in local_tasks {
             let vertex = &graph.vertices[id.vertex];
@@ -212,6 +214,7 @@ impl ExecutorLoop {
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 errors,
+                progress: fed_sinks.reporter(id.vertex, id.subtask),
                 restored: segments.clone(),
                 undo_logs: undo_logs.clone(),
                 uploader: self.shared_files.uploader(),

@@ -109,6 +109,8 @@ pub struct TaskMetrics {
     /// `numRecordsInErrors`: malformed records that were skipped, and fields that were set to NULL, as
     /// configured.
     pub num_records_in_errors: Counter,
+    /// The malformed records that a source has moved to its own dead-letter queue.
+    pub(crate) num_records_diverted: Counter,
     /// When a sink received its first row, in epoch milliseconds. 0 until then, and in tasks without a sink.
     pub first_row_at: Gauge,
     /// `numLateRecordsDropped`: records behind the watermark that a window dropped.
@@ -138,6 +140,7 @@ impl Default for TaskMetrics {
             num_records_out: Counter::default(),
             num_bytes_out: Counter::default(),
             num_records_in_errors: Counter::default(),
+            num_records_diverted: Counter::default(),
             num_late_records_dropped: Counter::default(),
             first_row_at: Gauge::default(),
             current_input_watermark: Gauge::new(MIN_WATERMARK),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::entry::StateEntry;
+use super::sink_progress::ProgressByGeneration;
 use crate::base::ids::VertexId;
 
 /// The state that one or more processes have written for a checkpoint.
@@ -39,6 +40,8 @@ pub struct SnapshotStatus {
     pub(crate) is_declined_at_fence: bool,
     /// Whether rows may have become dead letters, so that the state may lack them.
     pub(crate) has_skipped_rows: bool,
+    /// The tasks' share of the progress of the job's sinks.
+    pub(crate) progress: ProgressByGeneration,
 }
 
 impl SnapshotStatus {
@@ -46,5 +49,6 @@ impl SnapshotStatus {
         self.fences.extend(other.fences);
         self.is_declined_at_fence |= other.is_declined_at_fence;
         self.has_skipped_rows |= other.has_skipped_rows;
+        self.progress.merge(other.progress);
     }
 }

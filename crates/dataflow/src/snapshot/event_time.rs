@@ -80,7 +80,8 @@ pub(crate) fn future_watermark_warning(watermark: Timestamp, now_ms: Timestamp) 
     ))
 }
 
-pub(crate) fn format_watermark(watermark: Timestamp) -> String {
+/// A watermark as a human-readable timestamp in UTC.
+pub fn format_watermark(watermark: Timestamp) -> String {
     match DateTime::from_timestamp_millis(watermark) {
         Some(time) => time.format(TIME_FORMAT).to_string(),
         None => format!("{watermark} ms"),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::sink_audit::SinkAudits;
 use super::sink_results::SinkResult;
 use super::table_identity::{KnownSinks, TableProbes};
 
@@ -124,6 +125,8 @@ pub struct PlanInfo {
     pub backfill_operators: BTreeSet<String>,
     /// Those `backfill_operators` that hold the rows for a sink.
     pub backfill_stages: BTreeSet<String>,
+    /// Reads the rows that a shadow job stages, or that a refresh job serves.
+    pub audits: SinkAudits,
     /// The name of the table that each source reads, by uid.
     pub source_tables: BTreeMap<String, String>,
     /// The uids of the sources whose snapshot replaces the contents of a sink, if they start without state.

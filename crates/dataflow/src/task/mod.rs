@@ -14,6 +14,7 @@ pub(crate) mod inputs;
 pub(crate) mod mailbox;
 mod operator;
 pub(crate) mod pacing_setup;
+pub(crate) mod progress;
 mod shared;
 mod source;
 mod splits;
@@ -31,6 +32,7 @@ use std::time::Instant;
 use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
+use self::progress::ProgressReporter;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
@@ -137,6 +139,7 @@ pub(crate) struct TaskSetup {
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,
     pub(crate) errors: ErrorMonitor,
+    pub(crate) progress: ProgressReporter,
     /// The current live configuration.
     pub(crate) config: Arc<ConfigSnapshot>,
     /// State of the restored checkpoint; empty on a fresh start.

@@ -13,6 +13,7 @@ use arrow::array::RecordBatch;
 pub(super) use self::queues::ArrivedBarrier;
 use self::queues::PendingBarriers;
 use super::mailbox::Mailbox;
+use super::progress::ProgressReporter;
 use crate::api::bad_rows::DEAD_LETTERS_TAG;
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
@@ -92,6 +93,7 @@ pub(super) struct TaskCore<I, O> {
     /// Whether a source has a backlog. The source sets it before each barrier, and it is reported with the
     /// snapshot.
     pub(super) has_backlog: bool,
+    pub(super) progress: ProgressReporter,
     tracks_activity: bool,
     aligns_transactions: bool,
     /// The latest checkpoint for which the task has given up a consistent cut, in order not to delay it.
@@ -161,6 +163,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             finished: false,
             wait_tracker: WaitTracker::default(),
             has_backlog: false,
+            progress: std::mem::take(&mut setup.progress).opened(&setup.metrics),
             tracks_activity: setup.tracks_activity,
             aligns_transactions: setup.aligns_transactions,
             hurried_checkpoint: None,
@@ -489,6 +492,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
         let mut status = SnapshotStatus::default();
         let is_declined = self.settle_bad_rows(barrier.kind, &mut status)?;
+        status.progress = self.progress.report(&self.metrics, &self.errors);
         debug_assert!(may_overtake || self.last_operator_with_queued_input().is_none());
         if may_overtake {
             self.snapshot_queues(&mut state);

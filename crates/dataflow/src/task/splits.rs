@@ -152,6 +152,11 @@ impl SplitWatermarks {
         self.watermark
     }
 
+    /// The highest watermark of any split.
+    pub(super) fn highest(&self) -> Timestamp {
+        self.highest
+    }
+
     /// The values that the reader's watermark can take while only this split advances.
     pub(super) fn bounds(&self, id: &str) -> RangeInclusive<Timestamp> {
         let others = self.splits.iter().filter(|split| !split.idle && split.id != id);

@@ -21,7 +21,7 @@ mod inputs;
 mod plain;
 mod reader;
 mod replaced_index;
-mod rows;
+pub(crate) mod rows;
 mod shard;
 mod snapshot;
 mod source;
@@ -46,7 +46,7 @@ pub use self::subscription::Subscription;
 pub use self::writer::ShardWriter;
 
 /// Number of rows per batch that is sent to readers.
-const BATCH_ROWS: usize = 8192;
+pub(crate) const BATCH_ROWS: usize = 8192;
 
 #[cfg(test)]
 mod tests;

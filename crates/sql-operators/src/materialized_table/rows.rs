@@ -71,14 +71,14 @@ pub(super) struct TableRows {
 }
 
 /// A point-in-time snapshot of all rows.
-pub(super) struct Snapshot {
-    in_memory: Vec<CapturedChunk>,
-    on_disk: Option<ChunkReader<RecordBatch>>,
+pub(crate) struct Snapshot {
+    pub(crate) in_memory: Vec<CapturedChunk>,
+    pub(crate) on_disk: Option<ChunkReader<RecordBatch>>,
 }
 
 impl Snapshot {
     /// Reads the given columns of all rows.
-    pub(super) fn read(
+    pub(crate) fn read(
         self,
         columns: &[usize],
         each: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,

@@ -259,6 +259,7 @@ impl PhysicalPlan {
         info.probes.0.extend(self.info.probes.0.clone());
         info.backfill_operators.extend(self.info.backfill_operators.clone());
         info.backfill_stages.extend(self.info.backfill_stages.clone());
+        info.audits.0.extend(self.info.audits.0.clone());
         info.source_tables.extend(self.info.source_tables.clone());
         info.replacing_sources.extend(self.info.replacing_sources.clone());
         info.has_cdc_source |= self.info.has_cdc_source;

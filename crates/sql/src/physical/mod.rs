@@ -25,5 +25,6 @@ pub(crate) mod node;
 mod pacing;
 pub(crate) mod probes;
 mod reproducibility;
+mod sink_audit;
 pub(crate) mod sink_results;
 pub mod watermark;

@@ -1,14 +1,15 @@
-//! The parts of `streamkeeper upgrade` that report, await and cancel a backfill.
+//! The parts of `streamkeeper upgrade` that report, await, confirm and cancel a backfill.
 
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange};
 
 use super::ClusterTarget;
 use super::client::Client;
 use super::jobs::{array_field, str_field};
+use super::upgrade::print_outcome;
 use super::waiting::{UpgradeWatch, WaitReporter};
 use crate::Failure;
 use crate::output::print;
@@ -47,7 +48,41 @@ pub(super) fn cancel(client: &Client, target: &ClusterTarget, job: &str) -> Resu
     print(&format!("The backfill is cancelled. Job {job} keeps its current version.\n"))
 }
 
-/// Waits until the upgrade `id` has an outcome. Its `jobid` is the job that runs the new version.
+/// Lets the job's waiting backfill take over, and waits for that unless `is_detached`.
+pub(super) fn confirm(
+    client: &Client,
+    target: &ClusterTarget,
+    job: &str,
+    is_detached: bool,
+) -> Result<(), Failure> {
+    let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
+    let status = client.get_optional(&path)?.unwrap_or_default();
+    let response = client.post(&format!("{path}/confirm"), &json!({}))?;
+
+    // The repair after a rollback belongs to an upgrade that already has its outcome.
+    let upgrade = &status["backfill"]["upgrade"];
+    if !is_detached && upgrade["state"] == "IN_PROGRESS" {
+        let outcome = wait_for_outcome(client, target, job, str_field(upgrade, "id"))?;
+        return print_outcome(target, str_field(&outcome, "jobid"), &outcome);
+    }
+    if target.json {
+        return print(&format!("{response}\n"));
+    }
+    print(&format!("The backfill of job {job} is confirmed, and will take over.\n"))
+}
+
+fn needs_confirmation_error(job: &str, backfill: &Value) -> Failure {
+    let objections = array_field(backfill, "objections").filter_map(Value::as_str);
+    let objections: String = objections.map(|objection| format!("  {objection}\n")).collect();
+    Failure::job(format!(
+        "the backfill of job {job} waits for a confirmation, and the old version stays in effect:\n{objections}\
+         To let it take over anyway: streamkeeper upgrade {job} --confirm\n\
+         To keep the old version:    streamkeeper upgrade {job} --cancel"
+    ))
+}
+
+/// Waits until the upgrade `id` has an outcome, whose `jobid` is the job that runs the new version. Fails if the
+/// backfill needs a confirmation.
 pub(super) fn wait_for_outcome(
     client: &Client,
     target: &ClusterTarget,
@@ -72,6 +107,13 @@ pub(super) fn wait_for_outcome(
         if status["state"] != "IN_PROGRESS" {
             status["jobid"] = backfill["jobid"].clone();
             return Ok(status);
+        }
+
+        if backfill["phase"] == "WAITING" {
+            if target.json {
+                print(&format!("{backfill}\n"))?;
+            }
+            return Err(needs_confirmation_error(job, backfill));
         }
 
         let progress = str_field(backfill, "message");

@@ -39,7 +39,9 @@ keeps its ID, and no row is lost or processed twice. If the new version fails be
 the old version resumes and the command exits with code 1.
 
 If the change alters the rows of a keyed sink, that sink is backfilled first: the new query reads its input \
-again beside the old one, and then writes the difference. Rows that are not in its result are deleted.
+again beside the old one, and then writes the difference. Rows that are not in its result are deleted. If it has \
+more late rows or dead letters than the job, or would delete over nine tenths of a sink, it waits for --confirm or \
+--cancel, and the command exits with code 1.
 
 A job that cannot take a savepoint is upgraded from its last checkpoint. So is a failed or cancelled job, \
 which gets a new ID.")]
@@ -48,7 +50,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     /// Read the new SQL from a file, or from standard input with `-`. It must define exactly one job.
-    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present_any = ["execute", "cancel"])]
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present_any = ["execute", "cancel", "confirm"])]
     file: Option<PathBuf>,
     /// The new SQL statements.
     #[arg(short, long, value_name = "STATEMENT")]
@@ -74,6 +76,9 @@ pub(crate) struct UpgradeArgs {
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "init", "dialect", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
+    /// Let the job's waiting backfill take over, although it drops or deletes rows.
+    #[arg(long, conflicts_with_all = ["file", "execute", "init", "dialect", "dry_run", "from_now", "parallelism", "reread", "cancel"])]
+    confirm: bool,
     /// Show what would happen to each sink and to the state, and change nothing. Fails if the upgrade would be refused.
     #[arg(long, conflicts_with = "detached")]
     dry_run: bool,
@@ -93,6 +98,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let job = client.resolve_job_id(&args.job)?;
     if args.cancel {
         return backfill::cancel(&client, &args.target, &job);
+    }
+    if args.confirm {
+        return backfill::confirm(&client, &args.target, &job, args.detached);
     }
     if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
         if args.dry_run

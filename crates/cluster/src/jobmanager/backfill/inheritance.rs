@@ -12,6 +12,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 
+use super::gate::Gate;
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::last_upgrade;
@@ -39,6 +40,7 @@ impl JobManagerHandle {
             shadow: JobId::random(),
             successor: JobId::random(),
             phase: Phase::CleaningUp(Outcome::RolledBack(reason)),
+            gate: Gate::default(),
             requested_ms: now_ms(),
             repair_attempt: 0,
             is_superseded: false,

@@ -9,16 +9,22 @@
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `observation`, `transitions`: the pure decisions around the state machine; `promotion`: those for a table
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
+//! - `gate`: decides whether a backfill may take over; `proof`: applies that decision, and stores a confirmation
+//! - `comparison`: reads the result and the sinks for the gate; `key_sample`: bounds the memory for that
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
 //! - `submissions`: applies the decision to a submitted job, and backfills the sinks of a restored one
 //! - `tables`: the takeover of a materialized table; `progress`: follows the backfill of a shared reader
 
 mod analysis;
+mod comparison;
+mod gate;
 mod inheritance;
+mod key_sample;
 pub(super) mod observation;
 pub(super) mod phases;
 mod progress;
 pub(super) mod promotion;
+mod proof;
 pub(super) mod record;
 mod requests;
 mod submissions;
@@ -27,5 +33,6 @@ mod tables;
 pub(super) mod transitions;
 mod writers;
 
+pub(super) use self::comparison::Comparisons;
 pub(crate) use self::progress::BackfillProgress;
 pub(crate) use self::requests::BackfillStatus;

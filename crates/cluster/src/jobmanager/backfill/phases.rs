@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Phase {
     /// The shadow job reads the input.
     Filling,
+    /// The shadow job follows the input, until the user confirms its result or cancels it.
+    Waiting,
     /// The shadow job has caught up, and is being cancelled.
     CaughtUp,
     /// The job switches to the new version, and writes the difference.
@@ -40,7 +42,12 @@ pub(crate) enum Outcome {
 impl Phase {
     /// Whether the backfill can still be abandoned without any effect on the job.
     pub(crate) fn can_abandon(&self) -> bool {
-        matches!(self, Self::Filling | Self::CaughtUp)
+        self.is_before_gate() || *self == Self::CaughtUp
+    }
+
+    /// Whether the backfill has yet to pass its [gate](super::gate).
+    pub(crate) fn is_before_gate(&self) -> bool {
+        matches!(self, Self::Filling | Self::Waiting)
     }
 
     /// Whether the backfill is changing the job, which excludes other upgrades.
@@ -63,6 +70,10 @@ pub(crate) enum Takeover {
 pub(crate) enum Shadow {
     Missing,
     Filling,
+    /// It may never catch up, because it waits for this.
+    Stalled(String),
+    /// It has caught up, but its result needs a confirmation.
+    Disputed,
     CaughtUp,
     /// It restarts without making progress.
     Failing(String),
@@ -109,9 +120,10 @@ pub(crate) fn next_step(phase: &Phase, takeover: Takeover, shadow: Shadow, targe
 
     let is_shadow_live = !matches!(shadow, Shadow::Missing | Shadow::Ended(_));
     match phase {
-        Phase::Filling => match shadow {
+        Phase::Filling | Phase::Waiting => match shadow {
             Shadow::Missing => Step::SubmitShadow,
-            Shadow::Filling => Step::Wait,
+            Shadow::Disputed if *phase == Phase::Filling => Step::Enter(Phase::Waiting),
+            Shadow::Filling | Shadow::Stalled(_) | Shadow::Disputed => Step::Wait,
             Shadow::CaughtUp => Step::Enter(Phase::CaughtUp),
             Shadow::Failing(reason) | Shadow::Ended(reason) => abandon(reason),
         },

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_dataflow::snapshot::sink_change::SinkChange;
 
+use super::gate::Gate;
 use super::phases::{Phase, Takeover};
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeRequest};
 use crate::plan_version::{generations, store_generations};
@@ -29,6 +30,8 @@ pub(crate) struct BackfillRecord {
     /// The id of the job's last upgrade before this one.
     pub(crate) previous_upgrade: Option<String>,
     pub(crate) phase: Phase,
+    #[serde(default)]
+    pub(crate) gate: Gate,
     pub(crate) sinks: Vec<SinkChange>,
     pub(crate) requested_ms: i64,
     /// The job's parallelism, unless the request sets one.

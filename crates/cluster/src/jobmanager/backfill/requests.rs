@@ -25,6 +25,7 @@ use streamkeeper_dataflow::snapshot::table_identity::KnownSinks;
 use streamkeeper_zookeeper::block_on;
 
 use super::analysis::{Analysis, CurrentVersion, results};
+use super::gate::Gate;
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::default_interval;
@@ -99,8 +100,12 @@ pub(crate) struct BackfillStatus {
     sinks: Vec<SinkChange>,
     /// The rows that the shadow job has read since its last restart.
     rows_read: i64,
+    /// Why the backfill needs a confirmation.
+    objections: Vec<String>,
+    /// Whether the gate holds the backfill back, so that a confirmation would let it take over.
+    pub(crate) can_confirm: bool,
     /// A sentence that describes the progress, or why there is none.
-    message: String,
+    pub(crate) message: String,
 }
 
 impl JobManagerHandle {
@@ -424,6 +429,7 @@ impl JobManagerHandle {
             base: None,
             previous_upgrade: documents.and_then(last_upgrade).map(|upgrade| upgrade.id),
             phase: Phase::Filling,
+            gate: Gate::default(),
             phase_since_ms: requested_ms,
             sinks: Vec::new(),
             requested_ms,
@@ -510,8 +516,12 @@ impl JobManagerHandle {
 
         let shadow = self.job(latest.shadow)?;
         let rows_read = shadow.as_ref().map_or(0, rows_read);
+        let wait = latest.describe_wait();
         let (phase, mut message) = match &latest.phase {
-            Phase::Filling => ("FILLING", format!("Backfilling: {rows_read} rows read")),
+            Phase::Filling | Phase::Waiting => match wait.clone() {
+                Some(wait) if !latest.gate.objections.is_empty() => ("WAITING", wait),
+                wait => ("FILLING", wait.unwrap_or_else(|| format!("Backfilling: {rows_read} rows read"))),
+            },
             Phase::CaughtUp | Phase::TakingOver => {
                 ("TAKING_OVER", "The backfill writes the difference".to_owned())
             }
@@ -524,7 +534,8 @@ impl JobManagerHandle {
             }
         };
         if let Some(shadow) = shadow
-            && latest.phase == Phase::Filling
+            && latest.phase.is_before_gate()
+            && wait.is_none()
         {
             let failure =
                 shadow.failures.entries.back().map(|failure| format!("last failure: {}", failure.message));
@@ -545,6 +556,8 @@ impl JobManagerHandle {
             shadow_jobid: latest.shadow.to_string(),
             sinks: latest.sinks.clone(),
             rows_read,
+            objections: if wait.is_some() { latest.gate.objections.clone() } else { Vec::new() },
+            can_confirm: wait.is_some(),
             message,
         }))
     }

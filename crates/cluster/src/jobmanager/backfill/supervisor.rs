@@ -39,6 +39,11 @@ impl JobManagerHandle {
         }
 
         let records = self.intents::<BackfillRecord>(IntentKind::Backfill)?;
+        self.comparisons.retain(|job, shadow| {
+            let record = records.get(&shadow.to_string()).map(|stored| &stored.value);
+            record.is_some_and(|record| record.job == job && record.phase == Phase::Filling)
+        });
+
         let mut result = Ok(());
         for (name, Versioned { value: record, version }) in &records {
             if !matches!(record.phase, Phase::Done(_)) {
@@ -100,6 +105,12 @@ impl JobManagerHandle {
         };
         if replaced_job != record.job {
             record.job = replaced_job;
+            return self.store_backfill(record, Some(version));
+        }
+
+        let stored_gate = record.gate.clone();
+        let shadow = self.apply_gate(record, shadow)?;
+        if record.gate != stored_gate {
             return self.store_backfill(record, Some(version));
         }
 

@@ -23,7 +23,7 @@ use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::table_supervisor::TableEntry;
 use crate::tables::{Replacement, TableDetails};
 
-/// How long a table's shadow job may take to catch up with its input. After that it takes over anyway.
+/// How long a table's shadow job may take to catch up with its input. After that the user may confirm it.
 const FILL_TIMEOUT_MS: i64 = 3_600_000;
 
 impl JobManagerHandle {
@@ -56,10 +56,24 @@ impl JobManagerHandle {
     ) -> Result<(JobId, Shadow, Target)> {
         let object = self.current_object(table)?;
         let details = object.and_then(|(object, _)| TableDetails::from_object(&object)).unwrap_or_default();
-        observe_promotion(record, &details, shadow, |running| {
-            Ok(self.is_filled(&record.shadow.to_string(), running)
-                || self.needs_slots_of(record.shadow, &details.job)?)
-        })
+        let is_filled = |running: &Job| Ok(self.is_filled(&record.shadow.to_string(), running));
+        let (job, mut shadow, target) = observe_promotion(record, &details, shadow, is_filled)?;
+        if shadow == Shadow::Filling {
+            shadow = self.unfilled_shadow(record, &details.job)?;
+        }
+        Ok((job, shadow, target))
+    }
+
+    /// The state of a shadow job that has not caught up. If it may never do so, the user can confirm it.
+    fn unfilled_shadow(&self, record: &BackfillRecord, serving: &str) -> Result<Shadow> {
+        let awaited = if self.needs_slots_of(record.shadow, serving)? {
+            "free slots. If it takes those of the table's job instead, readers see the table fill up"
+        } else if now_ms() > record.requested_ms + FILL_TIMEOUT_MS {
+            "its job to catch up with its input, which it has not within an hour"
+        } else {
+            return Ok(Shadow::Filling);
+        };
+        Ok(Shadow::Stalled(awaited.to_owned()))
     }
 
     /// Makes the shadow job the table's job, together with its definition. Returns `false` if it was superseded.
@@ -109,8 +123,6 @@ impl JobManagerHandle {
 
     /// Whether all shards of a job are readable and have caught up with its input.
     fn is_filled(&self, id: &str, job: &Job) -> bool {
-        let started_ms = job.status.as_ref().map_or(0, |status| status.value.started_ms);
-        let is_overdue = now_ms().saturating_sub_unsigned(started_ms) > FILL_TIMEOUT_MS;
         let query_shards = || -> std::result::Result<bool, ShardError> {
             let location = self.directory().locate_job(id, job)?;
             let mut is_filled = true;
@@ -118,14 +130,13 @@ impl JobManagerHandle {
                 is_filled &= response.details().is_some_and(|details| details.is_caught_up);
                 response.read(&mut |_| true)?;
             }
-            Ok(is_filled || is_overdue)
+            Ok(is_filled)
         };
         // Treat an error as not caught up: a job that is starting or restarting does not respond.
         query_shards().unwrap_or(false)
     }
 
-    /// Whether the replacement job `id` can start only if it gets the slots of the serving job. Such a
-    /// replacement takes over at once.
+    /// Whether the replacement job `id` can start only if it gets the slots of the serving job.
     fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
         let Some(job) = self.job(id)? else { return Ok(false) };
         if job.started_ms > 0 || job.slot_shortage.is_none() {

@@ -10,7 +10,7 @@ import { duration, lag, shortTime, number, time } from "./format.js";
 import { graph } from "./graph.js";
 import { bottleneck, loadOf } from "./load.js";
 import { shortName, splitAlert, withJobId, withShortTables } from "./names.js";
-import { cancel, cancelBackfill, checkpoint, rescale, resumptionOf, runAgain, savepoint, stop } from "./operations.js";
+import { cancel, cancelBackfill, checkpoint, confirmBackfill, rescale, resumptionOf, runAgain, savepoint, stop } from "./operations.js";
 import { remedyControls } from "./remedies.js";
 import { alertCauses } from "./status.js";
 import { settingsTab } from "./settings.js";
@@ -92,11 +92,14 @@ const warningList = (job) =>
 /** The progress of a running backfill, or why the last one has failed. */
 const backfillBanner = (job) => {
   if (!job.backfill) return null;
-  const { phase, message, jobid: successor, shadow_jobid: shadow, upgrade } = job.backfill;
+  const { phase, message, can_confirm: canConfirm, jobid: successor, shadow_jobid: shadow, upgrade } = job.backfill;
   if (successor !== job.jobid) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
   if (phase === "DONE") return upgrade.reason && banner("warn", el("b", {}, `The job was not upgraded: ${upgrade.reason}`));
-  const action = phase === "FILLING" && button("Cancel backfill", () => cancelBackfill(job), { class: "plain", needs: "operate" });
-  return banner(phase === "INCOMPLETE" ? "bad" : "", el("b", {}, message), link("jobs/" + shadow, "Details"), action);
+  const options = { class: "plain", needs: "operate" };
+  const confirmAction = canConfirm && button("Confirm backfill", () => confirmBackfill(job), options);
+  const cancelAction = ["FILLING", "WAITING"].includes(phase) && button("Cancel backfill", () => cancelBackfill(job), options);
+  const severity = phase === "INCOMPLETE" ? "bad" : canConfirm ? "warn" : "";
+  return banner(severity, el("b", {}, message), link("jobs/" + shadow, "Details"), confirmAction, cancelAction);
 };
 
 /** Banners for the job's alerts, its errors and its bottleneck. */
@@ -104,12 +107,12 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
   const isExplained = jobAlerts.some((one) => ["task-hangs", "skew"].includes(one.rule));
   const slow = showsTasks && !isExplained && job.state === "RUNNING" ? bottleneck(job.vertices, loads) : null;
-  const shownAlerts = jobAlerts.filter((one) => one.rule !== "job-failed" && (one.rule !== "back-pressure" || !slow));
+  const shownAlerts = jobAlerts.filter((one) => !["job-failed", "backfill-waits"].includes(one.rule) && (one.rule !== "back-pressure" || !slow));
   // The alert names the slow function, and the metrics only its operator.
   const backpressure = jobAlerts.find((one) => one.rule === "back-pressure");
   const alertTexts = shownAlerts.map((one) => one.text).join("\n");
   const hasFailed = job.state === "FAILED";
-  const others = [!hasFailed && job.error, ...job.problems].filter((problem) => problem && !alertTexts.includes(problem));
+  const others = [!hasFailed && job.error, ...job.problems].filter((problem) => problem && !alertTexts.includes(problem) && problem !== job.backfill?.message);
   return el(
     "div",
     {},

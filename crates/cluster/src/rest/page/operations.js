@@ -171,6 +171,17 @@ const describeSink = ({ sink, reason, inputs, deletes_other_rows: deletes }) =>
 const sinkChanges = (sinks) =>
   el("div", { class: "fit" }, ...SINK_ACTIONS.map(([action, title, css]) => list(title, sinks.filter((one) => one.action === action).map(describeSink), css)));
 
+export const confirmBackfill = async (job) => {
+  const { objections, message } = job.backfill;
+  const reasons = (objections.length > 0 ? objections : [message]).map((reason) => el("p", { class: "warn" }, reason));
+  const effect = "The backfill takes over without further checks, and deletes the rows that are not in its result.";
+  if (!(await confirm(`Confirm the backfill of ${job.name}`, [effect, ...reasons], "Take over", [], { isDangerous: true }))) return;
+  await runOperation(`Confirming the backfill of ${job.name}`, async () => {
+    await post(extension(`jobs/${job.jobid}/upgrade/confirm`), {});
+    return "The backfill takes over.";
+  });
+};
+
 export const cancelBackfill = (job) =>
   runOperation(`Cancelling the backfill of ${job.name}`, async () => {
     await request(extension(`jobs/${job.jobid}/upgrade`), "DELETE");

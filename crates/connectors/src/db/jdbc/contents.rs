@@ -6,11 +6,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_connector_api::contents::{RejectionVisitor, RowFeed, TableContents};
+use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 
 use super::database::JdbcTable;
 use super::dialect::{Dialect, JdbcWriteTarget, Session};
+use super::sink::Trial;
 use crate::db::DatabaseError;
 
 /// The SQLSTATEs with which PostgreSQL and MySQL report a missing table.
@@ -29,6 +31,17 @@ impl TableContents for JdbcTable {
             Err(error) if MISSING_TABLE_STATES.iter().any(|state| error.is(state)) => Ok(false),
             Err(error) => Err(self.operation_error("cannot read", error)),
         }
+    }
+
+    fn find_rejected_rows(
+        &self,
+        table: &TableDescriptor,
+        insert: &SinkRequest,
+        rows: RowFeed<'_>,
+        visit: RejectionVisitor<'_>,
+    ) -> OperatorResult<()> {
+        let mut trial = Trial::open(self, table, insert)?;
+        rows(&mut |batch| trial.check(&batch, visit))
     }
 
     fn truncate(&self) -> OperatorResult<()> {

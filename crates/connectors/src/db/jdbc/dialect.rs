@@ -67,6 +67,12 @@ pub(super) trait Dialect: Send + Sync {
     /// The statements that create an empty temporary table with the written columns and the key of `target`.
     fn create_staging_sql(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String>;
 
+    /// Like [`Self::create_staging_sql`], but the table also has the constraints on single rows, as far as the
+    /// database can copy them.
+    fn create_trial_sql(&self, trial: &str, target: &JdbcWriteTarget, _stored: &StoredTable) -> Vec<String> {
+        self.create_staging_sql(trial, target)
+    }
+
     /// An UPDATE statement that joins `source` and `target` on `condition`, and copies `columns` from
     /// `source` to `target`.
     fn update_from_sql(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;

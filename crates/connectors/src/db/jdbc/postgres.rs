@@ -167,6 +167,17 @@ impl Dialect for Postgres {
         statements
     }
 
+    fn create_trial_sql(&self, trial: &str, target: &JdbcWriteTarget, stored: &StoredTable) -> Vec<String> {
+        let mut statements =
+            vec![format!("CREATE TEMPORARY TABLE {trial} (LIKE {} INCLUDING CONSTRAINTS)", target.name)];
+        // The columns that the job does not write keep their values, so their constraints must not apply.
+        let names = stored.columns.iter().map(|column| self.quoted(&column.name));
+        for unwritten in names.filter(|name| !target.columns.contains(name)) {
+            statements.push(format!("ALTER TABLE {trial} DROP COLUMN {unwritten}"));
+        }
+        statements
+    }
+
     fn update_from_sql(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String {
         let assignments: Vec<String> =
             columns.iter().map(|column| format!("{column} = {source}.{column}")).collect();

@@ -16,6 +16,7 @@
 //! - `subtask`: when to flush, retry and give up; `boundary`: the same at barriers
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
+//! - `trial`: finds the rows of a backfill that the table would reject
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
 //! - `relations`: the foreign keys between the job's tables; `cascades`: their actions at the end of the input
 //! - `inspection`: the checks at startup; `statements`: SQL for single rows; `connection`: retries
@@ -34,6 +35,7 @@ mod replacement;
 mod statements;
 mod subtask;
 mod table_writer;
+mod trial;
 mod waiting;
 
 use std::collections::BTreeMap;
@@ -58,6 +60,7 @@ use self::relations::{Cascade, TableList};
 use self::replacement::Staging;
 use self::subtask::SubtaskWriter;
 use self::table_writer::{Buffer, TableWriter};
+pub(super) use self::trial::Trial;
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;

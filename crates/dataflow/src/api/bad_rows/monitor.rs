@@ -1,6 +1,7 @@
 //! Drives the [ledgers](super::ledger) of a task's operators, and collects their dead letters.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(super) struct OperatorErrors {
     peers: Option<Arc<PeerHistories>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
+    /// The number of dead letters that the task has emitted for the operator.
+    letter_count: AtomicU64,
     pub(super) state: Mutex<MonitorState>,
 }
 
@@ -190,6 +193,7 @@ impl ErrorMonitor {
             policy,
             source_batch: self.source_batch.clone(),
             is_active: AtomicBool::new(false),
+            letter_count: AtomicU64::new(0),
             state: Mutex::new(state),
         }));
     }
@@ -239,12 +243,20 @@ impl ErrorMonitor {
         self.active().try_for_each(|errors| errors.update(Ledger::finalize_all))
     }
 
+    /// The number of dead letters so far, by the uid of each operator that has any.
+    pub(crate) fn letter_counts(&self) -> HashMap<&str, u64> {
+        let counts =
+            self.operators.iter().map(|errors| (&*errors.uid, errors.letter_count.load(Ordering::Relaxed)));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     pub(crate) fn take_dead_letters(&self, clock: &dyn Clock) -> OperatorResult<Vec<RecordBatch>> {
         let mut batches = Vec::new();
         for errors in self.active() {
             let OperatorErrors { uid, name, policy, state, .. } = &**errors;
             let mut state = lock(state);
             let letters = state.ledger.take_letters();
+            errors.letter_count.fetch_add(letters.len() as u64, Ordering::Relaxed);
             if !letters.is_empty() && !std::mem::replace(&mut state.has_warned, true) {
                 notice::warn(format_args!("{name} has sent bad rows to the dead-letter table"));
             }

@@ -63,6 +63,7 @@ impl<Q: DeadLetterQueue> TableDeadLetters<Q> {
 
         let count = std::mem::take(&mut self.unflushed_count);
         metrics.num_records_in_errors.add(count);
+        metrics.num_records_diverted.add(count);
         metrics.own.counter(DEAD_LETTERS_METRIC).add(count);
         Ok(())
     }

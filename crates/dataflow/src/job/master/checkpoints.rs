@@ -233,6 +233,7 @@ impl Master {
         if pending.status.has_skipped_rows {
             manifest.names.insert(SKIPPED_ROWS_KEY.to_owned(), String::new());
         }
+        pending.status.progress.record_in(&mut manifest);
         pending.master_snapshot.has_in_flight = has_in_flight(&manifest);
 
         let snapshots = std::mem::take(&mut pending.snapshots);

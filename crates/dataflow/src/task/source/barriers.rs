@@ -83,6 +83,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         for split in &mut splits {
             split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
         }
+        self.shared.progress.input_time = self.input_time();
         let is_torn = self.reader.is_in_transaction();
         let was_busy = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
         let has_backlog = was_busy || is_torn;

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use super::SourceTask;
 use crate::api::source::WatermarkCut;
 use crate::base::error::OperatorResult;
-use crate::base::time::MAX_WATERMARK;
+use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK};
 use crate::base::{monotonic, notice};
 use crate::data::batch::Batch;
+use crate::snapshot::sink_progress::InputTime;
 use crate::task::TaskEvent;
 use crate::task::aligned::Progress;
 use crate::task::splits::{EMPTY_SPLIT_TIMEOUT, QUIET_SPLIT_TIMEOUT};
@@ -93,6 +94,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if idle {
             self.advance_watermark()?;
         }
+        // A checkpoint records whether the source is idle.
+        self.shared.note_change();
         self.shared.on_idle(idle)
     }
 
@@ -129,6 +132,13 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             Some(watermark) => Some(watermark),
             None => (!self.splits.is_idle()).then(|| self.splits.watermark()),
         }
+    }
+
+    /// The reader's event time, if any operator waits for its watermarks.
+    pub(super) fn input_time(&self) -> Option<InputTime> {
+        self.watermarks.as_ref().filter(|strategy| strategy.is_waited_for())?;
+        let slowest = self.progress().filter(|watermark| *watermark < MAX_WATERMARK);
+        Some(InputTime { slowest, highest: self.splits.highest(), restored: MIN_WATERMARK })
     }
 
     /// Reports progress for watermark alignment. Returns whether this reader is too far ahead.

@@ -2,8 +2,12 @@
 //!
 //! Invariant: the stage changes no other uid, so a checkpoint after the takeover restores without it.
 
+use std::sync::Arc;
+
+use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::snapshot::entry::StateSemantics;
 use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::backfill_stage::BackfillStage;
 use streamkeeper_sql_planner::plan::digest::fingerprint;
@@ -14,6 +18,10 @@ use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{NodeId, PhysicalNode};
+use crate::physical::sink_audit::{ExternalSink, ServedResult};
+
+/// The shard numbers that each stage reserves: one for each subtask, at the highest parallelism.
+const SHARDS_PER_STAGE: usize = 1 << 16;
 
 impl Lowering<'_> {
     /// Appends the operator that holds the sink's rows, if the sink is being backfilled.
@@ -28,12 +36,11 @@ impl Lowering<'_> {
             return stream;
         }
 
-        let is_shadow = self.config.is_shadow();
-        let columns = fields(&sink.plan.schema);
+        let shape = Shape { columns: fields(&sink.plan.schema), key: key.to_vec() };
+        let first_shard = self.config.is_shadow().then(|| self.add_stage_audit(sink, &shape));
         let partitioning = HashPartitioning(key.to_vec());
-        let key = key.to_vec();
         let make = move |_| -> Box<dyn SqlOperator> {
-            Box::new(BackfillStage::new(&columns, &key, has_changes, is_shadow))
+            Box::new(BackfillStage::new(&shape, has_changes, first_shard))
         };
 
         let name = sink.table.name();
@@ -49,6 +56,22 @@ impl Lowering<'_> {
         // The stage starts a task, because the upstream task may be restored as finished.
         let stream = self.close(stream);
         Stream { uid: stream.uid.clone(), ..self.connect(vec![(stream, partitioning)], node) }
+    }
+
+    /// Lets the leader compare the next stage's rows with its sink. Returns the number of the stage's first shard.
+    fn add_stage_audit(&mut self, sink: &SinkPlan, shape: &Shape) -> usize {
+        let insert = SinkRequest { unnamed: sink.unnamed.clone(), ..SinkRequest::default() };
+        let external = ExternalSink {
+            table: self.descriptor(&sink.table),
+            jar: sink.table.jar.clone(),
+            gives_upserts: sink.table.gives_upserts(),
+            tolerant_insert: self.config.dead_letter_table.is_some().then_some(insert),
+        };
+
+        let first_shard = self.plan.info.backfill_stages.len() * SHARDS_PER_STAGE;
+        let audit = ServedResult { shape: shape.clone(), first_shard, sink: Some(external) };
+        self.plan.info.audits.0.insert(sink.table.name(), Arc::new(audit));
+        first_shard
     }
 
     /// Completes the current generation, whose nodes start at `first`. Its state ids are salted, so that no other

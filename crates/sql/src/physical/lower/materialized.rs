@@ -23,6 +23,7 @@ use crate::analysis::table_keys::{KEY_READ, enumerate_keys, shape};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
+use crate::physical::sink_audit::ServedResult;
 use crate::physical::watermark::CommitWatermark;
 use crate::session_rows::SessionRows;
 
@@ -106,6 +107,8 @@ impl Lowering<'_> {
         };
 
         let node = self.table_state_node(OperatorKind::MaterializedTable, table, &shape, make);
+        let audit = ServedResult { shape: shape.clone(), first_shard: 0, sink: None };
+        self.plan.info.audits.0.insert(table.name(), Arc::new(audit));
         self.plan.serves_table = true;
         if is_by_key {
             self.chain(stream, node)

@@ -1,5 +1,6 @@
 //! Runs the phases against a model of the two jobs. The leader acts on stale observations, and dies between any
-//! two of its writes. Meanwhile the jobs fail, and the user cancels them or the backfill.
+//! two of its writes. Meanwhile the jobs fail, and the user cancels them or the backfill. The gate disputes some
+//! results, which the user then confirms.
 
 use super::{Outcome, Phase, Shadow, Step, Takeover, Target, next_step};
 
@@ -9,6 +10,8 @@ struct World {
     phase: Phase,
     shadow: Shadow,
     has_caught_up: bool,
+    /// Whether the gate objects to the result, and the user has not confirmed it.
+    is_disputed: bool,
     takeover: Target,
     finish: Target,
     /// Set once the job has ended: whether it has failed.
@@ -29,6 +32,14 @@ impl World {
         }
     }
 
+    /// The shadow job's state after the gate.
+    fn gated_shadow(&self) -> Shadow {
+        match &self.shadow {
+            Shadow::CaughtUp if self.is_disputed && self.phase.is_before_gate() => Shadow::Disputed,
+            shadow => shadow.clone(),
+        }
+    }
+
     fn is_shadow_live(&self) -> bool {
         !matches!(self.shadow, Shadow::Missing | Shadow::Ended(_))
     }
@@ -41,6 +52,8 @@ impl World {
         if self.shadow == Shadow::Filling {
             self.shadow = Shadow::CaughtUp;
             self.has_caught_up = true;
+        } else if self.phase == Phase::Waiting && self.is_disputed {
+            self.is_disputed = false;
         } else if self.is_taking_over() && !self.is_new_version {
             self.is_new_version = true;
         } else if self.is_taking_over() {
@@ -63,6 +76,9 @@ impl World {
                 self.takeover = Target::Upgraded(Outcome::RolledBack(String::new()));
             }
             10..30 => self.make_progress(),
+            30..33 if self.phase == Phase::Waiting && self.shadow == Shadow::CaughtUp => {
+                self.shadow = Shadow::Filling
+            }
             _ => {}
         }
     }
@@ -105,6 +121,7 @@ fn backfill_ends_with_one_version_and_only_its_slots() {
             phase: Phase::Filling,
             shadow: Shadow::Missing,
             has_caught_up: false,
+            is_disputed: random.below(2) == 0,
             takeover: Target::Live,
             finish: Target::Live,
             has_failed: None,
@@ -115,7 +132,7 @@ fn backfill_ends_with_one_version_and_only_its_slots() {
 
         for round in 0..2 * FAULTY_STEPS {
             let observed = world.phase.clone();
-            let step = next_step(&observed, Takeover::Graft, world.shadow.clone(), world.target());
+            let step = next_step(&observed, Takeover::Graft, world.gated_shadow(), world.target());
             let is_faulty = round < FAULTY_STEPS;
             if is_faulty {
                 world.inject(random.below(60))
@@ -127,6 +144,7 @@ fn backfill_ends_with_one_version_and_only_its_slots() {
 
             if world.is_new_version {
                 assert!(world.has_caught_up && world.has_new_slots && !world.is_shadow_live(), "seed {seed}");
+                assert!(!world.is_disputed, "seed {seed}");
             } else {
                 assert!(world.has_old_slots, "seed {seed}");
             }
