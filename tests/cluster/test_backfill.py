@@ -41,6 +41,7 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
         ("amount > 0 AND id > 3", "3 < id AND amount > 0"),
         ("FROM orders", "FROM (WITH o AS (SELECT note, id, amount, customer FROM orders) SELECT * FROM o) AS aliased"),
         ("CAST", "TRY_CAST"),
+        ("EXECUTE", "SET 'table.local-time-zone' = 'Asia/Tokyo'; EXECUTE"),
     ]
     changes = [
         ("'secret'", "'rotated'", ["KEEP"]),
@@ -51,7 +52,6 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
         ("= 'orders'", "= 'orders_.*'", ["BACKFILL"]),
         (".a'", ".b'", ["BACKFILL"]),
         ("v INT", "v BIGINT", ["BACKFILL"]),
-        ("EXECUTE", "SET 'table.local-time-zone' = 'Asia/Tokyo'; EXECUTE", ["BACKFILL"]),
         (" END", f"INSERT INTO b {COPY}; END", ["KEEP", "BACKFILL"]),
         ("INTO a", "INTO b", ["BACKFILL", "REMOVE"]),
         ("'postgres-cdc'", "'postgres-cdc', 'scan.startup.mode' = 'latest-offset'", ["REFUSE"]),
@@ -68,6 +68,33 @@ def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
         script = script.replace(old, new)
     assert "keeps its state" in shop.command("upgrade", shop.job, "-e", script).stderr
     shop.follows(a=TOTALS)
+
+
+def test_renamed_and_respelled_tables_keep_their_state_and_rows(shop):
+    inbox = Path(shop.directory, "in")
+    inbox.mkdir()
+    (inbox / "1").write_text("1,5\n1,6\n")
+    shop.declare("files", "v INT", {"connector": "filesystem", "path": inbox, "format": "csv", "source.monitor-interval": "100 ms"})
+    queries = {"a": JOINED, "b": "SELECT 1, SUM(v) FROM files GROUP BY id"}
+    shop.run(**queries)
+    shop.follows(a=JOINED, b="SELECT 1, 11")
+    slots = shop.slots()
+    # A backfill would delete this row.
+    shop.ask("INSERT INTO a VALUES (-1, 0)")
+
+    def renamed(suffix):
+        script = re.sub(r"(TABLE|FROM|JOIN|INTO) (orders|customers|files|a)\b", rf"\1 \2_{suffix}", shop.script(**queries))
+        return script.replace(f"{inbox}'", f"{inbox}/'").replace("'csv'", "'csv', 'csv.field-delimiter' = ','")
+
+    assert shop.command("upgrade", shop.job, "-e", renamed("upgraded")).stderr.count("keeps its state") == 2
+    (inbox / "2").write_text("1,7\n")
+    shop.follows(a=JOINED + "; SELECT -1, 0", b="SELECT 1, 18")
+
+    savepoint = shop.command("stop", shop.job).stdout.split()[-1]
+    (inbox / "3").write_text("1,8\n")
+    shop.resume("run", "-d", "-e", renamed("restored"), "--from-savepoint", savepoint)
+    shop.follows(a=JOINED + "; SELECT -1, 0", b="SELECT 1, 26")
+    assert shop.slots() == slots
 
 
 @pytest.mark.nightly

@@ -127,7 +127,8 @@ def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
         assert not runs(job, changed)
         assert f"could not match the retractions of earlier rows: {operator}" in job.log.read_text()
 
-    assert runs(job, script.replace("sink", "other") + DEDUPLICATE), job.log.read_text()
+    other = script.replace("sink", "other").replace("'print'", "'print', 'print-identifier' = 'other'")
+    assert runs(job, other + DEDUPLICATE), job.log.read_text()
     assert "start empty in the middle of a changelog: SinkMaterializer" in job.log.read_text()
     # The materializer's state goes with its sink.
     assert runs(job, script), job.log.read_text()

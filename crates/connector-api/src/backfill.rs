@@ -1,8 +1,13 @@
 //! What a connector declares so that an upgrade can compare its tables, and read them again.
 
+use std::path::{Path, PathBuf};
+
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_formats::declared::OptionSpec;
+use streamkeeper_formats::file::files::local_path;
+use streamkeeper_formats::format::all_formats;
 use streamkeeper_formats::options::Options;
 use wildmatch::WildMatch;
 
@@ -66,6 +71,33 @@ impl Rereading {
 }
 
 impl ResolvedConnector {
+    /// The options in one spelling: without defaults and trailing slashes, and with an absolute path. The defaults of
+    /// a JAR's connector are unknown, so its options stay as they are.
+    pub fn canonical_options(&self, options: &OptionMap, base_dir: &Path) -> OptionMap {
+        if self.definition.is_none() {
+            return options.clone();
+        }
+
+        let canonical_option = |(name, value): (&String, &String)| {
+            let mut value = match self.declaration(name).or_else(|| format_declaration(name)) {
+                Some(option) => option.canonical_value(value)?,
+                None => value.clone(),
+            };
+            if self.capabilities.reads_files && name == "path" {
+                value = absolute_path(&value, base_dir).unwrap_or(value);
+            }
+            if self.capabilities.target_options.contains(&name.as_str()) {
+                value.truncate(value.trim_end_matches('/').len());
+            }
+            Some((name.clone(), value))
+        };
+        options.iter().filter_map(canonical_option).collect()
+    }
+
+    fn declaration(&self, name: &str) -> Option<&'static OptionSpec> {
+        self.definition?.options.iter().copied().flatten().find(|option| option.is(name))
+    }
+
     /// The options that can affect which rows a table has. An unknown option counts as one.
     pub fn row_options(&self, options: &OptionMap) -> OptionMap {
         let mut relevant = options.clone();
@@ -83,12 +115,25 @@ impl ResolvedConnector {
         }
 
         let mut patterns = COMMON_OPERATIONAL_OPTIONS.iter().chain(self.capabilities.operational_options);
-        let mut declared =
-            self.definition.into_iter().flat_map(|connector| connector.options).copied().flatten();
         names_secret(name)
             || patterns.any(|pattern| WildMatch::new(pattern).matches(name))
-            || declared.find(|option| option.is(name)).is_some_and(|option| !option.has_effect())
+            || self.declaration(name).is_some_and(|option| !option.has_effect())
     }
+}
+
+/// The declaration of a format's option, such as `value.csv.field-delimiter`.
+fn format_declaration(name: &str) -> Option<&'static OptionSpec> {
+    let name = name.strip_prefix("key.").or_else(|| name.strip_prefix("value.")).unwrap_or(name);
+    let (format, name) = name.split_once('.')?;
+    let format = all_formats().find(|known| known.name == format)?;
+    format.options.iter().copied().flatten().find(|option| option.is(name))
+}
+
+/// Resolves a local path without reading the file system. Returns `None` for a remote or an invalid one.
+fn absolute_path(path: &str, base_dir: &Path) -> Option<String> {
+    let path = local_path(path, base_dir).ok().filter(|path| !path.to_string_lossy().contains("://"))?;
+    let path = std::path::absolute(path).ok()?;
+    Some(PathBuf::from_iter(path.components()).display().to_string())
 }
 
 /// Whether the table's format assigns values to columns by position instead of by name.

@@ -85,6 +85,8 @@ pub struct Capabilities {
     pub url_option: Option<&'static str>,
     /// Identifies a table at its server when a job starts. Default: only its options identify it.
     pub identify: Option<IdentifyFn>,
+    /// Whether the table's rows depend on [`TableDescriptor::time_zone`]. Default: true.
+    pub uses_time_zone: fn(&OptionMap) -> bool,
     /// How a backfill reads the table again. Default: it cannot.
     pub rereading: Option<Rereading>,
     /// Supplies the columns of a `CREATE TABLE` that declares none. Default: the table has no columns.
@@ -146,6 +148,7 @@ impl Capabilities {
             operational_options: &[],
             url_option: None,
             identify: None,
+            uses_time_zone: |_| true,
             rereading: None,
             infer_schema: None,
             sharing: None,

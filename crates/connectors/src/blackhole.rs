@@ -18,6 +18,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
     capabilities.ignores_insert_order = true;

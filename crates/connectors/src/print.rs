@@ -25,6 +25,7 @@ pub(crate) const CONNECTOR: Connector =
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
     capabilities.stores_rows = false;

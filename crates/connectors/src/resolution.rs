@@ -12,6 +12,7 @@ pub fn resolve(name: &str) -> ResolvedConnector {
     if definition.is_none() {
         // The engine holds the rows, as for a materialized table, or else planning fails later.
         capabilities.is_remote = false;
+        capabilities.uses_time_zone = |_| false;
     }
     ResolvedConnector { definition, capabilities }
 }
@@ -26,6 +27,7 @@ pub fn resolve_jar(name: &str) -> ResolvedConnector {
     capabilities.contents = None;
     capabilities.identify = None;
     capabilities.rereading = None;
+    capabilities.uses_time_zone = |_| true;
     capabilities.is_cdc = false;
     capabilities.is_remote = true;
     capabilities.needs_every_change = true;

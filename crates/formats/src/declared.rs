@@ -91,6 +91,30 @@ impl OptionSpec {
         !matches!(self.kind, Kind::Ignored | Kind::Needless | Kind::Legacy)
     }
 
+    /// The one spelling of `value`, or `None` if the option might as well be omitted.
+    pub fn canonical_value(&self, value: &str) -> Option<String> {
+        let value = match self.kind {
+            Kind::Ignored | Kind::Needless => return None,
+            Kind::Boolean => value.to_ascii_lowercase(),
+            Kind::OneOf(values) => values
+                .iter()
+                .copied()
+                .find(|known| known.eq_ignore_ascii_case(value))
+                .unwrap_or(value)
+                .to_owned(),
+            Kind::Text | Kind::Secret | Kind::Legacy => value.to_owned(),
+        };
+        (self.literal_default() != Some(value.as_str())).then_some(value)
+    }
+
+    /// The default, unless it is only described, as by `none`.
+    fn literal_default(&self) -> Option<&'static str> {
+        let quoted = self.default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`'));
+        let is_literal = matches!(self.kind, Kind::Boolean | Kind::OneOf(_))
+            || self.default.starts_with(|first: char| first.is_ascii_digit());
+        quoted.or(is_literal.then_some(self.default))
+    }
+
     /// Whether an option name matches this declaration.
     pub fn is(&self, name: &str) -> bool {
         match (self.name.strip_suffix('*'), self.name.split_once('#')) {

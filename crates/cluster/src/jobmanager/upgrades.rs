@@ -136,7 +136,8 @@ impl JobManagerHandle {
         }
 
         let mut wanted = UpgradeRequest { spec, ..wanted };
-        let fail = |reason: String| Error::invalid_job(wanted.spec.name.clone(), reason);
+        let name = wanted.spec.name.clone();
+        let fail = |reason: String| Error::invalid_job(name.clone(), reason);
         let view = self.job(job)?;
         let current_parallelism = view.as_ref().map_or(0, |view| view.parallelism);
         let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current_parallelism };
@@ -164,6 +165,7 @@ impl JobManagerHandle {
             let allow_non_restored_state = planned.settings.allow_non_restored_state;
             self.check_state(&store, &id, &planned.graph, allow_non_restored_state)?.map_err(fail)?;
 
+            plan_version::store_planned(&mut wanted.spec, &planned.graph);
             if !fits_upgrade(old) || !fits_upgrade(&wanted.spec) {
                 let limit =
                     format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} compressed bytes");
@@ -172,8 +174,6 @@ impl JobManagerHandle {
                      version from it"
                 )));
             }
-
-            plan_version::store_planned(&mut wanted.spec, &planned.graph);
         }
 
         Ok(Some((wanted, local_files)))
@@ -210,6 +210,14 @@ impl JobManagerHandle {
             if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
                 record = plan_version::infer_unversioned_plan(&*self.planner, current, &manifest);
             }
+        }
+        // A user's new script may rename tables. If the current one cannot be planned, only their names match them.
+        if next.statements != current.statements
+            && !matches!(current.role(), JobRole::Pipeline { .. })
+            && let Ok(planned) = self.planner.plan(current)
+            && let Some(info) = planned.graph.plan_info()
+        {
+            info.tables.store(&mut record);
         }
         plan_version::inherit(&mut next, &record)
             .map_err(|error| Error::invalid_job(current.name.clone(), error.to_string()))?;

@@ -49,6 +49,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.operational_options = &["rows-per-second", "open-loop"];
     capabilities.statistics = Some(statistics);
     capabilities.is_remote = false;

@@ -1,6 +1,7 @@
 //! Reads the columns and the primary key of a database table, and maps their types to SQL.
 
 use streamkeeper_connector_api::catalog::ExternalTable;
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_db_client::postgres;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
@@ -162,6 +163,12 @@ fn mysql_type(database_type: &str) -> Option<TypeKind> {
         ("datetime" | "timestamp", _) => TypeKind::Timestamp(digits?),
         _ => return None,
     })
+}
+
+/// Whether an option may set MySQL's `serverTimezone` to `LOCAL`, which is the session's time zone.
+pub(crate) fn may_select_local_zone(options: &OptionMap) -> bool {
+    let mut parameters = options.values().flat_map(|value| value.split(['=', '&']));
+    parameters.any(|value| value.eq_ignore_ascii_case("LOCAL"))
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.operational_options =
         &["source.monitor-interval", "source.max-rows-per-second", "sink.*", "*compaction*"];
     capabilities.rereading = Some(Rereading { find_gap, preserves_order: true, ..Rereading::ALWAYS });

@@ -53,6 +53,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.operational_options = &[
         "properties.*",
         "scan.topic-partition-discovery.interval",
@@ -107,6 +108,7 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
 
 pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.replays_changes = true;
     capabilities.is_remote = false;
     capabilities.infer_schema = Some(|table, options| {

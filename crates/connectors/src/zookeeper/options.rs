@@ -52,6 +52,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 /// The source does not replay changes: after a restore, it compares its state with the current znodes.
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.operational_options =
         &[QUORUM, "zookeeper.*", "scan.max-*", "sink.max-document-size", "sink.fence-path"];
     capabilities.rereading = Some(Rereading::ALWAYS);

@@ -19,7 +19,7 @@ use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
 use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_change::SinkAction;
 use crate::snapshot::sink_progress::ProgressByGeneration;
-use crate::snapshot::sink_results::SinkResult;
+use crate::snapshot::sink_results::{SinkResult, respell_sinks};
 use crate::snapshot::start::compare_sinks;
 use crate::snapshot::state::items;
 use crate::task::{BACKLOG, SPLITS, decode_split};
@@ -131,7 +131,8 @@ pub(crate) fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manife
 pub(super) fn rewritten_sinks(info: &PlanInfo, manifest: &Manifest) -> BTreeSet<String> {
     let mut sinks = resnapshotted_sinks(&info.results, manifest);
     match StoredPlan::from_manifest(manifest) {
-        Some(stored) if !stored.results.is_empty() => {
+        Some(mut stored) if !stored.results.is_empty() => {
+            respell_sinks(&mut stored.results, &info.results);
             let changes = info.results.iter().zip(compare_sinks(&stored.results, &info.results));
             sinks.extend(
                 changes.filter(|(_, change)| change.action != SinkAction::Keep).map(|(sink, _)| sink),

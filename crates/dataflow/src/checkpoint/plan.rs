@@ -22,6 +22,7 @@ pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
         sinks: info.sinks,
         sink_state: info.sink_state,
         results: info.results,
+        tables: info.tables,
         known_sinks: info.known_sinks,
         canonical_states: info.canonical_states,
     };
@@ -39,7 +40,8 @@ pub fn recorded(manifest: &Manifest) -> Option<PlanRecord> {
 /// If the manifest records no plan, this chooses the newest released version up to `newest` that loses no
 /// state and adds no empty stateful operator, or else the version with the fewest mismatches.
 pub fn choose(manifest: &Manifest, newest: u32, mut plan: impl FnMut(u32) -> Option<JobGraph>) -> PlanRecord {
-    if let Some(record) = recorded(manifest) {
+    if let Some(StoredPlan { mut record, tables, .. }) = StoredPlan::from_manifest(manifest) {
+        tables.store(&mut record);
         return record;
     }
 

@@ -10,7 +10,7 @@ use crate::checkpoint::undo_log::{StaleSink, has_initial_log};
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::predecessors::Version;
-use crate::snapshot::sink_results::SinkResult;
+use crate::snapshot::sink_results::{SinkResult, respell_sinks};
 use crate::snapshot::start::{Contents, SinkFindings};
 use crate::snapshot::table_identity::{KnownSinks, TableIdentity, TableProbe};
 
@@ -126,7 +126,8 @@ impl RestoredVersion {
             |sinks: Vec<&SinkResult>| BTreeSet::from_iter(sinks.into_iter().map(|sink| sink.name.clone()));
         let replaced = names(resnapshotted_sinks(&plan.results, manifest));
         let (version, changed) = match StoredPlan::from_manifest(manifest) {
-            Some(stored) if !stored.results.is_empty() => {
+            Some(mut stored) if !stored.results.is_empty() => {
+                respell_sinks(&mut stored.results, &plan.results);
                 (Self { sinks: stored.results, known: stored.known_sinks }, BTreeSet::new())
             }
             _ => (

@@ -15,6 +15,7 @@ pub use super::frames::decode_frames;
 use super::plan::{CanonicalState, PlanRecord};
 use super::sink_results::SinkResult;
 use super::table_identity::KnownSinks;
+use super::table_names::TableNames;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::BarrierKind;
@@ -173,6 +174,8 @@ pub(crate) struct StoredPlan {
     pub(crate) sink_state: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) results: Vec<SinkResult>,
+    #[serde(default, skip_serializing_if = "TableNames::is_empty")]
+    pub(crate) tables: TableNames,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) known_sinks: KnownSinks,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

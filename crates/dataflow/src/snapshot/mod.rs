@@ -32,4 +32,5 @@ pub mod start;
 pub mod state;
 mod stored_entry;
 pub mod table_identity;
+pub mod table_names;
 pub mod undo_log;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::sink_audit::SinkAudits;
 use super::sink_results::SinkResult;
 use super::table_identity::{KnownSinks, TableProbes};
+use super::table_names::TableNames;
 
 /// The newest plan version of this build.
 pub const LATEST_VERSION: u32 = 5;
@@ -119,6 +120,8 @@ pub struct PlanInfo {
     pub converts_database_values: bool,
     /// Describes the rows of each sink table.
     pub results: Vec<SinkResult>,
+    /// The tables that a later version can rename.
+    pub tables: TableNames,
     /// Identifies the state of operators across equivalent queries, by uid.
     pub canonical_states: BTreeMap<String, CanonicalState>,
     /// The uids of the generation that is being backfilled.

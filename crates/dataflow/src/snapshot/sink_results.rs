@@ -17,8 +17,14 @@ pub struct SinkResult {
     pub name: String,
     /// Identifies the external table, independently of hosts and credentials.
     pub target: String,
+    /// The `target` as 0.3.0 stored it, which depends on the spelling of a path.
+    #[serde(skip)]
+    pub spelled_target: String,
     /// Identifies the external table and its server.
     pub address: String,
+    /// The `address` as 0.3.0 stored it.
+    #[serde(skip)]
+    pub spelled_address: String,
     /// Fingerprints of the rows, one for each form of the query. Results that share any of them are equal,
     /// unless a cast fails.
     pub fingerprints: BTreeSet<String>,
@@ -80,5 +86,19 @@ impl SinkResult {
         let skips_bad_rows = self.skips_bad_rows || other.skips_bad_rows;
         !self.fingerprints.is_disjoint(&other.fingerprints)
             && (!skips_bad_rows || self.try_casts == other.try_casts)
+    }
+}
+
+/// Gives the sinks of a 0.3.0 checkpoint the `target` and the `address` that they have in the `current` version.
+pub(crate) fn respell_sinks(stored: &mut [SinkResult], current: &[SinkResult]) {
+    let current = BTreeMap::from_iter(current.iter().map(|sink| (&sink.name, sink)));
+    for old in stored {
+        let Some(new) = current.get(&old.name) else { continue };
+        if old.target == new.spelled_target {
+            old.target.clone_from(&new.target);
+        }
+        if old.address == new.spelled_address {
+            old.address.clone_from(&new.address);
+        }
     }
 }

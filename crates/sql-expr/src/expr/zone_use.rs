@@ -40,3 +40,19 @@ pub(super) fn uses_zone(expr: &ScalarExpr) -> bool {
         _ => function.ends_with(".timestamptz"),
     }
 }
+
+impl ScalarExpr {
+    /// Whether the result may depend on the zone. Any computation with an instant counts, because many functions
+    /// format their arguments.
+    pub fn may_use_zone(&self) -> bool {
+        let is_instant = |expr: &Self| has_instant(&expr.data_type().kind);
+        let computes_with_instant = match self {
+            Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => return false,
+            Self::Cast { .. } => false,
+            Self::Call { .. } | Self::User { .. } => {
+                is_instant(self) || self.children().iter().any(is_instant)
+            }
+        };
+        computes_with_instant || uses_zone(self) || self.children().iter().any(Self::may_use_zone)
+    }
+}

@@ -102,7 +102,7 @@ pub(super) fn shape(plan: &Plan) -> String {
     struct Shape(String);
 
     if let Node::Scan { table, .. } = &plan.node {
-        return quoted(&table.name());
+        return quoted(&table.state_name());
     }
     let inputs = plan.input_refs().into_iter().map(|input| input.property(|input| Shape(shape(input))).0);
     let mut inputs: Vec<String> = inputs.collect();

@@ -7,6 +7,7 @@
 //! Invariant: input positions index the concatenated columns of all inputs, as in a join condition.
 
 use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::pattern::Condition;
 use streamkeeper_sql_expr::spec::{AggregateCall, SortKey, WindowKind};
 
 use super::{Node, Plan, WindowSource};
@@ -218,8 +219,8 @@ impl Node {
         }
     }
 
-    /// The expressions among the node's column uses, for a caller that only reads them.
-    pub fn expressions(&self) -> Vec<&ScalarExpr> {
+    /// The expressions among the node's [column uses](Self::column_uses), for a caller that only reads them.
+    pub(crate) fn expressions(&self) -> Vec<&ScalarExpr> {
         match self {
             Self::Values { rows } => rows.iter().flatten().collect(),
             Self::Calc { filter, projection, .. } => projection.iter().chain(filter).collect(),
@@ -246,6 +247,16 @@ impl Node {
             | Self::Union { .. }
             | Self::Sort { .. } => Vec::new(),
         }
+    }
+
+    /// The expressions that the node evaluates for rows, including those of a pattern.
+    pub fn all_expressions(&self) -> Vec<&ScalarExpr> {
+        let Self::Match { pattern, .. } = self else { return self.expressions() };
+        let conditions = pattern.conditions.iter().flatten().filter_map(|condition| match condition {
+            Condition::Of(condition) => Some(condition),
+            Condition::Column(_) => None,
+        });
+        conditions.chain(&pattern.measures).map(|expression| &expression.expr).collect()
     }
 
     /// The input rows that each output row depends on.

@@ -173,7 +173,7 @@ pub fn table_text(table: &Table) -> String {
     let options =
         table.options.iter().filter(|(key, _)| *key != streamkeeper_connector_api::catalog::ADDED_COLUMNS);
     let options = options.map(|(key, value)| format!("{}={}", quoted(key), quoted(value)));
-    format!("{} {}{}", quoted(&table.name()), list(options), jar_suffix(table))
+    format!("{} {}{}", quoted(&table.state_name()), list(options), jar_suffix(table))
 }
 
 /// The canonical text of a table's connector. It distinguishes a JAR from the built-in connector of the same

@@ -24,6 +24,8 @@ pub const CHANGES: &str = "changes";
 pub struct Table {
     /// The table's catalog, database and name.
     pub path: [String; 3],
+    /// The full name under which the job's state knows the table, if it has been renamed since.
+    pub former_name: Option<String>,
     /// All columns in the order of the DDL.
     pub columns: Vec<TableColumn>,
     /// The columns that the connector reads and writes.
@@ -95,6 +97,11 @@ impl Table {
     /// The full name, such as `default_catalog.default_database.t`.
     pub fn name(&self) -> String {
         self.path.join(".")
+    }
+
+    /// The name from which uids, state ids and fingerprints are derived. A rename does not change it.
+    pub fn state_name(&self) -> String {
+        self.former_name.clone().unwrap_or_else(|| self.name())
     }
 
     /// The path as EXPLAIN shows it, such as `default_catalog, default_database, t`.
@@ -208,7 +215,7 @@ impl Table {
 
     /// The table's name within its namespace of the external system, if the connector declares it. Different
     /// catalog declarations can lead to the same table.
-    pub(crate) fn external_name(&self) -> Option<&str> {
+    pub fn external_name(&self) -> Option<&str> {
         let option = self.capabilities().name_option?;
         Some(self.options.get(option).unwrap_or(&self.path[2]))
     }

@@ -32,7 +32,7 @@ pub(crate) fn is_mirror(sink: &SinkPlan) -> bool {
 pub(crate) fn snapshot_id(sink: &SinkPlan) -> Option<String> {
     let snapshotted = tables(&sink.plan).into_iter().filter(|table| table.capabilities().is_cdc);
     let ids = BTreeSet::from_iter(snapshotted.filter_map(|table| table.options.get(SNAPSHOT_ID)));
-    (!ids.is_empty()).then(|| fingerprint(&format!("{} {ids:?}", sink.table.name())))
+    (!ids.is_empty()).then(|| fingerprint(&format!("{} {ids:?}", sink.table.state_name())))
 }
 
 impl PlannerConfig {

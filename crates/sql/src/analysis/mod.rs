@@ -29,6 +29,7 @@ pub(crate) mod over;
 pub mod pushdown;
 pub(crate) mod rank_limit;
 pub(crate) mod readers;
+pub(crate) mod renames;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
 pub mod subscriptions;

@@ -155,7 +155,7 @@ impl Readers {
         let database = (table.capabilities().sharing?.key)(&table.options)?;
         let mut key = format!("{} {database}", table.provider.definition?.name);
         if self.keeps_separate_slots && declared_slot(table).is_some() {
-            key += &format!(" {} {} {:?}", config.generation, table.name(), declared_slot(table));
+            key += &format!(" {} {} {:?}", config.generation, table.state_name(), declared_slot(table));
         }
         Some(fingerprint(&key))
     }
@@ -230,7 +230,7 @@ impl Readers {
 
             let Some(declared_name) = declared_slot(table).cloned() else { continue };
             group.members.push(Member {
-                id: fingerprint(&format!("{generation} {}", table.name()))[..ID_DIGITS].to_owned(),
+                id: fingerprint(&format!("{generation} {}", table.state_name()))[..ID_DIGITS].to_owned(),
                 generation: generation.clone(),
                 declared_name,
                 is_backfilled: config.backfill.is_some(),

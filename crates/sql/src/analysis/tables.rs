@@ -1,5 +1,7 @@
 //! Describes the tables that a plan reads and writes.
 
+use std::sync::Arc;
+
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::table::{ChangelogSupport, ScanRequest, TableDescriptor};
 use streamkeeper_connectors::table::create_source;
@@ -8,8 +10,9 @@ use streamkeeper_formats::file::files::local_path;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::catalog::inferred::INFERRED_OPTION;
 use streamkeeper_sql_planner::plan::clock_series::has_clock_series;
+use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::table::Metadata;
-use streamkeeper_sql_planner::plan::{Node, Plan, Table};
+use streamkeeper_sql_planner::plan::{Node, Plan, PlanRef, Table};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::MetadataColumn;
 
@@ -80,7 +83,7 @@ pub(crate) fn reads_only_files(plan: &Plan) -> bool {
 
 /// The paths of the `filesystem` tables that the plan reads, including those of lookup joins.
 pub(crate) fn input_paths(plan: &Plan, base_dir: &std::path::Path) -> Vec<std::path::PathBuf> {
-    let tables = plan.nodes_with_lookups().into_iter().filter_map(scanned_table);
+    let tables = tables_with_lookups(plan).into_iter();
     let paths =
         tables.filter(|table| table.capabilities().reads_files).filter_map(|table| table.options.get("path"));
     // An invalid path is reported when its source is created.
@@ -129,6 +132,27 @@ fn is_bounded(table: &Table, base_dir: &std::path::Path) -> Result<bool, SqlErro
 
 pub(crate) fn tables(plan: &Plan) -> Vec<&Table> {
     plan.nodes().into_iter().filter_map(scanned_table).collect()
+}
+
+pub(crate) fn tables_with_lookups(plan: &Plan) -> Vec<&Table> {
+    plan.nodes_with_lookups().into_iter().filter_map(scanned_table).collect()
+}
+
+/// Replaces each table that an INSERT reads or writes. `change` must not alter its columns.
+pub(crate) fn map_tables(insert: &SinkPlan, change: &dyn Fn(&Table) -> Table) -> SinkPlan {
+    let plan = map_scanned_tables(&insert.plan, change);
+    SinkPlan { table: Arc::new(change(&insert.table)), plan, ..insert.clone() }
+}
+
+fn map_scanned_tables(plan: &Plan, change: &dyn Fn(&Table) -> Table) -> Plan {
+    plan.clone().rewrite_up(&mut |mut plan| {
+        match &mut plan.node {
+            Node::Scan { table, .. } => *table = Arc::new(change(table)),
+            Node::LookupJoin { table, .. } => *table = PlanRef::new(map_scanned_tables(table, change)),
+            _ => {}
+        }
+        plan
+    })
 }
 
 fn scanned_table(plan: &Plan) -> Option<&Table> {

@@ -28,7 +28,7 @@ fn collect_scanned_columns(
     if let Node::Scan { table, columns } = &plan.node {
         let table_columns = needed.entry(table_text(table)).or_default();
         table_columns.extend(columns);
-        for name in pinned.iter().filter_map(|tables| tables.get(&table.name())).flatten() {
+        for name in pinned.iter().filter_map(|tables| tables.get(&table.state_name())).flatten() {
             table_columns.extend(table.scanned().position(|field| field.name == *name));
         }
         if let Some(watermark) = &table.watermark {

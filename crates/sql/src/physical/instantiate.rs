@@ -256,6 +256,7 @@ impl PhysicalPlan {
         info.loss_causes.extend(self.info.loss_causes.clone());
         info.sinks.extend(self.info.sinks.clone());
         info.results.extend(self.info.results.clone());
+        info.tables.clone_from(&self.info.tables);
         info.probes.0.extend(self.info.probes.0.clone());
         info.backfill_operators.extend(self.info.backfill_operators.clone());
         info.backfill_stages.extend(self.info.backfill_stages.clone());

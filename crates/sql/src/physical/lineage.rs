@@ -65,7 +65,7 @@ impl Lineage {
             fingerprint(&format!("{origin} {}", type_text(&fields[*at].data_type)))
         };
         Self {
-            base: fingerprint(&format!("{} {}", quoted(&table.name()), table_definition(table))),
+            base: fingerprint(&format!("{} {}", quoted(&table.state_name()), table_definition(table))),
             columns: read.iter().map(column).collect(),
             ..Self::default()
         }

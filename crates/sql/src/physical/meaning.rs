@@ -45,7 +45,7 @@ struct Relation {
 
 /// The semantics of a table source's state.
 pub(super) fn of_source(table: &Table) -> StateSemantics {
-    let id = hash("Source", &[connector_text(table), quoted(&table.name())]);
+    let id = hash("Source", &[connector_text(table), quoted(&table.state_name())]);
     StateSemantics {
         ids: vec![id],
         what: format!("Source(table=[{}])", table.name()),
@@ -106,7 +106,7 @@ pub(super) fn narrower_materializer_ids(
 ) -> BTreeSet<String> {
     let Relation { columns, exact, .. } = relation(&sink.plan);
     let all: Vec<usize> = (0..columns.len()).collect();
-    let name = quoted(&sink.table.name());
+    let name = quoted(&sink.table.state_name());
 
     let id = |layout: &NarrowerLayout| {
         let remaining: Vec<usize> = layout.select(&all).copied().collect();
@@ -205,7 +205,7 @@ pub(super) fn of_materializer(
     let whole_rows = origins(&all);
     let matched = origins(match_columns.unwrap_or(&all));
 
-    let name = quoted(&sink.table.name());
+    let name = quoted(&sink.table.state_name());
 
     let levels = [
         format!("{whole_rows} {name} {exact}"),
@@ -222,7 +222,7 @@ pub(super) fn of_materializer(
 
 /// Identifies a sink table across changes of its options and of the query.
 pub(super) fn sink_id(table: &Table) -> String {
-    hash("Sink", &[connector_text(table), quoted(&table.name())])
+    hash("Sink", &[connector_text(table), quoted(&table.state_name())])
 }
 
 /// The semantics of a VALUES source's state.
@@ -235,7 +235,7 @@ pub(super) fn of_values(plan: &Plan) -> StateSemantics {
 pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(plan);
     let connector = connector_text(table);
-    let name = quoted(&table.name());
+    let name = quoted(&table.state_name());
     let state_id =
         |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
     let ids = vec![
@@ -252,7 +252,7 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
 pub(super) fn of_pending_changes(operator: OperatorKind, sink: &SinkPlan, key_text: &str) -> StateSemantics {
     let label = operator.traits().label;
     let Relation { exact, coarse, .. } = relation(&sink.plan);
-    let name = quoted(&sink.table.name());
+    let name = quoted(&sink.table.state_name());
     let scopes = [format!("{name} {exact}"), format!("{name} {coarse}"), name, coarse];
     let ids = scopes.map(|scope| hash(label, &[key_text.to_owned(), scope])).into();
     StateSemantics {
@@ -338,7 +338,8 @@ pub(super) fn canonical_materializer_state(
     on_conflict: OnConflict,
     key: &[usize],
 ) -> CanonicalState {
-    let parts = [Lineage::of(&sink.plan).id(), format!("{on_conflict:?}"), positions(key), sink.table.name()];
+    let parts =
+        [Lineage::of(&sink.plan).id(), format!("{on_conflict:?}"), positions(key), sink.table.state_name()];
     CanonicalState { id: hash("SinkMaterializer", &parts), functions: Vec::new() }
 }
 
@@ -542,7 +543,7 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
     // affects.
     let (exact, coarse) = match &plan.node {
         Node::Scan { table, columns: read } => {
-            let name = quoted(&table.name());
+            let name = quoted(&table.state_name());
             let fields: Vec<_> = table.scanned().collect();
             let column_id = |column: &usize| hash("Column", &[name.clone(), quoted(&fields[*column].name)]);
             columns = read.iter().map(column_id).collect();

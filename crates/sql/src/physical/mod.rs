@@ -25,6 +25,7 @@ pub(crate) mod node;
 mod pacing;
 pub(crate) mod probes;
 mod reproducibility;
+mod row_fingerprints;
 mod sink_audit;
 pub(crate) mod sink_results;
 pub mod watermark;

@@ -188,7 +188,7 @@ impl Pacing {
             return Self { is_order_insensitive, ..Self::default() };
         }
 
-        let input_type = input_type(&format!("{} {has_changes}", table.name()), &[&sink.plan]);
+        let input_type = input_type(&format!("{} {has_changes}", table.state_name()), &[&sink.plan]);
         let queue = PacedOperator { min_rows: MIN_NETTED_ROWS, max_rows: MAX_REQUEST_ROWS, input_type };
         Self { queue: Some(queue), may_be_slow: true, is_order_insensitive, reads_config: false }
     }

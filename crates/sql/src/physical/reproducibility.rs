@@ -15,7 +15,6 @@ use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::error_values::attempted;
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
-use streamkeeper_sql_expr::pattern::Condition;
 use streamkeeper_sql_expr::spec::{AggregateCall, WindowKind};
 use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
@@ -198,17 +197,9 @@ fn selects_by_arrival(call: &AggregateCall) -> bool {
 }
 
 fn function_loss(plan: &Plan) -> Option<String> {
-    let mut expressions = plan.node.expressions();
+    let mut expressions = plan.node.all_expressions();
     // A clock series grows as time passes, so its rows do not depend on when the job started.
     expressions.retain(|expr| ClockSeries::of(expr).is_none());
-    if let Node::Match { pattern, .. } = &plan.node {
-        expressions.extend(pattern.measures.iter().map(|measure| &measure.expr));
-        for condition in pattern.conditions.iter().flatten() {
-            if let Condition::Of(condition) = condition {
-                expressions.push(&condition.expr);
-            }
-        }
-    }
 
     let mut aggregate_udfs = plan.aggregate_calls().0.iter().filter_map(|call| call.of_user.as_ref());
     let of_aggregates =

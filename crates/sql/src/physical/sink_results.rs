@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_diagnostics::secret::names_secret;
-use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
 use streamkeeper_sql_operators::write_ahead::UndoScope;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
-use streamkeeper_sql_planner::plan::digest::{fingerprint, list, quoted, table_text};
+use streamkeeper_sql_planner::plan::digest::{fingerprint, list};
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::zone::Zone;
@@ -15,13 +14,13 @@ use streamkeeper_types::zone::Zone;
 use super::added_columns::is_cdc;
 use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
-use super::lineage::{Lineage, table_definition, type_text};
+use super::lineage::{Lineage, table_definition};
 use super::node::NodeId;
 use super::reproducibility::find_loss;
+use super::row_fingerprints::{RowContext, canonical};
 use crate::analysis::delivery::{Delivery, SinkKind};
-use crate::analysis::event_time::{EventTimeUse, watermark_uses};
 use crate::analysis::mirrors::{is_external, is_mirror, snapshot_id};
-use crate::analysis::tables::{input_paths, tables};
+use crate::analysis::tables::tables;
 use crate::optimizer::OptimizedJob;
 use crate::optimizer::generations::can_combine;
 use crate::planner_config::PlannerConfig;
@@ -50,23 +49,26 @@ pub(crate) fn describe(
     for (name, positions) in positions {
         let inserts = inserts_by_name.remove(&name).unwrap_or_default();
         let Some(table) = inserts.first().map(|insert| &insert.table) else { continue };
+        let canonical_table = canonical(table, &job.config.base_dir);
         let mut result = SinkResult {
             name,
-            target: target(table),
-            address: fingerprint(&format!("{:?}", table.target())),
+            target: target(&canonical_table),
+            spelled_target: target(table),
+            address: fingerprint(&format!("{:?}", canonical_table.target())),
+            spelled_address: fingerprint(&format!("{:?}", table.target())),
             is_append_only: true,
             skips_bad_rows,
             ..SinkResult::default()
         };
 
-        let mut context = BTreeSet::from([format!("zone {zone}")]);
-        let mut optimized_form = Vec::new();
+        let mut context = RowContext::new(zone, &job.config);
+        let mut optimized_inserts = Vec::new();
         let mut undo_targets = Vec::new();
         let mut has_complete_undo_log = true;
         for at in positions {
             let (sink, delivery) = &job.sinks[at];
-            context.extend(settings(&sink.plan, &job.config));
-            optimized_form.push(insert_text(sink, &Lineage::of(&job.queries[at])));
+            context.add(&sink.plan);
+            optimized_inserts.push(SinkPlan { plan: job.queries[at].clone(), ..sink.clone() });
             result.snapshot_id = snapshot_id(sink);
             let is_resnapshot = job.config.resnapshot || result.snapshot_id.is_some();
             result.is_external = is_external(sink);
@@ -90,11 +92,9 @@ pub(crate) fn describe(
             result.has_complete_undo_log = has_complete_undo_log;
         }
 
-        let mut bound_form = Vec::new();
         let mut try_casts = BTreeSet::new();
         for insert in &inserts {
             let lineage = Lineage::of(&insert.plan);
-            bound_form.push(insert_text(insert, &lineage));
             result.calls_udf |= lineage.calls_udf;
             try_casts.extend(lineage.try_casts);
         }
@@ -104,9 +104,10 @@ pub(crate) fn describe(
         }
 
         // The bound form is independent of the other INSERTs, and the optimized form of more spellings.
-        for mut form in [bound_form, optimized_form] {
-            form.sort_unstable();
-            result.fingerprints.insert(fingerprint(&format!("{form:?} {context:?}")));
+        for form in [inserts, Vec::from_iter(&optimized_inserts)] {
+            result
+                .fingerprints
+                .extend([context.spelled_fingerprint(&form), context.canonical_fingerprint(&form)]);
         }
         results.push(result);
     }
@@ -131,33 +132,6 @@ pub(super) fn undo_target(sink: &SinkPlan) -> String {
     let inputs = Vec::from_iter(tables(&sink.plan).into_iter().map(address));
     let rows = Lineage::of(&sink.plan).id();
     fingerprint(&format!("{} {} {rows} {inputs:?}", address(&sink.table), table_definition(&sink.table)))
-}
-
-fn insert_text(sink: &SinkPlan, lineage: &Lineage) -> String {
-    let table = &sink.table;
-    let columns =
-        table.physical.iter().map(|field| format!("{} {}", quoted(&field.name), type_text(&field.data_type)));
-    let columns = list(columns.chain(table.written_metadata().map(|metadata| quoted(&metadata.key))));
-    let SinkPlan { on_conflict, overwrites, unnamed, .. } = sink;
-    format!("{} {columns} {on_conflict:?} {overwrites} {unnamed:?} {}", table_definition(table), lineage.id())
-}
-
-/// Describes what the rows of a query depend on, apart from its lineage.
-fn settings(plan: &Plan, config: &PlannerConfig) -> Vec<String> {
-    let pads_values = config.sinks.type_length == TypeLengthEnforcer::TrimPad;
-    let mut settings = vec![format!("{} {pads_values} {}", config.batch, config.duplicate_cdc_events)];
-    settings.extend(input_paths(plan, &config.base_dir).iter().map(|path| path.display().to_string()));
-
-    let uses = watermark_uses([plan], EventTimeUse::None);
-    for table in tables(plan) {
-        if let Some(watermark) = &table.watermark
-            && uses.get(&table_text(table)) != Some(&EventTimeUse::None)
-        {
-            let mut scan = Lineage::of_scan(table, &Vec::from_iter(0..table.scanned().count()));
-            settings.push(format!("{} {}", table.name(), scan.expression(&watermark.expression)));
-        }
-    }
-    settings
 }
 
 fn is_append_only(sink: &SinkPlan, delivery: &Delivery) -> bool {
@@ -216,7 +190,7 @@ fn add_scanned_columns(result: &mut SinkResult, query: &Plan) {
     for plan in query.nodes() {
         let Node::Scan { table, columns } = &plan.node else { continue };
         let names = columns.iter().filter_map(|at| table.scanned().nth(*at)).map(|field| field.name.clone());
-        result.scanned_columns.entry(table.name()).or_default().extend(names);
+        result.scanned_columns.entry(table.state_name()).or_default().extend(names);
     }
 }
 

@@ -62,6 +62,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
 
     let table = Table {
         path: RESULT_TABLE.map(str::to_owned),
+        former_name: None,
         columns,
         physical,
         metadata: Vec::new(),

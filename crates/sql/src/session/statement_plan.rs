@@ -4,12 +4,14 @@ use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
 use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_dataflow::snapshot::table_names::TableNames;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Plan, changelog, truncation};
 use streamkeeper_types::schema::TypeKind;
 
 use super::{Result, Session};
+use crate::analysis::renames::follow_renames;
 use crate::config;
 use crate::local_tables::configure_memory;
 use crate::optimizer::generations::OptimizedGenerations;
@@ -43,7 +45,7 @@ impl Session {
     ) -> Result<StatementPlan> {
         self.check_plan_choice(&bound)?;
         let ctx = self.context();
-        let inserts = bound;
+        let mut inserts = bound;
         // A client displays instants in the session time zone.
         let mut displayed =
             inserts.iter().filter(|sink| sink.is_query()).flat_map(|sink| &sink.table.physical);
@@ -51,10 +53,19 @@ impl Session {
             ctx.record_zone_use();
         }
 
-        let config =
+        let mut config =
             PlannerConfig { dead_letter_table: self.dead_letter_table(&inserts)?, ..self.planner_config() };
+        let previous_tables = TableNames::take_from(&mut config.plan_record);
+        // A statement of a program cannot tell a renamed table from one that another statement reads.
+        let tables = match purpose {
+            Purpose::Embedded => TableNames::default(),
+            _ => follow_renames(&mut inserts, &previous_tables, &config.base_dir),
+        };
+
         let generations = OptimizedGenerations::new(&inserts, config, purpose)?;
         let mut physical = lower(&generations, graph, &ctx)?;
+        tables.renamed().store(&mut physical.info.record);
+        physical.info.tables = tables;
         let (bound, mut optimized) = generations.flatten();
         physical.info.results = sink_results::describe(&inserts, &optimized, &physical, ctx.time_zone);
         physical.info.probes = probes::of_job(&optimized);

@@ -417,6 +417,7 @@ pub(super) fn resolve(
     let partitions = partitions.filter_map(|key| physical.iter().position(|f| f.name == key.value)).collect();
     Ok(Table {
         path: [path.catalog.clone(), path.database.clone(), path.object.clone()],
+        former_name: None,
         physical,
         partition_keys: partitions,
         columns,

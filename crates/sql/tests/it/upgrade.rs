@@ -13,7 +13,9 @@ use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::snapshot::entry::EntryContent;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
-use streamkeeper_dataflow::snapshot::plan::PlanRecord;
+use streamkeeper_dataflow::snapshot::plan::{PlanRecord, READERS};
+use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
+use streamkeeper_dataflow::snapshot::start::compare_sinks;
 use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
@@ -682,4 +684,109 @@ fn sink_is_irreproducible_if_its_rows_depend_on_the_past() {
          INSERT INTO other SELECT id, CAST(op_ts AS STRING) FROM cdc; END",
         None,
     );
+}
+
+/// Plans a script as the version that follows `previous`, or as a new job.
+fn plan_after(directory: &Path, script: &str, previous: Option<&JobGraph>) -> JobGraph {
+    let mut session = session(directory);
+    if let Some(info) = previous.and_then(JobGraph::plan_info) {
+        let mut record = info.record.clone();
+        info.tables.store(&mut record);
+        session.fix_plan(record).expect("a plan");
+    }
+    plan(&mut session, script).graph
+}
+
+/// A star join of CDC tables with one reader, and an aggregation of files.
+const SHOP: &str = "
+CREATE TABLE sales (id BIGINT PRIMARY KEY NOT ENFORCED, shop BIGINT, item BIGINT) WITH (CDC, 'table-name' = 's');
+CREATE TABLE shops (id BIGINT PRIMARY KEY NOT ENFORCED, s STRING) WITH (CDC, 'table-name' = 'h');
+CREATE TABLE items (id BIGINT PRIMARY KEY NOT ENFORCED, s STRING) WITH (CDC, 'table-name' = 'i');
+CREATE TABLE clicks (k BIGINT, n BIGINT, seen TIMESTAMP_LTZ(3))
+  WITH ('connector' = 'filesystem', 'path' = 'in', 'format' = 'csv', 'source.monitor-interval' = '1 s');
+CREATE TABLE joined (k BIGINT PRIMARY KEY NOT ENFORCED, s STRING)
+  WITH ('connector' = 'jdbc', 'url' = 'jdbc:postgresql://127.0.0.1:1/d', 'table-name' = 'j');
+CREATE TABLE totals (k BIGINT PRIMARY KEY NOT ENFORCED, s STRING)
+  WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'debezium-json');
+CREATE TEMPORARY VIEW recent AS SELECT * FROM clicks WHERE n > 1;
+CREATE VIEW sums AS SELECT k, SUM(n) AS n, MAX(seen) AS seen FROM recent GROUP BY k;
+EXECUTE STATEMENT SET BEGIN
+INSERT INTO joined SELECT sales.id, shops.s || items.s
+  FROM sales LEFT JOIN shops ON shop = shops.id LEFT JOIN items ON item = items.id;
+INSERT INTO totals SELECT k, CAST(n AS STRING) FROM sums;
+END";
+
+#[test]
+fn sink_keeps_its_state_unless_its_rows_can_change() {
+    const CDC: &str = "'connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '1', 'username' = 'u', \
+        'password' = 'p', 'database-name' = 'd', 'schema-name' = 'p', 'slot.name' = 'slot'";
+    const ZONE: (&str, &str) =
+        ("CREATE TABLE sales", "SET 'table.local-time-zone' = 'Asia/Tokyo'; CREATE TABLE sales");
+    const LOCAL_TIME: (&str, &str) = ("CAST(n AS STRING)", "CAST(seen AS STRING)");
+
+    let directory = tempfile::tempdir().expect("a directory");
+    let at = directory.path();
+    for folder in ["in", "elsewhere"] {
+        std::fs::create_dir(at.join(folder)).expect("a directory");
+    }
+    let absolute = format!("'file://{}//in'", at.display());
+    let edit = |script: &str, changes: &[(&str, &str)]| {
+        changes.iter().fold(script.to_owned(), |script, (from, to)| {
+            assert!(script.contains(from), "{from}");
+            script.replace(from, to)
+        })
+    };
+
+    // The changes to the old script, the further changes to the new one, and whether each sink is unchanged.
+    type Changes<'a> = &'a [(&'a str, &'a str)];
+    let cases: &[(Changes<'_>, Changes<'_>, [bool; 2])] = &[
+        (&[], &[("sales", "a"), ("shops", "b"), ("items", "c"), ("clicks", "d")], [true, true]),
+        (&[], &[("joined", "a"), ("totals", "b"), ("clicks", "c"), ("'out'", "'./out/'")], [true, true]),
+        (&[], &[("shops", "x"), ("items", "shops")], [true, true]),
+        (&[], &[("'in'", "'in/'")], [true, true]),
+        (&[], &[("'in'", &absolute)], [true, true]),
+        (
+            &[],
+            &[("'csv'", "'csv', 'csv.field-delimiter' = ',', 'csv.allow-comments' = 'FALSE'")],
+            [true, true],
+        ),
+        (
+            &[],
+            &[("'slot'", "'slot', 'changelog-mode' = 'all', 'scan.startup.mode' = 'INITIAL'")],
+            [true, true],
+        ),
+        (&[], &[ZONE], [true, true]),
+        (&[LOCAL_TIME], &[ZONE], [true, false]),
+        (&[], &[("'csv'", "'csv', 'csv.null-literal' = 'none'")], [true, false]),
+        (&[], &[("'in'", "'elsewhere'")], [true, false]),
+        (&[], &[("'out'", "'elsewhere'")], [true, false]),
+        (&[], &[("n > 1", "n > 2")], [true, false]),
+        (&[], &[("SUM(n)", "MAX(n)")], [true, false]),
+        (&[], &[("'table-name' = 'i'", "'table-name' = 'other'")], [false, true]),
+        (&[], &[("items", "a"), ("'table-name' = 'i'", "'table-name' = 'other'")], [false, true]),
+    ];
+    for (old_changes, new_changes, expected) in cases {
+        let old_script = edit(&SHOP.replace("CDC", CDC), old_changes);
+        let new_script = edit(&old_script, new_changes);
+        let old = plan_after(at, &old_script, None);
+        let new = plan_after(at, &new_script, Some(&old));
+        let [old_info, new_info] = [&old, &new].map(|graph| graph.plan_info().expect("a SQL job"));
+
+        let changes = compare_sinks(&old_info.results, &new_info.results);
+        let is_kept = Vec::from_iter(changes.iter().map(|change| change.action == SinkAction::Keep));
+        assert_eq!(is_kept, expected, "{new_changes:?}");
+        if *expected == [true, true] {
+            let state = StateCompatibility::of(&new, &checkpoint(&old));
+            assert!(
+                state.lost.len() + state.partial.len() + state.fresh.len() == 0,
+                "{new_changes:?}\n{state}"
+            );
+            assert_eq!(old_info.record.decisions[READERS], new_info.record.decisions[READERS]);
+        }
+
+        // Another process plans the job from its record alone.
+        let mut session = session(at);
+        session.fix_plan(new_info.record.clone()).expect("a plan");
+        assert_eq!(plan(&mut session, &new_script).graph.fingerprint(), new.fingerprint(), "{new_changes:?}");
+    }
 }

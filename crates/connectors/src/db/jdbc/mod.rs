@@ -84,6 +84,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = crate::db::definition::may_select_local_zone;
     capabilities.operational_options = &[
         LEGACY_CONVERSIONS.name,
         "sink.buffer-flush.*",

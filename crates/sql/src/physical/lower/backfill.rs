@@ -44,7 +44,7 @@ impl Lowering<'_> {
         };
 
         let name = sink.table.name();
-        let uid = self.uid(OperatorKind::BackfillStage, &name, &[]);
+        let uid = self.uid(OperatorKind::BackfillStage, &sink.table.state_name(), &[]);
         self.plan.info.backfill_stages.insert(uid.clone());
         let node = PhysicalNode::operator(OperatorKind::BackfillStage, uid, make)
             .described(&format!("table=[{name}]"))

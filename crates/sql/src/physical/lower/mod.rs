@@ -230,7 +230,7 @@ struct Lowering<'a> {
     uid_counts: HashMap<String, usize>,
     /// The uids that the graph already has.
     existing_uids: HashSet<String>,
-    /// The target table of the INSERT that is being lowered.
+    /// The [state name](Table::state_name) of the sink that is being lowered.
     current_sink_name: String,
     /// The filters for the outputs of nodes that have not been lowered yet, by digest.
     runtime_filters: HashMap<String, Vec<PlannedFilter>>,

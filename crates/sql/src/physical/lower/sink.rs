@@ -279,7 +279,7 @@ impl Lowering<'_> {
         self.report_risks(sink, delivery);
         self.plan.info.sinks.insert(meaning::sink_id(&sink.table));
 
-        self.current_sink_name = sink.table.name();
+        self.current_sink_name = sink.table.state_name();
         let needs_before = delivery.needs_before || self.undo_scope(sink, delivery).is_some();
         let request = Request { delete_key: delete_key(sink, delivery), ..Request::changes(needs_before) };
         let stream = self.build_with_watermarks(&sink.plan, request).map_err(|e| e.at(sink.span))?;

@@ -110,7 +110,7 @@ impl Lowering<'_> {
 
         let kind = OperatorKind::TransactionBuffer;
         let fingerprint = spec.fingerprint();
-        let uid = self.uid(kind, &format!("{} {fingerprint}", sink.table.name()), &[&stream.uid]);
+        let uid = self.uid(kind, &format!("{} {fingerprint}", sink.table.state_name()), &[&stream.uid]);
         let node = PhysicalNode::operator(kind, uid, move |_| Box::new(TransactionBuffer::new(spec.clone())))
             .with_state(meaning::of_pending_changes(kind, sink, &fingerprint));
 

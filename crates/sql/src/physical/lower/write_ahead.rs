@@ -188,7 +188,11 @@ impl Lowering<'_> {
         spec.target = self.config.undo_targets.get(&target).cloned().unwrap_or(target);
 
         let key_text = spec.key_text();
-        let uid = self.uid(OperatorKind::WriteAhead, &format!("{} {key_text}", spec.table), &[&stream.uid]);
+        let uid = self.uid(
+            OperatorKind::WriteAhead,
+            &format!("{} {key_text}", sink.table.state_name()),
+            &[&stream.uid],
+        );
         let semantics = meaning::of_pending_changes(OperatorKind::WriteAhead, sink, &key_text);
 
         let partitioning = HashPartitioning(spec.primary_key.clone());

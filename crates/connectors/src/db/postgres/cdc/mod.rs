@@ -95,6 +95,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.uses_time_zone = |_| false;
     capabilities.operational_options = &[
         LEGACY_CONVERSIONS.name,
         "hostname",
