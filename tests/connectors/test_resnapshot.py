@@ -1,9 +1,11 @@
 """The life of a CDC mirror: `--resnapshot`, `TRUNCATE TABLE`, and columns that are added to the target."""
 
 import collections
+import contextlib
 import itertools
 import json
 import random
+import re
 import shutil
 import subprocess
 import time
@@ -20,6 +22,7 @@ from harness.job import KEYS, Job, wait_for
 from harness.local_sql import sql_error, sql_rows
 from harness.memory_store import Bucket, serve
 from harness.runner import with_clause
+from harness.shop import running_cluster
 from processes import Cluster
 from server import Server
 
@@ -447,6 +450,7 @@ def test_join_waits_for_both_snapshots_beyond_the_checkpoint_timeout(binary, dir
 
 @pytest.mark.parametrize(("origin", "destination"), [
     ("postgres", "iceberg"),
+    pytest.param("postgres", "files", marks=pytest.mark.nightly),
     pytest.param("postgres", "znodes", marks=pytest.mark.nightly),
     pytest.param("postgres", "topic", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
     pytest.param("postgres", "transactions", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
@@ -482,3 +486,22 @@ def test_backfill_replaces_the_contents(binary, directory, cleanup, request, ori
     assert upgraded.returncode == 0, upgraded.stderr
     change(source)
     wait_for_rows("id < 200 AND p > 0")
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mariadb")
+def test_backfill_waits_if_mysql_would_reject_its_rows(binary, directory, cleanup, from_postgres, mysql):
+    target = jdbc_target(mysql, "copies")
+    mysql.ask("ALTER TABLE {} MODIFY v tinyint NOT NULL".format(re.search(r"copies\.\w+", target.ddl)[0]))
+    cluster = cleanup.enter_context(contextlib.contextmanager(running_cluster)(binary, directory))
+
+    def script(value):
+        tables = f"{from_postgres.ddl} {target.ddl} CREATE TABLE letters (id STRING) WITH ('connector' = 'blackhole');"
+        return f"""{tables.replace("CREATE TABLE", "CREATE TEMPORARY TABLE")} SET 'table.exec.dead-letter-table' = 'letters';
+            INSERT INTO t SELECT id, p, {value} FROM s WHERE id <= 10"""
+
+    job = cluster.submit(script("v"))
+    until("the rows", lambda: len(target.rows()) == 10)
+    upgrade = [binary, "upgrade", job, "-e", script("CASE id WHEN 1 THEN NULL WHEN 2 THEN 1000 ELSE v END"), *cluster.keys_of("tm0")]
+    assert "would reject 2 rows" in subprocess.run(upgrade, check=False, capture_output=True, text=True, timeout=240).stderr
+    assert len(target.rows()) == 10

@@ -200,6 +200,21 @@ def test_backfill_is_previewed_and_followed_to_its_end(ui, shop):
     ui.capture("jobs-after-backfill")
 
 
+@pytest.mark.nightly
+@pytest.mark.needs("postgres")
+def test_waiting_backfill_shows_its_reasons_and_is_confirmed(ui, shop):
+    few = COPY + " WHERE id < 20"
+    shop.run(a=COPY)
+    until("the rows", lambda: shop.holds("a", COPY))
+    shop.upgrade(a=few, code=1)
+
+    ui.visit(f"jobs/{shop.job}")
+    ui.see("would delete 281 of its 300 rows", "Cancel backfill")
+    ui.click("Confirm backfill")
+    ui.click("Take over")
+    until("the takeover", lambda: shop.holds("a", few))
+
+
 @pytest.mark.needs("postgres")
 def test_mirror_shows_its_tables_and_names_its_upgrade_command(ui, shop, tmp_path):
     source = {"type": "postgres", "hostname": "127.0.0.1", "port": shop.postgres.port, "username": "postgres", "password": "secret",
