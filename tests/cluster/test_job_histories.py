@@ -1,4 +1,5 @@
 """Random job histories: after changes, bad values, outages and kills, a keyed sink equals its latest query.
+An unrelated change or a rejected command preserves every row.
 
 A failure prints its history, its scripts and the command that repeats it. CONTRIBUTING.md lists the parameters.
 """
@@ -19,7 +20,8 @@ def check_histories(parameters, directory, postgres):
 
 
 def test_jdbc(check_histories):
-    check_histories(outputs.JDBC, ("0..1", "0..830"))
+    # The short round's seed has a backfill, and a rejected change of a lookup join.
+    check_histories(outputs.JDBC, ("259", "0..830"))
 
 
 @pytest.mark.nightly

@@ -41,6 +41,7 @@ class Cluster:
         self.ports = {name: free_port() for name in ("rest", "sql", "zookeeper")}
         self.processes: dict[str, subprocess.Popen] = {}
         self.journal: list[str] = []
+        self.checkpoint_directory = context.directory / ("data/checkpoints" if "standalone" in roles else "checkpoints")
 
         self.log = context.directory / "cluster.log"
         self.log.touch()
@@ -67,7 +68,7 @@ class Cluster:
         else:
             settings |= {"high-availability.zookeeper.quorum": f"127.0.0.1:{self.ports['zookeeper']}",
                          "high-availability.zookeeper.client.session-timeout": "6 s", "jobmanager.rpc.address": "127.0.0.1",
-                         "execution.checkpointing.dir": directory / "checkpoints", "execution.checkpointing.savepoint-dir": directory / "savepoints"}
+                         "execution.checkpointing.dir": self.checkpoint_directory, "execution.checkpointing.savepoint-dir": directory / "savepoints"}
 
         command = [self.context.binary, role, *arguments, *(f"--set={key}={value}" for key, value in settings.items())]
         with self.log.open("a") as log:

@@ -1,10 +1,14 @@
 """Operates a job with the documented commands. Like a user, it repeats a command only if a kill has interrupted it."""
 
+import contextlib
 import json
+import re
 import subprocess
 import uuid
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 
+from harness.job_histories.chains import VIEW
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.history import HistoryError
 
@@ -14,9 +18,9 @@ USAGE_EXIT_CODE = 2
 UNREFERENCED_JOB_GRACE_S = 180
 
 
-class UpgradeRejected(HistoryError):
+class Rejected(HistoryError):
     def __init__(self, reason: str) -> None:
-        super().__init__("upgrade rejected", reason)
+        super().__init__("command rejected", reason)
 
 
 def error_of(result: subprocess.CompletedProcess[str]) -> str:
@@ -24,15 +28,28 @@ def error_of(result: subprocess.CompletedProcess[str]) -> str:
 
 
 def output_of(result: subprocess.CompletedProcess[str]) -> dict:
+    if result.returncode == USAGE_EXIT_CODE:
+        raise Rejected(f"`{result.args[0]}`: {error_of(result)}")
     if result.returncode:
         raise HistoryError(f"`{result.args[0]}` failed", error_of(result))
     return json.loads(result.stdout.splitlines()[-1]) if result.stdout else {}
 
 
+def is_awaiting_confirmation(details: dict) -> bool:
+    return (details.get("backfill") or {}).get("phase") == "WAITING"
+
+
+def sink_actions(response: dict) -> dict[str, str]:
+    return {sink["sink"].rpartition(".")[2].strip("`"): sink["action"] for sink in response.get("sinks", [])}
+
+
 class InsertJob:
-    def __init__(self, cluster: Cluster, parallelism: int) -> None:
+    def __init__(self, cluster: Cluster, parallelism: int, may_need_confirmation: Callable[[], bool] = lambda: False) -> None:
         self.cluster = cluster
         self.parallelism = parallelism
+        # Whether the history explains why a backfill waits.
+        self.may_need_confirmation = may_need_confirmation
+        self.counts: Counter[str] = Counter()
         self.id = ""
         self.savepoint: str | None = None
 
@@ -59,13 +76,14 @@ class InsertJob:
 
     def await_checkpoint(self) -> None:
         """Triggers a checkpoint. A short interval would instead cost the more, the slower the machine is."""
-        counts = []
+        required_counts = []
 
         def has_completed() -> bool:
             details = self.live_details()
             checkpoints = details["checkpoints"]
-            counts.append(checkpoints["completed"])
-            if counts[-1] > min(counts):
+            # A checkpoint that has already begun may not cover the latest input.
+            required_counts.append(checkpoints["completed"] + 1 + bool(checkpoints["in_progress"]))
+            if checkpoints["completed"] >= min(required_counts):
                 return True
             if details["state"] == "RUNNING" and not checkpoints["in_progress"]:
                 self.cluster.try_request(f"/jobs/{self.id}/checkpoints", "POST")
@@ -99,23 +117,75 @@ class InsertJob:
         return bool(successors)
 
     def start(self, script: str, *options: str) -> None:
-        self.id = uuid.uuid4().hex
-        output_of(self.attempt("run", "-d", "-f", script, "--job-id", self.id, "-p", str(self.parallelism), *options))
+        job_id = uuid.uuid4().hex
+        output_of(self.attempt("run", "-d", "-f", script, "--job-id", job_id, "-p", str(self.parallelism), *options))
+        self.id = job_id
+
+    def take_savepoint(self) -> str:
+        return output_of(self.attempt("savepoint", self.id))["location"]
+
+    def situation(self) -> tuple | None:
+        """What the verdict of an upgrade may depend on, apart from its script. None while that can change at any moment."""
+        details = self.details()
+        upgrade = details["upgrade"] or {}
+        if upgrade.get("state") == "IN_PROGRESS":
+            return None
+        return self.cluster.kill_count, details["state"] in ENDED_STATES, bool(details["checkpoints"]["retained"]), upgrade.get("id")
 
     def request_upgrade(self, script: str, *options: str) -> dict:
-        result = self.attempt("upgrade", self.id, "-f", script, *options, has_succeeded=self.follow_successor)
-        if result.returncode == USAGE_EXIT_CODE:
-            raise UpgradeRejected(error_of(result))
+        """A dry run precedes the command, and must agree with it."""
+        arguments = ("upgrade", self.id, "-f", script)
+        self.cluster.await_leader()
+        situation = self.situation()
+        dry_run = self.cluster.run(*arguments, "--dry-run", *(option for option in options if option != "-d"))
+        is_comparable = situation is not None and situation == self.situation()
+        kill_count = self.cluster.kill_count
+
+        result = self.attempt(*arguments, *options, has_succeeded=self.follow_successor)
+        if result.returncode and "-d" not in options and self.awaits_confirmation():
+            # No dry run can predict this.
+            result = subprocess.CompletedProcess(arguments, 0, "", "")
+        if is_comparable and self.cluster.kill_count == kill_count:
+            self.compare_dry_run(dry_run, result, is_detached="-d" in options)
 
         response = output_of(result)
         self.id = response.get("jobid", self.id)
         return response
 
-    def await_upgrade(self) -> dict:
-        """Returns the final status of the latest upgrade."""
+    def compare_dry_run(self, dry_run: subprocess.CompletedProcess[str], result: subprocess.CompletedProcess[str], is_detached: bool) -> None:
+        self.counts["dry runs compared"] += 1
+        # An attached command also reports that the accepted version has failed.
+        is_accepted = not result.returncode or (not is_detached and result.returncode != USAGE_EXIT_CODE)
+        if dry_run.returncode != (0 if is_accepted else result.returncode):
+            raise HistoryError("dry run differs", f"exit code {dry_run.returncode} instead of {result.returncode}: {error_of(dry_run) or error_of(result)}")
+
+        if is_detached and is_accepted:
+            predicted, actual = sink_actions(output_of(dry_run)), sink_actions(output_of(result))
+            if predicted != actual:
+                raise HistoryError("dry run differs", f"{predicted} instead of {actual}")
+
+    def awaits_confirmation(self) -> bool:
+        return is_awaiting_confirmation(self.details())
+
+    def end_wait(self, decision: str) -> None:
+        output_of(self.attempt("upgrade", self.id, decision, has_succeeded=lambda: not self.awaits_confirmation()))
+
+    def confirm(self, details: dict) -> None:
+        if not self.may_need_confirmation():
+            raise HistoryError("needless wait for a confirmation", details["backfill"])
+        self.counts["confirmations"] += 1
+        self.end_wait("--confirm")
+
+    def await_upgrade(self, confirms: bool = True) -> dict:
+        """Returns the final status of the latest upgrade. Without `confirms`, it also returns if the backfill waits."""
         def outcome() -> dict | None:
             details = self.details()
             status = details["upgrade"] or {"state": "NONE"}
+            if is_awaiting_confirmation(details):
+                if not confirms:
+                    return status
+                self.confirm(details)
+                return None
             if status["state"] != "IN_PROGRESS" and details.get("backfill"):
                 # The backfill of an ended job continues as a new job.
                 self.id = details["backfill"]["jobid"]
@@ -129,11 +199,11 @@ class InsertJob:
         """Returns the sinks that were backfilled."""
         old_id = self.id
         response = self.request_upgrade(script, *options)
-        if "-d" in options and self.id == old_id:
+        if self.id == old_id and ("-d" in options or self.awaits_confirmation()):
             status = self.await_upgrade()
             if status["state"] != "COMPLETED" and not response.get("already"):
                 raise HistoryError("upgrade failed", status)
-        return [sink["sink"].rpartition(".")[2].strip("`") for sink in response.get("sinks", []) if sink["action"] == "BACKFILL"]
+        return [sink for sink, action in sink_actions(response).items() if action == "BACKFILL"]
 
     def change(self, script: str, *options: str) -> list[str]:
         """Upgrades to a query that may have other columns."""
@@ -169,13 +239,17 @@ class InsertJob:
 class TableJob(InsertJob):
     """The job of the materialized table `sink`."""
 
-    definition = ""
+    definition: tuple[str, ...] = ()
+    switch_check: Callable[[], None] | None = None
 
     def other_live_jobs(self) -> dict[str, str]:
-        return {job: name for job, name in super().other_live_jobs().items() if not name.startswith("shared reader") or name.endswith("(backfill)")}
+        """Omits the jobs of the dependent tables, and the shared reader."""
+        table_jobs = self.table_jobs().values()
+        return {job: name for job, name in super().other_live_jobs().items()
+                if job not in table_jobs and (not name.startswith("shared reader") or name.endswith("(backfill)"))}
 
-    def table(self) -> dict:
-        return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
+    def table_jobs(self) -> dict[str, str]:
+        return {table["name"]: table["jobid"] for table in self.cluster.get("/v1/streamkeeper/tables")["tables"]}
 
     def execute(self, *arguments: str) -> None:
         command = ("run", "-d", "-p", str(self.parallelism), *arguments)
@@ -187,10 +261,21 @@ class TableJob(InsertJob):
         output_of(result)
 
         def is_only_job() -> bool:
-            self.id = self.table()["jobid"]
-            return not self.other_live_jobs()
+            self.id = self.table_jobs()["sink"]
+            if is_awaiting_confirmation(details := self.details()):
+                self.confirm(details)
+            if self.switch_check:
+                self.switch_check()
+            return not self.other_live_jobs() and self.id == self.table_jobs()["sink"]
 
         self.cluster.wait("the table's new job", is_only_job, grace_s=UNREFERENCED_JOB_GRACE_S)
+
+    @contextlib.contextmanager
+    def watching_switch(self, check: Callable[[], None]) -> Iterator[None]:
+        """Repeats the check while the enclosed commands replace the job."""
+        self.switch_check = check
+        yield
+        self.switch_check = None
 
     def await_checkpoint(self) -> None:
         # An idle materialized table takes no checkpoints.
@@ -201,18 +286,19 @@ class TableJob(InsertJob):
         self.change(script)
 
     def change(self, script: str, *options: str) -> list[str]:
-        text = (self.cluster.context.directory / script).read_text()
-        declarations, definition = text.split("CREATE OR ALTER")
+        statements = (self.cluster.context.directory / script).read_text().split(";\n")
+        definition = tuple(statement for statement in statements if re.match(rf"CREATE [A-Z ]+ (sink|{VIEW}) ", statement))
         if definition == self.definition:
             # Unlike an unchanged CREATE, this applies the new options of the sources.
-            self.execute("-e", f"{declarations}ALTER MATERIALIZED TABLE sink RESUME")
+            declarations = statements[:statements.index(definition[-1])]
+            self.execute("-e", ";\n".join([*declarations, "ALTER MATERIALIZED TABLE sink RESUME"]))
         else:
-            self.execute("-f", script)
+            self.execute("-f", script, *(option for option in options if option == "--reread"))
         self.definition = definition
         return []
 
     def upgrade(self, script: str, *options: str) -> list[str]:
-        return self.change(script)
+        return self.change(script, *options)
 
     def rerun(self) -> None:
         self.execute("-e", "ALTER MATERIALIZED TABLE sink RESUME")

@@ -3,12 +3,14 @@
 import math
 import random
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from harness.job_histories.commands import UpgradeRejected
+from harness.job_histories.commands import Rejected
 from harness.job_histories.history import Hazard, HistoryError
 from harness.job_histories.inputs import UNDECODABLE, BadValue, Input
+from harness.job_histories.ledgers import LEDGER
+from harness.job_histories.verdicts import Verdict, change_verdict, volatile_sinks
 from harness.job_histories.versions import CHANGE_WEIGHTS, CHECKED_TABLE, MIN_BAD_VALUE, Version, VersionGenerator
 from harness.job_histories.workload import Workload
 from harness.pipelines.histories import SourceRow
@@ -22,6 +24,8 @@ MIN_RESULT_ROWS = 2
 MAX_DRAWS = 12
 MAX_PARALLELISM = 3
 FIRST_MALFORMED_ID = 50
+# The rounds of a ledger that precede the first event, so that it has a past.
+INITIAL_LEDGER_ROUNDS = 2
 
 
 class Events:
@@ -35,7 +39,7 @@ class Events:
         self.rng = random.Random(f"first version {self.history.seed}")
         self.number = 0
         self.needless_backfills: list[str] = []
-        self.counts: Counter[str] = Counter()
+        self.counts: Counter[str] = self.job.counts
 
     def run(self) -> None:
         workload = self.workload
@@ -44,7 +48,7 @@ class Events:
         workload.version = self.draw_version(["first"])[1]
         if not self.is_materialized and self.rng.random() < 0.15:
             workload.version = self.draw_version(["add_insert"])[1]
-        self.job.start(workload.script(workload.version))
+        self.start()
 
         for event in self.history.events:
             if event.is_verified_first:
@@ -67,6 +71,22 @@ class Events:
         workload.verify_end()
         if self.needless_backfills:
             raise HistoryError("needless backfill", self.needless_backfills)
+
+    def start(self) -> None:
+        workload = self.workload
+        if chain := self.history.chain:
+            self.count(f"chain of {1 + len(chain.dependents)} materialized tables{' over a view' * chain.has_view}")
+        if workload.ledger:
+            self.count(f"ledger {self.history.ledger}")
+            workload.ledger.advance(workload.version.label)
+            if workload.ledger.needs_one_reader:
+                self.job.parallelism = 1
+
+        self.job.start(workload.script(workload.version))
+        if workload.ledger:
+            workload.settle()
+            while workload.ledger.round < INITIAL_LEDGER_ROUNDS:
+                workload.extend_ledger()
 
     def count(self, what: str) -> None:
         self.counts[what] += 1
@@ -104,25 +124,66 @@ class Events:
         for text in self.workload.malformed_records:
             self.workload.malformed_records[text] += 1
 
-    def apply_change(self, kind: str, version: Version) -> None:
+    def reread_options(self, version: Version, protected_sink: str | None = None) -> list[str]:
+        """Backfills the sinks of the random queries, and not the ledger."""
+        return [option for name in version.queries if name != protected_sink for option in ("--reread", name)]
+
+    def verdict(self, version: Version) -> Verdict:
+        """Whether the job must accept a change from the latest version to this one."""
+        workload = self.workload
+        tables = workload.tables()
+        altered_sinks = []
+        if volatile_sinks([workload.version, version], tables):
+            old, new = (workload.expectations(each, tables) for each in (workload.version, version))
+            altered_sinks = [name for name in old.keys() & new.keys() if workload.version.queries[name] != version.queries[name] and old[name] != new[name]]
+        return change_verdict(workload.version, version, tables, altered_sinks)
+
+    def expect_rejection(self, what: str, command: Callable[[], object]) -> None:
+        """The command must fail, and alter neither a row nor a job. `Workload.settle` must precede this."""
+        jobs = (self.job.id, self.job.other_live_jobs())
+        with self.workload.preserving_rows():
+            try:
+                command()
+                is_rejected = False
+            except Rejected:
+                is_rejected = True
+
+        if not is_rejected:
+            raise HistoryError("missing rejection", what)
+        if jobs != (self.job.id, self.job.other_live_jobs()):
+            raise HistoryError("rejected command had an effect", f"{what}: {self.job.other_live_jobs()}")
+        self.count(f"rejected: {what}")
+
+    def deploy(self, command: Callable[..., object], script: str, verdict: Verdict, *options: str, protected_sink: str | None = None) -> object:
+        """Runs the command, and repeats it with `--reread` if it is rightly rejected. Returns the first result, if there is one."""
+        has_state = self.job.has_checkpoint()
+        try:
+            result = command(script, *options)
+        except Rejected:
+            if verdict is Verdict.ACCEPT:
+                raise
+            self.count("changes that needed --reread")
+            self.allow_rereading()
+            command(script, *options, *self.reread_options(self.workload.version, protected_sink))
+            return None
+
+        if verdict is Verdict.REJECT and has_state:
+            raise HistoryError("missing rejection", f"{script} changes an irreproducible query")
+        return result
+
+    def apply_change(self, kind: str, version: Version, protected_sink: str | None = None) -> None:
         previous = self.workload.version
+        verdict = self.verdict(version)
         script = self.workload.script(version)
         self.count(f"change {kind}")
         self.counts["changes"] += 1
         self.allow_rereading()
 
         had_state = self.job.has_checkpoint()
-        try:
-            backfilled = self.job.change(script, *self.upgrade_options())
-        except UpgradeRejected as error:
-            # No flag makes the sink equal to the new query, so the history continues with the old one.
-            print(f"\nseed {self.history.seed}: {kind}: {error}", flush=True)
-            self.count("changes that needed a flag")
-            self.job.upgrade(self.workload.script(previous))
-            return
+        backfilled = self.deploy(self.job.change, script, verdict, *self.upgrade_options(), protected_sink=protected_sink) or []
 
-        unaffected = [name for name in backfilled if kind == "respell" or version.queries[name] == previous.queries.get(name)]
-        if unaffected and kind not in ("respell", "add_insert"):
+        unaffected = [name for name in backfilled if kind == "respell" or version.queries.get(name) == previous.queries.get(name)]
+        if unaffected and kind not in ("respell", "add_insert") and LEDGER not in unaffected:
             # The state that two INSERTs share changes its shape when one of them leaves.
             self.count("unchanged INSERTs backfilled with a changed one")
         elif had_state:
@@ -130,12 +191,32 @@ class Events:
 
     def upgrade(self, **changes: object) -> None:
         """Upgrades to the same queries, with the current passwords."""
-        self.job.upgrade(self.workload.script(replace(self.workload.version, **changes)), *self.upgrade_options())
+        version = replace(self.workload.version, **changes)
+        verdict = self.verdict(version)
+        self.deploy(self.job.upgrade, self.workload.script(version), verdict, *self.upgrade_options())
 
     def change(self) -> None:
-        change = self.draw_version(self.change_kinds)
+        workload = self.workload
+        kind, version = self.draw_version(self.change_kinds)
+        if self.verdict(version) is Verdict.REJECT:
+            self.change_irreproducible_query(version)
+        elif self.history.chain and not self.cluster.pending_kill:
+            workload.verify()
+            self.release_changes()
+            with self.job.watching_switch(workload.check_chain):
+                self.apply_change(kind, version)
+        else:
+            self.release_changes()
+            self.apply_change(kind, version)
+
+    def change_irreproducible_query(self, version: Version) -> None:
+        self.workload.settle()
+        script = self.workload.script(version)
+        self.expect_rejection("a change of an irreproducible query", lambda: self.job.change(script, "-d"))
+
         self.release_changes()
-        self.apply_change(*change)
+        self.allow_rereading()
+        self.job.change(script, *self.upgrade_options(), *self.reread_options(version))
 
     def interrupted_change(self) -> None:
         """Issues another command during a backfill. That races with the takeover, so either version may result."""
@@ -148,8 +229,12 @@ class Events:
 
         self.cluster.note(f"change {kind}")
         self.allow_rereading()
+        verdict = self.verdict(version)
+        # The running version is unknown when the second command arrives.
+        is_reproducible = verdict is self.verdict(successor) is Verdict.ACCEPT and not volatile_sinks([previous, version, successor], workload.tables())
+        later_verdict = Verdict.ACCEPT if is_reproducible else Verdict.EITHER
         script = workload.script(version)
-        request = self.job.request_upgrade(script, "-d")
+        request = self.deploy(self.job.request_upgrade, script, verdict, "-d") or {}
         self.idle(0, 0, 0.5, 1, 2)
 
         interruption = self.rng.choice(["upgrade --cancel", "upgrade", "revert", "rescale", "cancel"])
@@ -166,17 +251,17 @@ class Events:
                 script = workload.script(successor if interruption == "upgrade" else previous)
                 try:
                     self.job.upgrade(script, "-d")
-                except UpgradeRejected:
+                except Rejected:
                     # A takeover cannot be superseded.
                     self.job.await_upgrade()
-                    self.job.upgrade(script, "-d")
+                    self.deploy(self.job.upgrade, script, later_verdict, "-d")
             case "rescale":
                 self.rescale()
                 self.job.await_upgrade()
             case "cancel":
                 self.allow_rereading()
                 self.job.cancel()
-                self.job.upgrade(script, "-d")
+                self.deploy(self.job.upgrade, script, later_verdict, "-d")
 
     def rescale(self) -> None:
         self.release_changes()
@@ -237,6 +322,7 @@ class Events:
     def outage(self) -> None:
         workload = self.workload
         kind, version = self.draw_version(self.change_kinds)
+        verdict = self.verdict(version)
         self.release_changes()
         workload.proxy.begin_outage()
         self.idle(0.5, 2, 4)
@@ -251,7 +337,7 @@ class Events:
             case "upgrade":
                 self.cluster.note(f"change {kind}")
                 self.allow_rereading()
-                self.job.request_upgrade(workload.script(version), "-d")
+                self.deploy(self.job.request_upgrade, workload.script(version), verdict, "-d")
                 self.idle(1, 3, 6)
 
         workload.proxy.end_outage()
@@ -264,7 +350,7 @@ class Events:
             case "upgrade" if self.job.await_upgrade()["state"] != "COMPLETED":
                 # A new version that cannot start is rolled back.
                 self.allow_rereading()
-                self.upgrade()
+                self.deploy(self.job.upgrade, workload.script(version), verdict, *self.upgrade_options())
 
     def await_failure(self) -> None:
         self.cluster.wait("the failure on a bad value", lambda: self.job.details()["state"] == "FAILED")
@@ -333,6 +419,7 @@ class Events:
     def count_bad_value(self, description: str) -> None:
         self.count(f"bad value for {self.history.hazard.name}, {'dead letters' if self.workload.version.has_dead_letters else 'fail'}")
         self.cluster.note(description)
+        self.workload.has_had_bad_value = True
 
     def undecodable_value(self) -> None:
         source = self.workload.inputs[CHECKED_TABLE]

@@ -2,12 +2,19 @@
 
 import enum
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from harness.job_histories.chains import DEPENDENTS, Chain
 from harness.pipelines.pipeline import Table, draw_settings, draw_tables
 
-# Each is a method of `events.Events`.
-EVENT_WEIGHTS = {"change": 10, "interrupted_change": 2, "bad_value": 4, "password": 2, "outage": 2, "rescale": 2, "stop": 1, "cancel": 1}
+# Each is a method of `guarded_events.GuardedEvents`.
+EVENT_WEIGHTS = {"change": 10, "interrupted_change": 2, "bad_value": 4, "password": 2, "outage": 2, "rescale": 2, "stop": 1, "cancel": 1,
+                 "relabel": 4, "redeclare": 1, "second_writer": 2, "older_savepoint": 3, "lost_checkpoints": 1, "fresh_start": 1}
+LEDGER_EVENTS = ("relabel", "redeclare")
+RESTORE_EVENTS = ("older_savepoint", "lost_checkpoints")
+MATERIALIZED_TABLE_EVENTS = ("change", "bad_value", "password", "rescale", "stop", "cancel")
+# Of the histories whose events need no ledger.
+LEDGER_SHARE = 0.2
 PARALLELISMS = [1, 1, 1, 1, 1, 2, 2, 2, 3, 4]
 CHANGES_PER_ROW = 4
 
@@ -65,9 +72,24 @@ class History:
     hazard: Hazard | None
     has_dead_letters: bool
     events: list[Event]
+    # A key of `ledgers.LEDGER_TYPES`.
+    ledger: str | None = None
+    # Only if the sink is a materialized table.
+    chain: Chain | None = None
 
-    def includes(self, kind: str) -> bool:
-        return any(event.kind == kind for event in self.events)
+    def includes(self, *kinds: str) -> bool:
+        return any(event.kind in kinds for event in self.events)
+
+
+def with_ledger(history: History, kinds: list[str]) -> History:
+    rng = random.Random(f"ledger {history.seed}")
+    return replace(history, ledger=rng.choice(kinds)) if rng.random() < LEDGER_SHARE or history.includes(*LEDGER_EVENTS) else history
+
+
+def with_chain(history: History, min_length: int) -> History:
+    rng = random.Random(f"chain {history.seed}")
+    dependents = list(DEPENDENTS)[:rng.randint(min_length, len(DEPENDENTS))]
+    return replace(history, chain=Chain(dependents, has_view=rng.random() < 0.5, repeats_dependents=rng.random() < 0.5))
 
 
 def draw_job_history(seed: int, kinds: list[str], hazards: list[Hazard], has_kafka: bool, kill_share: float) -> History:

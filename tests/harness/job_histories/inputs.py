@@ -73,6 +73,22 @@ class Input:
             self.write(self.bad_value.applied(row), row)
         self.bad_value = None
 
+    def write_mistaken_file(self, name: str, rows: list[SourceRow]) -> None:
+        """Inserts rows with unused ids, in a file of their own."""
+        self.mistaken_file = self.source.path / name
+        self.mistaken_rows = rows
+        records = [record for row in rows for record in self.source.records(self.record(None, row))]
+        self.mistaken_file.write_text("".join(json.dumps(record) + "\n" for record in records))
+
+    def remove_mistaken_file(self) -> None:
+        self.mistaken_file.rename(self.source.path / ".removed")
+        for row in self.mistaken_rows:
+            self.record(row, None)
+
+    def recover_mistaken_file(self) -> None:
+        (self.source.path / ".removed").rename(self.mistaken_file)
+        del self.table.history[-len(self.mistaken_rows):]
+
     def write_malformed(self, row: SourceRow) -> None:
         """Writes an insert of the row that is not JSON, to a file or a topic."""
         if not self.is_file:

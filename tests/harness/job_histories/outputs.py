@@ -1,12 +1,15 @@
-"""What a history does to the external system of each sink: constraints, added columns and outages."""
+"""What a history does to the external system of each sink: constraints, added columns, outages and second writers."""
 
 import contextlib
+import copy
+import random
 import socket
 import socketserver
 import subprocess
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from harness.delay_proxy import ResponseReader, forward_requests, read_available, shut_down
 from harness.job_histories.history import Hazard
@@ -14,6 +17,7 @@ from harness.job_histories.versions import CHECKED_COLUMN, MIN_BAD_VALUE
 from harness.kafka_proxy import response_reader
 from harness.pipelines import sinks
 from harness.pipelines.sinks import Sink
+from harness.runner import with_clause
 
 
 class OutageProxy(socketserver.ThreadingTCPServer):
@@ -73,6 +77,36 @@ def add_table_column(sink: Sink, column: str) -> None:
 def add_iceberg_column(sink: Sink, column: str) -> None:
     statements = [*sink.declarations(), f"ALTER TABLE lake.db.{sink.table} ADD {column} BIGINT AFTER {sink.pipeline.values[-1]}"]
     subprocess.run([sink.context.binary, "sql", "-e", ";".join(statements)], check=True, capture_output=True)
+
+
+def draw_spelling(rng: random.Random, options: dict[str, object]) -> tuple[str, dict[str, object]]:
+    """Returns a description, and other options for the same table."""
+    spellings = {"the same options": options}
+    if addresses := {name: value.replace("127.0.0.1", "localhost") for name, value in options.items() if "127.0.0.1" in str(value)}:
+        spellings["localhost"] = options | addresses
+    if options.get("connector") == "jdbc":
+        spellings["a URL parameter"] = options | {"url": f"{options['url']}?ApplicationName=other"}
+        spellings["a schema"] = options | {"table-name": f"public.{options['table-name']}"}
+    return rng.choice(list(spellings.items()))
+
+
+def foreign_row(sink: Sink, key: object) -> tuple:
+    """The row that a second writer writes for a key."""
+    pipeline = sink.pipeline
+    return (*[key] * len(pipeline.key), *[1] * len(pipeline.values), *[None] * len(pipeline.tags))
+
+
+def second_writer_statements(sink: Sink, options: dict[str, object], key_directory: Path) -> list[str]:
+    """An unbounded job that writes a `foreign_row` for each key `n` in the directory."""
+    cells = ["CAST(NULL AS STRING)" if cell is None else cell for cell in foreign_row(sink, "n")]
+    items = ", ".join(f"{cell} AS {column}" for cell, column in zip(cells, sink.pipeline.columns, strict=True))
+    other = copy.copy(sink)
+    other.options = options
+    other.pipeline = replace(sink.pipeline, definitions=["r1 AS (SELECT * FROM foreign_keys)"], select=f"SELECT {items} FROM r1")
+
+    source = {"connector": "filesystem", "path": key_directory, "format": "json", "source.monitor-interval": "10 s"}
+    return ["SET 'execution.checkpointing.interval' = '2 s'", f"CREATE TEMPORARY TABLE foreign_keys (n BIGINT) {with_clause(source)}",
+            *other.declarations(), other.insert()]
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,10 @@ import pytest
 
 from harness.checks import check
 from harness.job_histories.events import Events
-from harness.job_histories.history import EVENT_WEIGHTS, History, HistoryError, draw_job_history
-from harness.job_histories.outputs import KAFKA, Output
+from harness.job_histories.guarded_events import GuardedEvents
+from harness.job_histories.history import EVENT_WEIGHTS, MATERIALIZED_TABLE_EVENTS, History, HistoryError, draw_job_history, with_chain, with_ledger
+from harness.job_histories.ledgers import LEDGER_TYPES
+from harness.job_histories.outputs import JDBC, KAFKA, MATERIALIZED_TABLE, Output
 from harness.job_histories.versions import CHANGE_WEIGHTS, UNBOUNDED
 from harness.job_histories.workload import Workload
 from harness.pipelines.context import Context
@@ -30,8 +32,10 @@ from harness.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 
-PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "changes": ",".join(CHANGE_WEIGHTS), "kills": 0.3, "concurrency": 12, "timeout": 180}
-MIN_SHARE_WITHOUT_FLAG = 0.95
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "changes": ",".join(CHANGE_WEIGHTS), "ledgers": ",".join(LEDGER_TYPES), "chains": 0.1,
+              "kills": 0.3, "concurrency": 12, "timeout": 180}
+# The parameters that a seed's history depends on.
+DRAWING_PARAMETERS = ("events", "changes", "ledgers", "chains", "kills")
 # Each WAL sender decodes the changes of its whole server, so the cost of a server is quadratic in its histories.
 HISTORIES_PER_POSTGRES = 6
 
@@ -95,13 +99,10 @@ class Round:
             if outcome.failure:
                 failures[outcome.failure].append(str(seed))
 
-        flagged_seeds = [seed for seed, outcome in outcomes.items() if outcome.counts["changes that needed a flag"]]
-        share = 1 - counts["changes that needed a flag"] / max(counts["changes"], 1)
         summary = "\n".join([f"{self.output.sink_type.label}: {sum(map(len, failures.values()))} of {len(outcomes)} histories failed",
-                             *(f"  {category}: seeds={','.join(seeds)}" for category, seeds in sorted(failures.items())),
-                             f"{share:.1%} of {counts['changes']} changes needed no flag; seeds with others: {flagged_seeds}"])
+                             *(f"  {category}: seeds={','.join(seeds)}" for category, seeds in sorted(failures.items()))])
         print("\n" + "; ".join(f"{what}: {count}" for what, count in sorted(counts.items())) + "\n" + summary, flush=True)
-        check(not failures and share >= MIN_SHARE_WITHOUT_FLAG, summary)
+        check(not failures, summary)
 
     def run_all(self, seeds: list[int]) -> dict[int, Outcome]:
         concurrency = min(self.args.concurrency, len(seeds))
@@ -125,9 +126,15 @@ class Round:
                 return dict(zip(seeds, pool.map(run_with_permit, seeds), strict=True))
 
     def draw(self, seed: int) -> History:
-        inapplicable = {"outage": not self.output.address_option, "interrupted_change": self.output.is_materialized}
-        kinds = [kind for kind in self.args.events.split(",") if not inapplicable.get(kind)]
-        return draw_job_history(seed, kinds or ["change"], self.output.hazards(), self.output is KAFKA, self.args.kills)
+        """The main round, into JDBC, also draws chains of materialized tables."""
+        is_chain = self.output is JDBC and random.Random(f"output {seed}").random() < self.args.chains
+        output = MATERIALIZED_TABLE if is_chain else self.output
+
+        kinds = [kind for kind in self.args.events.split(",") if kind != "outage" or output.address_option]
+        if output.is_materialized:
+            kinds = [kind for kind in kinds if kind in MATERIALIZED_TABLE_EVENTS]
+        history = draw_job_history(seed, kinds or ["change"], output.hazards(), output is KAFKA, self.args.kills)
+        return with_chain(history, min_length=int(is_chain)) if output.is_materialized else with_ledger(history, self.args.ledgers.split(","))
 
     def run(self, seed: int, postgres: Postgres) -> Outcome:
         history = self.draw(seed)
@@ -142,9 +149,9 @@ class Round:
                 cleanup.enter_context(database)
                 sources = Pipeline(history.tables, [], "", [], [], [], history.parallelism, history.settings, UNBOUNDED)
                 context = Context(sources, name, random.Random(f"options {seed}"), self.args.binary, directory, cleanup, postgres, database, self.server)
-                events = Events(Workload(context, history, self.output, self.args.timeout), self.args.changes.split(","))
-                with contextlib.closing(events.cluster):
-                    events.run()
+                output = MATERIALIZED_TABLE if history.chain else self.output
+                events = GuardedEvents(Workload(context, history, output, self.args.timeout), self.args.changes.split(","))
+                events.run()
         except HistoryError as error:
             self.report(history, directory, events, str(error))
             return Outcome(events.counts, error.category)
@@ -157,7 +164,7 @@ class Round:
 
     def report(self, history: History, directory: Path, events: Events | None, problem: str) -> None:
         values = vars(self.args)
-        overrides = "".join(f" --param {name}={values[name]}" for name in ("events", "changes", "kills") if values[name] != PARAMETERS[name])
+        overrides = "".join(f" --param {name}={values[name]}" for name in DRAWING_PARAMETERS if values[name] != PARAMETERS[name])
         lines = [f"\nseed {history.seed}: {problem}",
                  f"pytest tests/cluster/test_job_histories.py -k {self.output.sink_type.label} --param seeds={history.seed}{overrides}",
                  f"files and logs: {directory}"]

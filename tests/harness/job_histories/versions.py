@@ -8,8 +8,8 @@ import re
 from dataclasses import dataclass, field, replace
 
 from harness.job_histories.history import Hazard
-from harness.pipelines.pipeline import Pipeline, Step, Table, draw_sink_key
-from harness.pipelines.queries import QueryGenerator, Relation
+from harness.pipelines.pipeline import Pipeline, SourceKind, Step, Table, draw_sink_key
+from harness.pipelines.queries import VOLATILE_EXPRESSIONS, QueryGenerator, Relation
 
 # Numbers from here on are bad values. No query reaches it from valid rows.
 MIN_BAD_VALUE = 100_000
@@ -90,6 +90,25 @@ class Query:
     def reads(self, table: str) -> bool:
         return bool(re.search(rf"\b{table}\b", " ".join(self.definitions)))
 
+    def is_volatile(self, tables: list[Table]) -> bool:
+        """Whether a column of the sink has the clock, a random value or a commit time, which no backfill can reproduce."""
+        captured = [table.name for table in tables if table.kind in (SourceKind.POSTGRES_RETRACT, SourceKind.POSTGRES_UPSERT)]
+        names = [relation.name for relation in self.relations]
+
+        def is_volatile_tag(relation: str, tag: str) -> bool:
+            if relation not in names:
+                return relation in captured
+
+            index = names.index(relation)
+            definition = self.definitions[index]
+            if any(f"{expression} AS {tag}" in definition for expression in VOLATILE_EXPRESSIONS):
+                return True
+            alias, column = re.search(rf"(?:(\w+)\.)?(\w+) AS {tag}\b", definition).groups()
+            source = re.search(rf"(?:FROM|JOIN) (\w+) {alias}\b", definition)[1] if alias else [CHECKED_TABLE, *names][index]
+            return is_volatile_tag(source, column)
+
+        return any(is_volatile_tag(names[-1], tag) for tag in self.tags if tag in self.relations[-1].tags)
+
 
 @dataclass(frozen=True)
 class Version:
@@ -99,6 +118,15 @@ class Version:
     cast: str = "CAST"
     # The last queries of the sinks that are no longer written. Their stale rows remain until an INSERT is added again.
     removed: dict[str, Query] = field(default_factory=dict)
+    # The ledger's constant column, and its `ledgers.REDECLARATIONS`.
+    label: int = 0
+    redeclarations: frozenset[str] = frozenset()
+
+    def incremented(self, sink: str) -> "Version":
+        """Alters every row of the sink, and no operator before its last projection."""
+        query = self.queries[sink]
+        values = [*query.values[:-1], f"COALESCE({query.values[-1]}, 0) + 1"]
+        return replace(self, queries=self.queries | {sink: replace(query, values=values)})
 
 
 class VersionGenerator:
