@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use streamkeeper_dataflow::base::error::Error;
+use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch_with_reset, max_parallelism};
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -68,5 +69,8 @@ pub(crate) fn remove_checkpoints(run: &Path) {
     };
     if let Err(error) = removed {
         tracing::debug!("cannot delete the checkpoints in {}: {error}", run.display());
+    }
+    if let (Some(directory), Some(lineage)) = (run.parent(), run.file_name()) {
+        prune_archive(directory, &lineage.to_string_lossy());
     }
 }

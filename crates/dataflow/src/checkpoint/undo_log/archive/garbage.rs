@@ -54,12 +54,12 @@ impl Garbage {
 /// When a directory cannot be read.
 pub fn find_garbage(directory: &Path) -> io::Result<Vec<Garbage>> {
     let mut found = Vec::new();
-    for (lineage, _) in or_empty(disk::list(&directory.join(ARCHIVE_DIRECTORY)))? {
+    for lineage in subdirectories(&directory.join(ARCHIVE_DIRECTORY))? {
         found.extend(find_in_archive(directory, &lineage)?);
     }
 
     let legacy = directory.join(LEGACY_DIRECTORY);
-    for (lineage, _) in or_empty(disk::list(&legacy.join("logs")))? {
+    for lineage in subdirectories(&legacy.join("logs"))? {
         found.push(Garbage::list(&lineage, legacy.join("logs").join(&lineage), |_| true)?);
     }
     for name in ["records", "starts"] {
@@ -113,6 +113,11 @@ fn find_in_archive(directory: &Path, lineage: &str) -> io::Result<Vec<Garbage>> 
         found.push(Garbage::list(lineage, archive, |_| true)?);
     }
     Ok(found)
+}
+
+fn subdirectories(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = or_empty(disk::list(directory))?.into_iter();
+    Ok(entries.filter(|(_, metadata)| metadata.kind == Kind::Directory).map(|(name, _)| name).collect())
 }
 
 fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
