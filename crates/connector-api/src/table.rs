@@ -50,6 +50,8 @@ pub struct TableDescriptor {
     pub cuts_times: bool,
     /// Whether the query depends on the row order within a file, so a single reader must read each file.
     pub in_order: bool,
+    /// Whether a sink's final rows can depend on the order in which the table's rows arrive, even across files.
+    pub depends_on_arrival_order: bool,
     /// The session time zone (`table.local-time-zone`).
     pub time_zone: Zone,
     /// Collects warnings about the definition for the user.

@@ -319,7 +319,9 @@ impl JobManagerHandle {
         let spec = || self.requested_job_spec(table, old_documents, request);
         match (request.wish, old, old_documents) {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => {
-                Ok(NextRefreshJob::New(Box::new(spec()?)))
+                let mut spec = spec()?;
+                spec.details.predecessor = old.map(|old| old.to_string());
+                Ok(NextRefreshJob::New(Box::new(spec)))
             }
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(old_documents)) if is_running(old_documents) => {

@@ -49,6 +49,7 @@ impl FileSource {
             reported_warnings: ReportedWarnings::default(),
             unmatched_columns: Default::default(),
             dead_letters: None,
+            depends_on_arrival_order: false,
             selection: Selection::default(),
         }
     }

@@ -20,7 +20,7 @@
 //! - [`commit`]: commits files, and verifies that a missing file was committed before
 //! - [`uploads`]: writes and commits files on S3; [`upload_markers`]: their commit markers
 //! - [`contents`]: truncates a table, and replaces its files
-//! - [`deleted_files`]: finds the consumed files that a backfill would lack
+//! - [`deleted_files`]: finds the consumed files that a backfill would lack; [`replay`]: repeats their order
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
@@ -42,6 +42,7 @@ mod pending;
 pub(crate) mod reader;
 mod records;
 mod relocation;
+mod replay;
 mod shares;
 pub(crate) mod sink;
 pub(crate) mod source;

@@ -264,14 +264,7 @@ impl FileReader {
                  first line: the old file was not read after byte {position}"
             );
             notice::lost(0, message);
-            *range = FileRange {
-                path: path.clone(),
-                start: 0,
-                end: None,
-                position: None,
-                version: None,
-                is_transcoded: false,
-            };
+            *range = FileRange::whole(path.clone());
         }
 
         if range.version.is_none() {

@@ -1,12 +1,12 @@
 //! Divides the files of a monitored table into shares: disjoint subsets by name hash, one per reader at the
 //! job's start. Each share is an unbounded split.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
-use streamkeeper_dataflow::base::time::MIN_WATERMARK;
+use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -21,6 +21,8 @@ const MAGIC: &[u8] = b"share2";
 const MAGIC_V1: &[u8] = b"share1";
 /// The magic bytes before the digests of a share.
 const DIGESTS_MAGIC: [u8; 8] = *b"digests2";
+/// The magic bytes before the [`ArrivalOrder`] of a share.
+const ORDER_MAGIC: [u8; 8] = *b"arrival1";
 
 /// Maximum number of tailed files per share. The most recently changed are kept.
 pub(super) const MAX_TAILS: usize = 100_000;
@@ -29,7 +31,7 @@ pub(super) const MAX_TAILS: usize = 100_000;
 pub(super) type FileNameHash = [u8; 16];
 
 /// The checkpointed state of a share: the subset of a monitored table's files that one reader handles.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct FileShare {
     /// The zero-based index of this share.
     pub(super) number: u32,
@@ -37,7 +39,7 @@ pub(super) struct FileShare {
     pub(super) of: u32,
     /// The table's directory, to which file names are relative.
     pub(super) root: PathBuf,
-    /// All files seen so far, and a [`replaced_hash`] for each one that was overwritten.
+    /// All files in the order in which they were found, and a [`replaced_hash`] for each one that was overwritten.
     pub(super) known: Vec<FileNameHash>,
     /// The unfinished files, as split payloads.
     pub(super) open: Vec<Vec<u8>>,
@@ -47,6 +49,21 @@ pub(super) struct FileShare {
     /// ignore them.
     #[serde(skip)]
     pub(super) digests: HashMap<FileNameHash, FileDigest>,
+    /// When the files arrived. It follows the digests in a payload.
+    #[serde(skip)]
+    pub(super) order: ArrivalOrder,
+}
+
+/// When a share's files arrived, so that a backfill can [repeat their order](super::replay).
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct ArrivalOrder {
+    /// When each of the last entries of [`FileShare::known`] was found, in ascending order. The entries before them
+    /// stem from release 0.3.0 or earlier, and are in no order.
+    pub(super) found_ms: Vec<Timestamp>,
+    /// When lines were last appended to a file that had been read to its end.
+    pub(super) grown_ms: BTreeMap<FileNameHash, Timestamp>,
+    /// Whether a backfill is still catching up. One reader then reads all shares, in the order of `found_ms`.
+    pub(super) is_replaying: bool,
 }
 
 /// The state of a share, as stored by earlier builds.
@@ -75,7 +92,7 @@ impl FileShareV1 {
             encode_split(&range).map(|split| split.payload)
         };
         let open = open.into_iter().map(range).collect::<OperatorResult<_>>()?;
-        Ok(FileShare { number, of, root, known, open, tails: Vec::new(), digests: HashMap::new() })
+        Ok(FileShare { number, of, root, known, open, ..FileShare::default() })
     }
 }
 
@@ -99,28 +116,34 @@ impl FileShare {
         let root = root(path);
         let of = u32::try_from(readers.max(1)).unwrap_or(u32::MAX);
         let share = |number| {
-            let known_names = Vec::new();
-            let open = Vec::new();
-            let tails = Vec::new();
-            let mut share = Self {
-                number,
-                of,
-                root: root.clone(),
-                known: known_names,
-                open,
-                tails,
-                digests: HashMap::new(),
-            };
-            for (path, digest) in known {
+            let mut share = Self { number, of, root: root.clone(), ..Self::default() };
+            // A bounded read takes the files in the order of their names.
+            for (position, (path, digest)) in (0..).zip(known) {
                 let name = name_hash(&root, path);
                 if share.owns(&name) {
-                    share.known.push(name);
+                    share.record(name, position);
                     share.digests.insert(name, *digest);
                 }
             }
             share.to_split()
         };
         (0..of).map(share).collect()
+    }
+
+    /// Appends a file to `known`. Returns the stored time, which never decreases, even if the clock does.
+    pub(super) fn record(&mut self, name: FileNameHash, found_ms: Timestamp) -> Timestamp {
+        let found_ms = self.order.found_ms.last().map_or(found_ms, |last| found_ms.max(*last));
+        self.known.push(name);
+        self.order.found_ms.push(found_ms);
+        found_ms
+    }
+
+    /// The entries of `known`, each with the time at which it was found, unless the state lacks that.
+    pub(super) fn arrivals(&self) -> impl Iterator<Item = (FileNameHash, Option<Timestamp>)> {
+        let unordered_count = self.known.len().saturating_sub(self.order.found_ms.len());
+        let times =
+            std::iter::repeat_n(None, unordered_count).chain(self.order.found_ms.iter().copied().map(Some));
+        self.known.iter().copied().zip(times)
     }
 
     pub(super) fn owns(&self, name: &FileNameHash) -> bool {
@@ -132,10 +155,10 @@ impl FileShare {
     }
 
     pub(super) fn to_split(&self) -> OperatorResult<Split> {
-        let payload =
-            postcard::to_extend(&(self, DIGESTS_MAGIC, &self.digests), MAGIC.to_vec()).map_err(|e| {
-                OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
-            })?;
+        let parts = (self, DIGESTS_MAGIC, &self.digests, ORDER_MAGIC, &self.order);
+        let payload = postcard::to_extend(&parts, MAGIC.to_vec()).map_err(|e| {
+            OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
+        })?;
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
     }
 
@@ -147,9 +170,12 @@ impl FileShare {
             return share.upgrade().map(Some);
         }
         let Some(payload) = split.payload.strip_prefix(MAGIC) else { return Ok(None) };
-        let (mut share, rest): (Self, _) = postcard::take_from_bytes(payload).map_err(corrupt)?;
-        if let Some(rest) = rest.strip_prefix(&DIGESTS_MAGIC) {
-            share.digests = postcard::from_bytes(rest).map_err(corrupt)?;
+        let (mut share, mut rest): (Self, _) = postcard::take_from_bytes(payload).map_err(corrupt)?;
+        if let Some(digests) = rest.strip_prefix(&DIGESTS_MAGIC) {
+            (share.digests, rest) = postcard::take_from_bytes(digests).map_err(corrupt)?;
+        }
+        if let Some(order) = rest.strip_prefix(&ORDER_MAGIC) {
+            share.order = postcard::from_bytes(order).map_err(corrupt)?;
         }
         Ok(Some(share))
     }
@@ -161,7 +187,7 @@ pub(super) const BUNDLE_MAGIC: &[u8] = b"several1";
 /// Assigns shares, and the file ranges that were started before the table was monitored. A reader with a
 /// share never requests another split, so each reader gets all its splits in one bundle.
 pub(super) struct ShareEnumerator {
-    /// The unassigned splits of each reader. A split always maps to the same reader.
+    /// The unassigned splits of each reader. A split always maps to the same reader, except in a replay.
     splits: Vec<Vec<Split>>,
 }
 
@@ -181,6 +207,7 @@ impl ShareEnumerator {
             return;
         }
         let number = match FileShare::of(&split) {
+            Ok(Some(share)) if share.order.is_replaying => 0,
             Ok(Some(share)) => u128::from(share.number),
             _ => xxh3_128(split.id.as_bytes()),
         };

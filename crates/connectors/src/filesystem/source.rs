@@ -13,13 +13,16 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::api::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::api::source::{
+    Assignment, ReplayFn, Source, SourceReader, Split, SplitEnumerator,
+};
 use streamkeeper_dataflow::base::error::is_transient;
 use streamkeeper_dataflow::base::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -37,13 +40,13 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
-use super::change_order;
 use super::file_columns::FileColumns;
 use super::reader::FileReader;
 use super::relocation::FileFingerprints;
 use super::shares::{FileShare, ShareEnumerator};
 use super::version::Version;
 use super::watch::WatchingReader;
+use super::{change_order, replay};
 
 /// Maximum size of a split when an uncompressed file is divided among readers.
 const SPLIT_BYTES: u64 = 16 << 20;
@@ -69,6 +72,13 @@ pub(crate) struct FileRange {
     pub(crate) is_transcoded: bool,
 }
 
+impl FileRange {
+    /// The range of a whole file that has not been opened yet.
+    pub(super) fn whole(path: PathBuf) -> Self {
+        Self { path, start: 0, end: None, position: None, version: None, is_transcoded: false }
+    }
+}
+
 /// The source of a `filesystem` table.
 #[derive(Clone)]
 pub(crate) struct FileSource {
@@ -92,6 +102,8 @@ pub(crate) struct FileSource {
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
     pub(crate) selection: Selection,
+    /// Whether a backfill must read one file after the other, in their [original order](super::replay).
+    pub(crate) depends_on_arrival_order: bool,
 }
 
 /// The details of a schema that was inferred from the files instead of declared.
@@ -183,7 +195,7 @@ impl FileSource {
         })
     }
 
-    fn list(&self) -> OperatorResult<Vec<InputFile>> {
+    pub(super) fn list(&self) -> OperatorResult<Vec<InputFile>> {
         self.selection.list(&self.path).map_err(|error| match &error {
             // A missing path is a configuration error, so it is not retried.
             ConnectorError::Io { reason, .. }
@@ -206,14 +218,7 @@ impl FileSource {
     }
 
     fn ranges(&self, file: &InputFile, parallelism: usize) -> OperatorResult<Vec<FileRange>> {
-        let range = |start, end| FileRange {
-            path: file.path.clone(),
-            start,
-            end,
-            position: None,
-            version: None,
-            is_transcoded: false,
-        };
+        let range = |start, end| FileRange { start, end, ..FileRange::whole(file.path.clone()) };
         let is_small = parallelism == 1 || file.length <= self.split_bytes;
         let format = match &self.format {
             FileFormat::Arrow | FileFormat::Avro => return Ok(vec![range(0, None)]),
@@ -406,5 +411,13 @@ impl Source<RecordBatch> for FileSource {
 
     fn is_bounded(&self) -> bool {
         self.selection.interval.is_none()
+    }
+
+    fn replay(&self) -> Option<ReplayFn> {
+        if !replay::has_arrival_order(&self.selection) {
+            return None;
+        }
+        let source = self.clone();
+        Some(Arc::new(move |progress| replay::enumerator_state(&source, progress)))
     }
 }

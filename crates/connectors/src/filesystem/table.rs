@@ -266,7 +266,13 @@ fn find_gap(
 ) -> OperatorResult<Option<String>> {
     let path = options.required("path").map_err(OperatorError::fatal)?;
     let path = files::local_path(path, &table.base_dir).map_err(OperatorError::fatal)?;
-    deleted_files::describe(&table.name, &path, progress)
+    let deleted = deleted_files::describe(&table.name, &path, progress)?;
+    if deleted.is_some() || !table.depends_on_arrival_order {
+        return Ok(deleted);
+    }
+    let selection =
+        file_selection(options, changes_by_format(&table.options)).map_err(OperatorError::fatal)?;
+    super::replay::find_gap(&path, &selection, progress)
 }
 
 /// Parses the partition commit policy, if one is configured.
@@ -457,6 +463,7 @@ fn table_source(
         reported_warnings: ReportedWarnings::default(),
         dead_letters,
         selection,
+        depends_on_arrival_order: table.depends_on_arrival_order,
     };
     Ok(ScanTable { source: Arc::new(source), description })
 }

@@ -30,6 +30,33 @@ pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
         unmatched_columns: Default::default(),
         dead_letters: None,
         selection: Selection::default(),
+        depends_on_arrival_order: true,
+    }
+}
+
+/// Reads all rows that are currently available.
+pub(super) fn read_available(
+    reader: &mut dyn SourceReader<arrow::array::RecordBatch>,
+    splits: &mut dyn SplitEnumerator,
+    subtask: usize,
+    now_ms: i64,
+) -> Vec<String> {
+    let mut rows = Vec::new();
+    loop {
+        while let Some(split) = reader.found() {
+            reader.add_split(split).unwrap();
+        }
+        match reader.poll(now_ms).unwrap() {
+            Poll::Batch { batch, .. } => {
+                rows.extend(batch.column(0).as_string::<i32>().iter().flatten().map(str::to_owned));
+            }
+            Poll::SplitEnd(_) => {}
+            Poll::NeedSplit => match splits.next_split(subtask) {
+                Assignment::Split(split) => reader.add_split(split).unwrap(),
+                Assignment::NoMoreSplits => return rows,
+            },
+            Poll::WaitUntil(_) => return rows,
+        }
     }
 }
 

@@ -36,9 +36,11 @@ const MAX_FILES: usize = 10_000_000;
 /// The reader's state for one [`FileShare`].
 struct MonitoredShare {
     share: FileShare,
-    /// The name hashes of all files seen so far.
+    /// An index of [`FileShare::known`].
     known: HashSet<FileNameHash>,
     files: FileReader,
+    /// When each of the unfinished `files` was found, in the order in which they are read.
+    queued_ms: VecDeque<Timestamp>,
     /// Whether the files are read from start to end, so that their checksums need no further disk access.
     has_record_format: bool,
     /// The files that are being read.
@@ -121,6 +123,57 @@ impl WatchingReader {
         };
         self.shares.iter_mut().try_for_each(|share| share.add_files(&files, now_ms))
     }
+
+    /// Whether a share must wait, because a replay has an earlier file in another share.
+    fn awaits_turn(&self, index: usize) -> bool {
+        let waiting = &self.shares[index];
+        let is_earlier = |other: &MonitoredShare| {
+            other.queued_ms.front().is_some_and(|other_ms| Some(other_ms) < waiting.queued_ms.front())
+        };
+        waiting.share.order.is_replaying && self.shares.iter().any(is_earlier)
+    }
+
+    /// Returns the next batch of any share.
+    fn poll_shares(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
+        let mut next = self.monotonic_time.to_clock_time(self.next_discovery);
+        let mut index = 0;
+        while index < self.shares.len() {
+            if self.awaits_turn(index) {
+                index += 1;
+                continue;
+            }
+
+            let share = &mut self.shares[index];
+            match share.files.poll(now_ms)? {
+                Poll::Batch { batch, .. } => {
+                    let split = share.share.id();
+                    // Rotate, so that the other shares are polled first next time.
+                    self.shares.rotate_left(index + 1);
+                    return Ok(Poll::Batch { split, batch });
+                }
+                Poll::SplitEnd(_) => {
+                    share.queued_ms.pop_front();
+                    if let Some(ended) = share.files.take_finished_file() {
+                        share.on_file_finished(ended);
+                    }
+                    // The turn may have passed to a share that was skipped.
+                    if share.share.order.is_replaying {
+                        index = 0;
+                    }
+                }
+                Poll::WaitUntil(until) => {
+                    next = next.min(until);
+                    index += 1;
+                }
+                Poll::NeedSplit => index += 1,
+            }
+        }
+
+        if self.shares.iter().all(|share| share.queued_ms.is_empty()) {
+            self.shares.iter_mut().for_each(|share| share.share.order.is_replaying = false);
+        }
+        Ok(Poll::WaitUntil(next))
+    }
 }
 
 impl MonitoredShare {
@@ -140,21 +193,15 @@ impl MonitoredShare {
                         self.share.root.display()
                     )));
                 }
-                let path = file.path.clone();
-                let range = FileRange {
-                    path,
-                    start: 0,
-                    end: None,
-                    position: None,
-                    version: None,
-                    is_transcoded: false,
-                };
-                self.files.add_split(encode_split(&range)?)?;
+                self.files.add_split(encode_split(&FileRange::whole(file.path.clone()))?)?;
+                self.queued_ms.push_back(self.share.record(name, now_ms));
                 self.open.insert(name, seen);
             } else if !self.open.contains_key(&name)
                 && let Some(range) = self.check_tailed_file(name, file, now_ms)
             {
                 self.files.add_split(encode_split(&range)?)?;
+                self.queued_ms.push_back(now_ms);
+                self.share.order.grown_ms.insert(name, now_ms);
                 let checked = self.tails.get(&name);
                 let checked = checked
                     .map(|(tail, since_ms)| ObservedLength { length: tail.length, since_ms: *since_ms });
@@ -191,8 +238,8 @@ impl MonitoredShare {
             }
             tail.check(path, length, now_ms.saturating_sub(*since_ms))
         });
-        if matches!(change, Ok(Change::Replaced(_))) {
-            self.known.insert(replaced_hash(name));
+        if matches!(change, Ok(Change::Replaced(_))) && self.known.insert(replaced_hash(name)) {
+            self.share.record(replaced_hash(name), now_ms);
         }
         match change {
             Ok(Change::None) => None,
@@ -276,8 +323,7 @@ impl MonitoredShare {
         }
 
         let tails = self.tails.iter().map(|(name, (tail, _))| (*name, tail.clone())).collect();
-        FileShare { known: self.known.iter().copied().collect(), open, tails, ..self.share.clone() }
-            .to_split()
+        FileShare { open, tails, ..self.share.clone() }.to_split()
     }
 }
 
@@ -296,6 +342,12 @@ impl SourceReader<RecordBatch> for WatchingReader {
         let context = OperatorContext { parallelism: share.of as usize, ..self.context.clone() };
         let mut files = FileReader::new(&self.source, &context).with_tailing();
         let root = root(&self.source.path);
+        let mut known = HashSet::from_iter(share.known.iter().copied());
+        let found_ms = match share.order.is_replaying {
+            true => HashMap::<_, _>::from_iter(share.arrivals()),
+            false => HashMap::new(),
+        };
+        let mut queued_ms = VecDeque::new();
         let mut open = HashMap::new();
         for payload in std::mem::take(&mut share.open) {
             let range_split = Split { id: split.id.clone(), payload, watermark: split.watermark };
@@ -307,22 +359,26 @@ impl SourceReader<RecordBatch> for WatchingReader {
             files.add_split(encode_split(&range)?)?;
             let name = name_hash(&root, &range.path);
             open.insert(name, ObservedLength { length: None, since_ms: Timestamp::MIN });
+            let arrival_ms =
+                share.order.grown_ms.get(&name).copied().or(found_ms.get(&name).copied().flatten());
+            queued_ms.push_back(arrival_ms.unwrap_or_default());
 
             // The reader reports a file that cannot be read.
             if range.position > Some(0)
                 && range.version.is_some_and(|version| matches!(version.is_current(&range.path), Ok(false)))
+                && known.insert(replaced_hash(name))
             {
-                share.known.push(replaced_hash(name));
+                share.record(replaced_hash(name), 0);
             }
         }
 
-        let known = std::mem::take(&mut share.known).into_iter().collect();
         let tails = std::mem::take(&mut share.tails).into_iter();
         let tails = tails.map(|(name, tail)| (name, (tail, Timestamp::MIN))).collect();
         self.shares.push(MonitoredShare {
             share: FileShare { root, ..share },
             known,
             files,
+            queued_ms,
             has_record_format: self.source.scan_config().is_none(),
             open,
             tails,
@@ -350,31 +406,7 @@ impl SourceReader<RecordBatch> for WatchingReader {
             self.next_discovery = monotonic_ms.saturating_add(self.interval_ms);
         }
 
-        let mut next = self.monotonic_time.to_clock_time(self.next_discovery);
-        for index in 0..self.shares.len() {
-            let share = &mut self.shares[index];
-            loop {
-                match share.files.poll(now_ms)? {
-                    Poll::Batch { batch, .. } => {
-                        let split = share.share.id();
-                        // Rotate, so that the other shares are polled first next time.
-                        self.shares.rotate_left(index + 1);
-                        return Ok(Poll::Batch { split, batch });
-                    }
-                    Poll::SplitEnd(_) => {
-                        if let Some(ended) = share.files.take_finished_file() {
-                            share.on_file_finished(ended);
-                        }
-                    }
-                    Poll::WaitUntil(until) => {
-                        next = next.min(until);
-                        break;
-                    }
-                    Poll::NeedSplit => break,
-                }
-            }
-        }
-        Ok(Poll::WaitUntil(next))
+        self.poll_shares(now_ms)
     }
 
     fn has_unread(&self, split: &str) -> bool {
@@ -397,38 +429,11 @@ impl SourceReader<RecordBatch> for WatchingReader {
 mod tests {
     use std::sync::Arc;
 
-    use arrow::array::AsArray;
     use streamkeeper_dataflow::api::source::{Assignment, Source, SplitEnumerator};
     use streamkeeper_formats::csv::CsvOptions;
 
-    use super::super::tests::source;
+    use super::super::tests::{read_available, source};
     use super::*;
-
-    /// Reads all rows that are currently available.
-    fn read(
-        reader: &mut dyn SourceReader<RecordBatch>,
-        splits: &mut dyn SplitEnumerator,
-        subtask: usize,
-        now_ms: Timestamp,
-    ) -> Vec<String> {
-        let mut rows = Vec::new();
-        loop {
-            while let Some(split) = reader.found() {
-                reader.add_split(split).unwrap();
-            }
-            match reader.poll(now_ms).unwrap() {
-                Poll::Batch { batch, .. } => {
-                    rows.extend(batch.column(0).as_string::<i32>().iter().flatten().map(str::to_owned));
-                }
-                Poll::SplitEnd(_) => {}
-                Poll::NeedSplit => match splits.next_split(subtask) {
-                    Assignment::Split(split) => reader.add_split(split).unwrap(),
-                    Assignment::NoMoreSplits => return rows,
-                },
-                Poll::WaitUntil(_) => return rows,
-            }
-        }
-    }
 
     #[test]
     fn new_files_are_read_once_across_a_rescale() {
@@ -448,8 +453,10 @@ mod tests {
         let mut splits = table.enumerator(2, None).unwrap();
         let mut readers = [reader(0, 2), reader(1, 2)];
         let mut read_all = |splits: &mut dyn SplitEnumerator, now_ms| {
-            let rows =
-                readers.iter_mut().enumerate().flat_map(|(i, reader)| read(&mut **reader, splits, i, now_ms));
+            let rows = readers
+                .iter_mut()
+                .enumerate()
+                .flat_map(|(i, reader)| read_available(&mut **reader, splits, i, now_ms));
             let mut rows: Vec<String> = rows.collect();
             rows.sort_unstable();
             rows
@@ -465,7 +472,7 @@ mod tests {
         add("f");
         let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
         splits.add_splits_back(held.clone());
-        assert_eq!(read(&mut *reader(0, 1), &mut *splits, 0, 0), ["f"]);
+        assert_eq!(read_available(&mut *reader(0, 1), &mut *splits, 0, 0), ["f"]);
 
         // With more readers than shares, some readers finish immediately.
         let mut splits =
@@ -483,14 +490,14 @@ mod tests {
         table.selection.is_changelog = true;
         let mut splits = table.enumerator(1, None).unwrap();
         let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert!(read(&mut *reader, &mut *splits, 0, 0).is_empty());
+        assert!(read_available(&mut *reader, &mut *splits, 0, 0).is_empty());
 
         write("a", "x,1\n");
         assert!(matches!(reader.poll(1_000).unwrap(), Poll::Batch { .. }));
         write("a", "x,1\nx,2\n");
         write("b", "x,3\n");
 
-        let rows = [2_000, 3_000].map(|now_ms| read(&mut *reader, &mut *splits, 0, now_ms));
+        let rows = [2_000, 3_000].map(|now_ms| read_available(&mut *reader, &mut *splits, 0, now_ms));
         assert_eq!(rows.concat(), ["2", "3"]);
     }
 
@@ -506,27 +513,35 @@ mod tests {
         let mut splits = table.enumerator(1, None).unwrap();
         let context = OperatorContext::detached("watched", 0, 1);
         let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["1"], "an unterminated line is held back");
-        assert!(read(&mut *reader, &mut *splits, 0, 1_000).is_empty());
+        assert_eq!(
+            read_available(&mut *reader, &mut *splits, 0, 0),
+            ["1"],
+            "an unterminated line is held back"
+        );
+        assert!(read_available(&mut *reader, &mut *splits, 0, 1_000).is_empty());
 
         write("x,1\nx,20\nx,3\n");
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 2_000), ["20", "3"]);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 2_000), ["20", "3"]);
 
         write("x,1\nx,20\nx,3\nx,4\nx,5");
         let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
         splits.add_splits_back(reader.snapshot().unwrap());
         let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["4"]);
-        assert!(read(&mut *reader, &mut *splits, 0, 59_000).is_empty());
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 70_000), ["5"], "the unterminated line has timed out");
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["4"]);
+        assert!(read_available(&mut *reader, &mut *splits, 0, 59_000).is_empty());
+        assert_eq!(
+            read_available(&mut *reader, &mut *splits, 0, 70_000),
+            ["5"],
+            "the unterminated line has timed out"
+        );
 
         write("x,1\nx,20\nx,3\nx,4\nx,56\nx,7\n");
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
 
         // The file is replaced.
         write("y,8\n");
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
-        assert!(read(&mut *reader, &mut *splits, 0, 73_000).is_empty());
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
+        assert!(read_available(&mut *reader, &mut *splits, 0, 73_000).is_empty());
     }
 
     #[test]
@@ -540,9 +555,9 @@ mod tests {
         table.selection.interval = Some(Duration::from_secs(1));
         let mut splits = table.enumerator(1, None).unwrap();
         let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["1", "2"]);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1", "2"]);
         std::fs::write(&path, "x,1\nx,2\nx,3\n").unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 1_000), ["3"]);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 1_000), ["3"]);
     }
 
     #[test]
@@ -580,7 +595,7 @@ mod tests {
         std::fs::write(&path, lines("y")).unwrap();
         splits.add_splits_back(watched);
         let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0).len(), 20_000);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0).len(), 20_000);
 
         table.selection.interval = None;
         let mut reader = table.reader(&context).unwrap();
@@ -624,6 +639,6 @@ mod tests {
         add("c");
         let mut splits = table.enumerator(1, Some(&before.snapshot().unwrap())).unwrap();
         let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["b", "c"]);
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["b", "c"]);
     }
 }

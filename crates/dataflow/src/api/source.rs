@@ -4,6 +4,7 @@
 //! none.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::kafka_successor::KafkaSuccessor;
@@ -11,6 +12,7 @@ use super::operator::OperatorContext;
 use crate::base::error::OperatorResult;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
+use crate::checkpoint::backfill::SourceProgress;
 use crate::snapshot::state::SnapshotFn;
 
 /// The name of the metric that shows [`SourceReader::pending_records`].
@@ -175,6 +177,10 @@ pub trait SourceReader<B> {
     }
 }
 
+/// Derives the first state of a backfill's enumerator from the progress of all sources of the job that it replaces.
+/// Returns `None` to start as a new job does.
+pub type ReplayFn = Arc<dyn Fn(&[SourceProgress]) -> OperatorResult<Option<Vec<u8>>> + Send + Sync>;
+
 /// A source of batches.
 pub trait Source<B>: Send + Sync {
     /// Creates or restores the enumerator. It is called once before tasks run, so it may list files.
@@ -200,6 +206,12 @@ pub trait Source<B>: Send + Sync {
 
     /// The watermark alignment of a source that has no watermark strategy of its own.
     fn watermark_alignment(&self) -> Option<WatermarkAlignment> {
+        None
+    }
+
+    /// How a backfill repeats the order in which a job has read this input. `None` if the input itself determines
+    /// that order.
+    fn replay(&self) -> Option<ReplayFn> {
         None
     }
 

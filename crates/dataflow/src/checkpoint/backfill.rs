@@ -48,13 +48,32 @@ pub fn source_progress(
     checkpoint: CheckpointId,
 ) -> Result<Vec<SourceProgress>, Error> {
     let Some(info) = graph.plan_info() else { return Ok(Vec::new()) };
-    let restored =
-        storage.read_where(checkpoint, |entry| entry.name == SPLITS.0 || entry.name == ENUMERATOR.0)?;
-    let mapping = state_mapping(graph, &restored.manifest);
+    let (manifest, stored) = stored_progress(storage, checkpoint)?;
+    let mapping = state_mapping(graph, &manifest);
 
     let mut sources = Vec::new();
+    for (uid, progress) in stored {
+        if let Some(table) = info.source_tables.get(mapping.get(&uid).unwrap_or(&uid)) {
+            sources.push(SourceProgress { table: Some(table.clone()), ..progress });
+        }
+    }
+    Ok(sources)
+}
+
+/// Reads a checkpoint's manifest, and the progress of each of its operators by uid, without table names. Only the
+/// progress of a source has any content.
+///
+/// # Errors
+/// When the checkpoint cannot be read.
+pub fn stored_progress(
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+) -> Result<(Manifest, BTreeMap<String, SourceProgress>), Error> {
+    let restored =
+        storage.read_where(checkpoint, |entry| entry.name == SPLITS.0 || entry.name == ENUMERATOR.0)?;
+
+    let mut sources = BTreeMap::new();
     for uid in &restored.manifest.operators {
-        let Some(table) = info.source_tables.get(mapping.get(uid).unwrap_or(uid)) else { continue };
         let splits: Result<Vec<_>, _> =
             items(&restored.segments, uid, SPLITS.0).iter().map(|bytes| decode_split(bytes)).collect();
         let splits = splits.map_err(|error| Error::CheckpointRead {
@@ -62,9 +81,9 @@ pub fn source_progress(
             reason: error.to_string(),
         })?;
         let enumerator = items(&restored.segments, uid, ENUMERATOR.0).pop();
-        sources.push(SourceProgress { table: Some(table.clone()), enumerator, splits });
+        sources.insert(uid.clone(), SourceProgress { table: None, enumerator, splits });
     }
-    Ok(sources)
+    Ok((restored.manifest, sources))
 }
 
 /// Whether all sources had caught up with their input at this checkpoint of a shadow job.

@@ -21,7 +21,7 @@ use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
 use crate::api::node::{OperatorNode, SourceNode};
 use crate::api::results::Results;
-use crate::api::source::{Source, SplitEnumerator, WatermarkAlignment, WatermarkStrategy};
+use crate::api::source::{ReplayFn, Source, SplitEnumerator, WatermarkAlignment, WatermarkStrategy};
 use crate::base::error::{Error, OperatorError, OperatorResult};
 use crate::base::ids::VertexId;
 use crate::data::batch::{Batch, Either};
@@ -196,6 +196,8 @@ pub struct Vertex {
     pub(crate) preserves_cuts: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
+    /// The source's [`Source::replay`].
+    pub(crate) replay: Option<ReplayFn>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
     /// Whether the vertex is an unbounded source.
     pub unbounded: bool,
@@ -244,6 +246,7 @@ impl Vertex {
             preserves_cuts: false,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
+            replay: None,
             kafka_successor: None,
             unbounded: false,
             alignment: None,
@@ -378,6 +381,7 @@ impl JobGraph {
 
         let mut vertex = Vertex::new(source.uid.clone(), source.name.clone(), parallelism);
         vertex.enumerator = Some(enumerator);
+        vertex.replay = source.source.replay();
         let successor_source = source.source.clone();
         vertex.kafka_successor = Some(Arc::new(move || successor_source.kafka_successor()));
         vertex.unbounded = !source.source.is_bounded();

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use super::handover::Handover;
 use super::master_snapshot::MasterSnapshot;
-use crate::base::error::Error;
+use crate::base::error::{Error, OperatorResult};
 use crate::base::ids::{CheckpointId, VertexId, WorkerId};
 use crate::base::notice::NoticeListener;
+use crate::checkpoint::backfill::SourceProgress;
 use crate::executor::order::{Inventory, Order, TaskState, Worker};
 use crate::graph::JobGraph;
 
@@ -77,6 +78,14 @@ pub trait Workers: Send {
     fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
         let _ = id;
         Ok(state)
+    }
+
+    /// The latest progress of the job whose result this one computes again. Empty if there is no such job.
+    ///
+    /// # Errors
+    /// When that job's checkpoint cannot be read.
+    fn predecessor_progress(&self) -> OperatorResult<Vec<SourceProgress>> {
+        Ok(Vec::new())
     }
 
     /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.

@@ -8,6 +8,7 @@
 //! | [`subscriptions`] | whether a materialized table follows the cluster's shared readers |
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
+//! | [`arrival_order`] | whether a result depends on the order of its input |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`copied_columns`], [`source_rows`] | the source columns and rows that an operator copies |
 //! | [`copies`] | the columns of a copy that a second reader would reproduce |
@@ -16,6 +17,7 @@
 //! | [`legacy`] | how a job of an older plan version converts database values |
 //! | [`usage`] | all properties that a node derives from its consumers |
 
+mod arrival_order;
 pub(crate) mod copied_columns;
 pub(crate) mod copies;
 pub(crate) mod copy_ttl;

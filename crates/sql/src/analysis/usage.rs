@@ -3,7 +3,7 @@
 //!
 //! Invariant: two subplans with the same [digest] produce the same rows, and have one [`Usage`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use streamkeeper_sql_planner::plan::digest::{digest, table_text};
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
@@ -11,11 +11,13 @@ use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::zone::Zone;
 
+use super::arrival_order::depends_on_arrival_order;
 use super::delivery::Delivery;
 use super::demand::Demand;
 use super::event_time::{EventTimeUse, waits_for_watermarks, watermark_uses};
 use super::needs::{Needs, count_uses, propagate_needs};
 use super::star_ttl::nodes_exempt_from_ttl;
+use super::tables::tables;
 use super::watermark_column::WatermarkColumns;
 use super::{demand, pushdown};
 use crate::planner_config::PlannerConfig;
@@ -43,6 +45,8 @@ pub(crate) struct JobUsage {
     /// Whether the result of any query depends on which rows are late.
     pub(crate) depends_on_late_rows: bool,
     pub(crate) has_ttl_hints: bool,
+    /// The names of the file tables whose order of arrival can affect a result.
+    pub(crate) order_sensitive_files: BTreeSet<String>,
 }
 
 impl JobUsage {
@@ -57,7 +61,17 @@ impl JobUsage {
             event_time = watermark_uses(plans.iter().copied(), downstream);
         }
 
+        let mut order_sensitive_files = BTreeSet::new();
+        for (sink, delivery) in sinks {
+            let mut files = tables(&sink.plan);
+            files.retain(|table| table.capabilities().reads_files);
+            if !files.is_empty() && depends_on_arrival_order(sink, delivery) {
+                order_sensitive_files.extend(files.into_iter().map(Table::name));
+            }
+        }
+
         Self {
+            order_sensitive_files,
             nodes: node_usages(sinks, config),
             pushdowns: pushdown::of_scans(plans.iter().copied(), zone),
             event_time,

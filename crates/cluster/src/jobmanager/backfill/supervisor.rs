@@ -158,7 +158,9 @@ impl JobManagerHandle {
                 let free_slots: usize = connected.map(|worker| worker.free_slots).sum();
                 let parallelism =
                     record.parallelism.min(u32::try_from(free_slots).unwrap_or(u32::MAX)).max(1);
-                self.submit(record.shadow, shadow_spec(&record.request.spec, parallelism))?;
+                let mut spec = shadow_spec(&record.request.spec, parallelism);
+                spec.details.predecessor = Some(record.job.to_string());
+                self.submit(record.shadow, spec)?;
             }
             Step::CancelShadow => {
                 block_on(JobStore::new(self.cluster().clone()).cancel(&record.shadow.to_string()))?

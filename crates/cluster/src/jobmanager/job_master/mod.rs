@@ -7,6 +7,7 @@
 //!   `adoption`: adopts running tasks; `elasticity`: finds out how the job can be rescaled
 //! - `marker`: records completed checkpoints in the storage; `roll_forward`: resumes from them after ZooKeeper
 //!   was restored from a backup
+//! - `predecessor`: the progress of the job that a backfill replaces
 //! - `workers`: the master's access to TaskManagers, slots and the checkpoint pointer
 
 mod adoption;
@@ -14,6 +15,7 @@ mod checkpoints;
 mod elasticity;
 pub(crate) mod end;
 mod marker;
+mod predecessor;
 pub(crate) mod recover;
 mod roll_forward;
 pub(crate) mod start;

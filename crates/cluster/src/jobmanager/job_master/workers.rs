@@ -13,15 +13,17 @@ use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
 use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId, VertexId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::notice::{self, NoticeListener};
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::LeaderContext;
 use super::marker::CompletionMarker;
+use super::{LeaderContext, predecessor};
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus, start_positions};
@@ -241,6 +243,20 @@ impl Workers for JobWorkers {
 
     fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
         self.max_first_checkpoint_delay_ms
+    }
+
+    fn predecessor_progress(&self) -> OperatorResult<Vec<SourceProgress>> {
+        let Some(job) = &self.spec.details.predecessor else { return Ok(Vec::new()) };
+        predecessor::read_progress(&*self.context.store, job).or_else(|reason| {
+            let failure =
+                format!("cannot determine the order in which job {job} has read its files: {reason}");
+            if !self.spec.role().is_table() {
+                return Err(OperatorError::recoverable(failure));
+            }
+            // REFRESH must be able to recompute a table whose checkpoints are lost.
+            notice::warn(format_args!("{failure}. They are read in the order of their names"));
+            Ok(Vec::new())
+        })
     }
 
     fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {

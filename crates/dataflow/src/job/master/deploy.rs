@@ -291,7 +291,12 @@ impl Master {
 
         let mut restored_split_count = 0;
         if let Some(factory) = &vertex.enumerator {
-            let state = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
+            let mut state = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
+            if restored.is_none()
+                && let Some(replay) = &vertex.replay
+            {
+                state = self.replay_state(replay).map_err(fail)?;
+            }
             let mut enumerator = self.create_enumerator(factory, vertex.parallelism, state).map_err(fail)?;
             if restored.is_none()
                 && let Some(first) = self.first_start_position(&*enumerator).map_err(fail)?

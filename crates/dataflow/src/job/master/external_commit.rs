@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use super::Master;
-use crate::api::source::SplitEnumerator;
+use crate::api::source::{ReplayFn, SplitEnumerator};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice::{Notices, with_commit_scope};
 use crate::base::sync::lock;
@@ -41,6 +41,17 @@ impl Master {
         let make = make.clone();
         let create = move || make(parallelism, restored.as_deref());
         self.run_cancellable("enumerator", "the source's enumerator", create)
+    }
+
+    /// The first state of an enumerator that repeats the reads of the job's predecessor, if there is one. Fails if the
+    /// job is cancelled first.
+    pub(super) fn replay_state(&self, replay: &ReplayFn) -> OperatorResult<Option<Vec<u8>>> {
+        let progress = self.workers.predecessor_progress()?;
+        if progress.is_empty() {
+            return Ok(None);
+        }
+        let replay = replay.clone();
+        self.run_cancellable("enumerator", "the source's enumerator", move || replay(&progress))
     }
 
     /// Runs `work` on a new thread named `thread`, and fails if the job is cancelled first. The thread then

@@ -62,6 +62,7 @@ impl Lowering<'_> {
         let event_time_use = self.usage.event_time(table);
         let mut descriptor = TableDescriptor {
             in_order: table.watermark.is_some() && event_time_use != EventTimeUse::None,
+            depends_on_arrival_order: self.usage.order_sensitive_files.contains(&table.name()),
             ..self.descriptor(table)
         };
         self.assign_slot(table, &mut descriptor.options);
