@@ -420,8 +420,13 @@ fn continues_table(old: &SinkResult, known: &KnownSink, new: &SinkResult, found:
     // Without identities, an empty table at a new address is the only sign of another server.
     let is_identified = known.table.is_some() && found.table.is_some();
     let is_empty_elsewhere = old.address != new.address && found.contents == Contents::Empty;
+    // A table that has lost its id was dropped, and the sink would create an empty one.
+    let has_lost_id = |(old, new): (&TableIdentity, &TableIdentity)| old.id.is_some() && new.id.is_none();
+    let is_dropped = found.contents == Contents::Empty
+        && known.table.as_ref().zip(found.table.as_ref()).is_some_and(has_lost_id);
     is_same_table((old, known.table.as_ref()), (new, found.table.as_ref()))
         && (is_identified || !is_empty_elsewhere)
+        && !is_dropped
 }
 
 /// For each sink, the name of another that writes the same table.

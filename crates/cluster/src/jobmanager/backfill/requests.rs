@@ -571,11 +571,16 @@ fn known_sinks_of(current: &JobSpec, graph: &JobGraph, next: &[SinkFindings]) ->
         return known;
     };
 
-    let is_identified = |name: &String| known.get(name).is_some_and(|sink| sink.table.is_some());
+    // A table that the job has created had no id when the job started.
+    let is_identified =
+        |name: &String| known.get(name).and_then(|sink| sink.table.as_ref()?.id.as_ref()).is_some();
     for (name, identity) in
         identify_sinks(plan, plan.results.iter().filter(|sink| !is_identified(&sink.name)))
     {
-        known.entry(name.clone()).or_default().table = Some(identity);
+        let stored = &mut known.entry(name.clone()).or_default().table;
+        if stored.as_ref().is_none_or(|stored| stored.is_same(&identity)) {
+            *stored = Some(identity);
+        }
     }
     known
 }

@@ -50,12 +50,15 @@ impl JobManagerHandle {
         let has_identities = findings.iter().any(|found| found.table.is_some());
         for other in self.view()?.jobs.iter().filter(|other| other.id != job) {
             let Some(theirs) = writing_plan(other) else { continue };
-            // Mirrors, and the jobs that an earlier release has accepted, have stored no identities.
-            let unidentified = theirs.results.iter().filter(|sink| stored_identity(theirs, sink).is_none());
+            // Mirrors, and the jobs that an earlier release has accepted, have stored no identities. A table that a
+            // job has created had no id yet.
+            let lacks_id =
+                |sink: &&SinkResult| stored_identity(theirs, sink).is_none_or(|table| table.id.is_none());
+            let unidentified = theirs.results.iter().filter(lacks_id);
             let probed = if has_identities { identify_sinks(theirs, unidentified) } else { BTreeMap::new() };
 
             for written in &theirs.results {
-                let identity = stored_identity(theirs, written).or(probed.get(&written.name));
+                let identity = probed.get(&written.name).or(stored_identity(theirs, written));
                 for (sink, found) in plan.results.iter().zip(&mut *findings) {
                     if shares_table((sink, found.table.as_ref()), (written, identity)) {
                         found.other_writer = Some(format!("job {}", other.id));
