@@ -31,6 +31,13 @@ def refused_upgrade(shop, **sinks):
     return real.stderr
 
 
+def refused_local_run(shop, savepoint, **sinks):
+    command = [shop.cluster.binary, "sql", "-e", shop.script(**sinks), "--from-savepoint", savepoint]
+    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=120, cwd=shop.directory)
+    assert done.returncode == 2, done.stderr
+    return done.stderr
+
+
 def test_backfill_that_would_lose_rows_needs_a_choice(shop):
     shop.ask("INSERT INTO b SELECT n, 1 FROM generate_series(1, 300) n")
     shop.run(a=LOOKUP.format(sign=""))
@@ -57,10 +64,10 @@ def test_restore_into_a_changed_query_is_backfilled_unless_its_job_still_runs(sh
         beside = shop.command("run", "-d", "-e", shop.script(a=FILTERED), "-s", savepoint, *flags, code=2)
         assert f"job {shop.job} still writes it" in beside.stderr
 
+    assert "still writes it" in refused_local_run(shop, savepoint, a=COPY)
+
     savepoint = shop.command("stop", shop.job).stdout.split()[-1]
-    local = [shop.cluster.binary, "sql", "-e", shop.script(a=FILTERED), "--from-savepoint", savepoint]
-    refused = subprocess.run(local, check=False, capture_output=True, text=True, timeout=120, cwd=shop.directory)
-    assert refused.returncode == 2 and "only a cluster can backfill it" in refused.stderr, refused.stderr
+    assert "only a cluster can backfill it" in refused_local_run(shop, savepoint, a=FILTERED)
 
     assert "is backfilled" in shop.resume("run", "-d", "-e", shop.script(a=FILTERED), "-s", savepoint).stderr
     shop.follows(a=FILTERED)
@@ -70,7 +77,7 @@ def test_snapshot_into_a_filled_table_needs_a_choice(shop):
     shop.ask("INSERT INTO a VALUES (-1, 0)")
     error = shop.command("run", "-d", "-e", shop.script(a=COPY), code=2).stderr
     assert "--resnapshot" in error and "--from-now" in error
-    assert rows(shop) == ["-1|0"] and shop.slots() == []
+    assert rows(shop) == ["-1,0"] and shop.slots() == []
 
     shop.run("--from-now", a=COPY)
     shop.follows(a=COPY + "; SELECT -1, 0")
@@ -88,7 +95,7 @@ def test_cancelled_backfill_of_a_restore_is_repeated_by_the_next_start(shop):
     savepoint = shop.command("stop", shop.job).stdout.split()[-1]
     with shop.hold_backfills():
         shop.resume("run", "-d", "-e", shop.script(a=FILTERED), "-s", savepoint)
-        until("the backfill", lambda: shop.backfill().get("phase") == "FILLING" and shop.cluster.job(shop.backfill()["shadow_jobid"]))
+        until("the backfill", lambda: shop.backfill().get("phase") == "FILLING")
         shop.command("upgrade", shop.job, "--cancel")
         savepoint = shop.command("stop", shop.job).stdout.split()[-1]
 

@@ -5,8 +5,8 @@
 //! savepoint, and `event_time` lowers its watermarks. A `preparation` precedes a barrier with many changes.
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
-//! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
-//! checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
+//! fenced by the `pointer`, and is succeeded through `takeover`. `liveness` watches a cluster's job from
+//! outside. `references` checks the files that a checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
 //! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.
 //! `shared_files` uploads the files of state stores, and `stored_file` reads them back by range.
 //! `undo_log` stores the records that revert a sink to a checkpoint.
@@ -29,6 +29,7 @@ pub mod import;
 pub mod inherit;
 mod lease;
 pub mod listing;
+pub mod liveness;
 mod local_copy;
 pub mod location;
 pub mod plan;

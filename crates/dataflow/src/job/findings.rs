@@ -113,6 +113,13 @@ pub fn doubt_stale_sinks(plan: &PlanInfo, stale: &[StaleSink], findings: &mut [S
     }
 }
 
+/// Records that the run which wrote the restored state is still alive.
+pub fn mark_live_run(plan: &PlanInfo, findings: &mut [SinkFindings]) {
+    for (_, found) in plan.results.iter().zip(findings).filter(|(sink, _)| sink.is_external) {
+        found.live_run = Some("the run of that state".to_owned());
+    }
+}
+
 /// The version of a job that wrote a checkpoint.
 pub struct RestoredVersion {
     sinks: Vec<SinkResult>,

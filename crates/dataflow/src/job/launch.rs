@@ -13,6 +13,7 @@ use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
+use crate::checkpoint::liveness::is_alive_elsewhere;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
@@ -92,7 +93,7 @@ pub fn launch_with_reset(
                 )));
             }
             _ => {
-                let imported = import_into_new_lineage(path, &local, false)?;
+                let imported = import_into_new_lineage(path, &local)?;
                 tracing::info!(path = %path.display(), lineage = imported.lineage, "starting from a savepoint or a cluster job's checkpoint");
                 imported
             }
@@ -156,24 +157,19 @@ fn resume_or_fork(
         }
         Takeover::Fork(reason) => reason,
     };
-    // An unreadable pointer names no owner, and is the reason for this fork.
-    let is_alive = match storage.has_live_owner() {
-        Err(_) if !settings.claim => false,
-        is_alive => is_alive?,
-    };
-    if settings.claim && is_alive {
+    if settings.claim && storage.has_live_owner()? {
         return Err(Error::InvalidJob(format!(
             "checkpoint {} cannot be claimed: its run is still alive, and may need it; start without --claim",
             location.path().display()
         )));
     }
 
-    let mut fork = import_into_new_lineage(path, local, is_alive);
+    let mut fork = import_into_new_lineage(path, local);
     if matches!(resume, ResumePoint::Latest) {
         // Retry after a read error, because the live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
-                fork = import_into_new_lineage(&location.directory.join(&location.lineage), local, is_alive);
+                fork = import_into_new_lineage(&location.directory.join(&location.lineage), local);
             }
         }
     }
@@ -189,15 +185,14 @@ fn resume_or_fork(
 }
 
 /// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.
-fn import_into_new_lineage(
-    path: &Path,
-    local: &LocalStart<'_>,
-    is_alive: bool,
-) -> Result<StartingPoint, Error> {
+fn import_into_new_lineage(path: &Path, local: &LocalStart<'_>) -> Result<StartingPoint, Error> {
     let settings = local.settings;
     let (_, source) = open(path)?;
     let find_stale =
         |plan: &_| find_stale_sinks(plan, path, &source, settings.checkpoint_directory.as_deref());
+    let has_sinks =
+        local.graph.plan_info().is_none_or(|plan| plan.results.iter().any(|sink| sink.is_external));
+    let is_alive = has_sinks && is_alive_elsewhere(path, &source)?;
     let decision = local.with_state(&source, is_alive, find_stale)?;
 
     let (storage, lineage) = create_lineage(settings)?;

@@ -1,6 +1,6 @@
 //! Applies the [start decision](crate::snapshot::start) to a job that runs without a cluster.
 
-use super::findings::{RestoredVersion, discount_logged_rows, doubt_stale_sinks, probe_sinks};
+use super::findings::{RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks};
 use crate::base::error::Error;
 use crate::checkpoint::undo_log::StaleSink;
 use crate::config::JobSettings;
@@ -54,8 +54,8 @@ impl LocalStart<'_> {
         if plan.results.iter().any(|sink| sink.is_upserted) {
             doubt_stale_sinks(plan, &find_stale(plan)?, &mut findings);
         }
-        for (sink, found) in plan.results.iter().zip(&mut findings) {
-            found.live_run = (is_alive && sink.is_external).then(|| "the run of this checkpoint".to_owned());
+        if is_alive {
+            mark_live_run(plan, &mut findings);
         }
         self.decide(plan, &findings, Some(&restored))
     }

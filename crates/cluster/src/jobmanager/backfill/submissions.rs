@@ -11,10 +11,11 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
+use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
 use streamkeeper_dataflow::checkpoint::undo_log::find_stale_sinks;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::job::findings::{
-    RestoredVersion, discount_logged_rows, doubt_stale_sinks, probe_sinks,
+    RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks,
 };
 use streamkeeper_dataflow::job::{is_flink_savepoint, open};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
@@ -163,6 +164,13 @@ impl JobManagerHandle {
         // A compiled program is its cluster's only job.
         if spec.kind == JobKind::Sql && info.results.iter().any(|sink| sink.is_external) {
             self.find_live_runs(info, manifest, findings)?;
+
+            let is_own_job = self.view()?.jobs.iter().any(|job| job.id == manifest.lineage);
+            if !is_own_job
+                && is_alive_elsewhere(path, manifest).map_err(|error| invalid(spec, error.to_string()))?
+            {
+                mark_live_run(info, findings);
+            }
         }
         Ok(())
     }

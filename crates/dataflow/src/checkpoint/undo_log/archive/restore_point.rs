@@ -26,7 +26,7 @@ pub(in crate::checkpoint) struct RestorePoint {
     pub(super) taken_ms: Timestamp,
     /// Whether the job kept running after this savepoint. It is false for a checkpoint, and for a stop.
     #[serde(default)]
-    pub(super) is_outlived: bool,
+    pub(in crate::checkpoint) is_outlived: bool,
     /// The checkpoint directory of the lineage, if it is known.
     pub(in crate::checkpoint) directory: Option<PathBuf>,
 }
