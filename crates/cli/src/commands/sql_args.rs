@@ -50,7 +50,7 @@ pub(crate) struct SqlArgs {
     #[arg(short, long, value_name = "N")]
     pub(crate) parallelism: Option<u16>,
     /// Restore from a savepoint, a `chk-N` directory, or the latest checkpoint in a checkpoint directory. If
-    /// the original run is still alive or has a newer checkpoint, this run forks from it.
+    /// the original run has a newer checkpoint, this run forks from it. If it is still alive, this run needs other sinks.
     #[arg(long, value_name = "PATH", visible_alias = "from-savepoint", group = "restore")]
     pub(crate) from_checkpoint: Option<PathBuf>,
     #[command(flatten)]
