@@ -65,7 +65,8 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
         return print(&format!("{overview}\n"));
     }
 
-    let details = client.get("/v1/streamkeeper/jobs")?;
+    // Flink's JobManager lacks this route.
+    let details = client.get_optional("/v1/streamkeeper/jobs")?.unwrap_or_default();
     let problems_of = |job: &Value| {
         let problems = array_field(job, "problems").filter_map(|problem| Some(problem.as_str()?.to_owned()));
         (str_field(job, "jobid").to_owned(), problems.collect())
