@@ -17,11 +17,11 @@ use crate::graph::JobGraph;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
 use crate::snapshot::plan::PlanInfo;
-use crate::snapshot::sink_change::SinkAction;
+use crate::snapshot::predecessors::{Version, find_predecessors};
 use crate::snapshot::sink_progress::ProgressByGeneration;
 use crate::snapshot::sink_results::{SinkResult, respell_sinks};
-use crate::snapshot::start::compare_sinks;
 use crate::snapshot::state::items;
+use crate::snapshot::table_identity::KnownSinks;
 use crate::task::{BACKLOG, SPLITS, decode_split};
 
 /// The key in [`Manifest::names`] that lists the grafted operators.
@@ -152,10 +152,14 @@ pub(super) fn rewritten_sinks(info: &PlanInfo, manifest: &Manifest) -> BTreeSet<
     match StoredPlan::from_manifest(manifest) {
         Some(mut stored) if !stored.results.is_empty() => {
             respell_sinks(&mut stored.results, &info.results);
-            let changes = info.results.iter().zip(compare_sinks(&stored.results, &info.results));
-            sinks.extend(
-                changes.filter(|(_, change)| change.action != SinkAction::Keep).map(|(sink, _)| sink),
-            );
+            let previous = Version { sinks: &stored.results, known: &KnownSinks::new() };
+            let (predecessors, _) =
+                find_predecessors(Some(previous), &info.results, &vec![None; info.results.len()]);
+            for (sink, old) in info.results.iter().zip(predecessors) {
+                if !old.is_some_and(|old| old.has_same_rows(sink)) {
+                    sinks.push(sink);
+                }
+            }
         }
         _ => sinks.extend(sinks_with_new_operators(&info.results, manifest)),
     }

@@ -62,7 +62,7 @@ impl Criterion {
 }
 
 /// Returns the predecessor of each `new` sink, and the previous sinks that have no successor.
-pub(super) fn find_predecessors<'a>(
+pub(crate) fn find_predecessors<'a>(
     previous: Option<Version<'a>>,
     new: &[SinkResult],
     identities: &[Option<&TableIdentity>],

@@ -447,18 +447,5 @@ fn find_siblings<'a>(
     (0..sinks.len()).map(|at| sibling(at).map(|other| &*sinks[*other].name)).collect()
 }
 
-/// The changes of an upgrade from the `old` sinks to the `new` ones, as far as their SQL shows them.
-pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> {
-    let start = Start {
-        sinks: new,
-        findings: &vec![SinkFindings::default(); new.len()],
-        previous: Some(Version { sinks: old, known: &KnownSinks::new() }),
-        choice: &Choice::Automatic,
-        accepts_changes: false,
-        backfills: Backfills::BeforeWriting,
-    };
-    start.decide().expect("only a named sink can be invalid").changes
-}
-
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
+use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
 use streamkeeper_sql_planner::plan::digest::{fingerprint, list, quoted, table_text};
@@ -71,7 +73,13 @@ impl<'a> RowContext<'a> {
         }
 
         let respell = |table: &Table| canonical(table, &self.config.base_dir);
-        let inserts = Vec::from_iter(inserts.iter().map(|insert| map_tables(insert, &respell)));
+        let mut inserts = Vec::from_iter(inserts.iter().map(|insert| map_tables(insert, &respell)));
+        for insert in &mut inserts {
+            // The start decision compares the sink's table by its identity. A URL's parameters can affect the values.
+            let Capabilities { target_options, url_option, .. } = *insert.table.capabilities();
+            let names_table = |option: &str| target_options.contains(&option) && url_option != Some(option);
+            Arc::make_mut(&mut insert.table).options.retain(|option, _| !names_table(option));
+        }
         rows_fingerprint(inserts.iter(), &settings)
     }
 }

@@ -14,8 +14,9 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::snapshot::entry::EntryContent;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
 use streamkeeper_dataflow::snapshot::plan::{PlanRecord, READERS};
+use streamkeeper_dataflow::snapshot::predecessors::Version;
 use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
-use streamkeeper_dataflow::snapshot::start::compare_sinks;
+use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, SinkFindings, Start};
 use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
@@ -772,7 +773,15 @@ fn sink_keeps_its_state_unless_its_rows_can_change() {
         let new = plan_after(at, &new_script, Some(&old));
         let [old_info, new_info] = [&old, &new].map(|graph| graph.plan_info().expect("a SQL job"));
 
-        let changes = compare_sinks(&old_info.results, &new_info.results);
+        let start = Start {
+            sinks: &new_info.results,
+            findings: &vec![SinkFindings::default(); new_info.results.len()],
+            previous: Some(Version { sinks: &old_info.results, known: &old_info.known_sinks }),
+            choice: &Choice::Automatic,
+            accepts_changes: false,
+            backfills: Backfills::BeforeWriting,
+        };
+        let changes = start.decide().expect("a decision").changes;
         let is_kept = Vec::from_iter(changes.iter().map(|change| change.action == SinkAction::Keep));
         assert_eq!(is_kept, expected, "{new_changes:?}");
         if *expected == [true, true] {
