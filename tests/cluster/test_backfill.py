@@ -384,7 +384,7 @@ def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
     (inbox / "2").unlink()
     script = shop.script(a="SELECT id, -v FROM files", b=COPY)
     for variant in script, re.sub(r"\bfiles\b", "renamed", script):
-        assert re.search("lacks 1 of the 4 files .* --from-now", shop.command("upgrade", shop.job, "-e", variant, code=2).stderr)
+        assert re.search("(?s)lacks 1 of the 4 files .* --from-now", shop.command("upgrade", shop.job, "-e", variant, code=2).stderr)
     assert shop.holds("a", "SELECT n, n FROM generate_series(1, 4) n")
 
     (inbox / "2").write_text("7,7\n")

@@ -18,8 +18,8 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome}
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
 use streamkeeper_dataflow::api::results;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::disposal::dispose;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
-use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::job::check_restorable_from;
@@ -426,7 +426,7 @@ impl JobManagerHandle {
         if !self.begin(id, OperationKind::Disposal)? {
             return Ok(false);
         }
-        let outcome = savepoint::dispose(savepoint).map(|()| 0).map_err(|error| match error {
+        let outcome = dispose(savepoint).map(|()| 0).map_err(|error| match error {
             streamkeeper_dataflow::Error::CheckpointRead { location, reason } => {
                 format!("cannot delete savepoint {location}: {reason}")
             }

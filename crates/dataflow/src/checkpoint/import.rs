@@ -198,7 +198,7 @@ fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
 /// deleted.
 pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
-        RestoreSource::Savepoint(path) => savepoint::dispose(&path),
+        RestoreSource::Savepoint(path) => super::disposal::dispose(&path),
         RestoreSource::Checkpoint(at) => {
             CheckpointStorage::directory(&at.directory, &at.lineage)?.delete_one(at.checkpoint)
         }

@@ -1,5 +1,5 @@
 //! Checkpointing: scheduling ([`coordinator`], pure), [`storage`], and
-//! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
+//! user-owned [`savepoint`]s, with their [`disposal`]. [`location`] resolves a restore path, [`import`] starts a job from it, and
 //! [`inherit`] maps state to the operators of a changed job. `flink` imports the Kafka offsets in Flink's
 //! savepoints. `plan` lets a checkpoint choose the plan of a SQL job. `export` turns a checkpoint into a
 //! savepoint, and `event_time` lowers its watermarks. A `preparation` precedes a barrier with many changes.
@@ -22,6 +22,7 @@ mod concurrent;
 pub mod coordinator;
 mod coordinator_events;
 mod deletion;
+pub mod disposal;
 pub mod event_time;
 pub mod export;
 pub mod flink;

@@ -14,9 +14,7 @@ use std::path::{Path, PathBuf};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::{is_absolute, is_remote};
 
-use super::location::checkpoint_read_error;
 use super::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint, is_written_by};
-use super::undo_log::{RestorePoint, START_MARK_FILE, prune_archive};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::snapshot::manifest::Manifest;
@@ -25,7 +23,10 @@ use crate::snapshot::manifest::Manifest;
 pub const UPGRADE_SUFFIX: &str = "-upgrade";
 
 /// The empty file in an upgrade's savepoint that shows that a job may refer to its state.
-const IMPORT_MARK_FILE: &str = "_imported";
+pub(super) const IMPORT_MARK_FILE: &str = "_imported";
+
+/// The empty file in a savepoint or checkpoint that shows that a run has started from it.
+pub(super) const START_MARK_FILE: &str = "_started";
 
 /// Whether `path` is the directory of a complete savepoint.
 pub fn is_savepoint(path: &Path) -> bool {
@@ -62,33 +63,6 @@ pub(super) fn exempt_from_expiry(path: &Path) {
     {
         tracing::warn!("the next upgrade of its job will delete the savepoint {}: {error}", path.display());
     }
-}
-
-/// Deletes the savepoints beside `newest` that earlier upgrades of its job have taken.
-///
-/// # Errors
-/// When a savepoint cannot be listed or deleted.
-pub fn expire_earlier_upgrades(newest: &Path) -> Result<(), Error> {
-    let fail = |error: io::Error| checkpoint_read_error(newest, &error);
-    let Some(directory) = newest.parent() else { return Ok(()) };
-    // The names of a job's savepoints differ only in a random part before the suffix.
-    let name = newest.file_name().unwrap_or_default().to_string_lossy();
-    let Some((prefix, _)) = name.strip_suffix(UPGRADE_SUFFIX).and_then(|name| name.rsplit_once('-')) else {
-        return Ok(());
-    };
-
-    let lineage = read(newest)?.lineage;
-    for (other, _) in disk::list(directory).map_err(fail)? {
-        let path = directory.join(&other);
-        let is_candidate = other != name && other.starts_with(prefix) && is_taken_by_upgrade(&path);
-        if is_candidate
-            && read(&path).is_ok_and(|manifest| manifest.lineage == lineage)
-            && !disk::try_is_file(&path.join(IMPORT_MARK_FILE)).map_err(fail)?
-        {
-            dispose(&path)?;
-        }
-    }
-    Ok(())
 }
 
 /// Reads the manifest of a savepoint.
@@ -144,24 +118,6 @@ pub(crate) fn storage(savepoint: &str) -> Result<CheckpointStorage, Error> {
     CheckpointStorage::savepoint(Path::new(savepoint))
 }
 
-/// Deletes a savepoint, starting with its manifest, and the undo log that an ended job retains for it. Its
-/// directory remains if it contains other files.
-///
-/// # Errors
-/// When `path` is not a savepoint, or cannot be removed.
-pub fn dispose(path: &Path) -> Result<(), Error> {
-    let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
-    let manifest = read(path)?;
-    if matches!(try_is_savepoint(path), Ok(false)) {
-        return Err(fail("it is not a savepoint but a checkpoint, which its job may still need".into()));
-    }
-    disk::remove_file(&path.join(MANIFEST_FILE)).map_err(|e| fail(e.to_string()))?;
-    if let Some(directory) = RestorePoint::of(&manifest).directory {
-        prune_archive(&directory, &manifest.lineage);
-    }
-    remove_state(path).map_err(|e| fail(e.to_string()))
-}
-
 /// Deletes the files of an aborted savepoint.
 pub(crate) fn abandon(path: &str) {
     let path = PathBuf::from(path);
@@ -190,7 +146,7 @@ pub(crate) fn abandon_state(path: &str, writer: &str) {
     }
 }
 
-fn remove_state(path: &Path) -> std::io::Result<()> {
+pub(super) fn remove_state(path: &Path) -> std::io::Result<()> {
     let entries = match disk::list(path) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),

@@ -70,6 +70,7 @@ const CONNECTORS: &[&str] = &[
     "catalog",
     "change_logs",
     "table",
+    "probe",
     "resnapshot",
     "resolution",
 ];

@@ -13,10 +13,10 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::Error as RuntimeError;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::graft;
+use streamkeeper_dataflow::checkpoint::disposal::expire_earlier_upgrades;
 use streamkeeper_dataflow::checkpoint::export::{check_target, export};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::plan::recorded;
-use streamkeeper_dataflow::checkpoint::savepoint::expire_earlier_upgrades;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{

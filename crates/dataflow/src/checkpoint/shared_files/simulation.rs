@@ -373,7 +373,7 @@ fn savepoint_outlives_its_job_and_the_restored_job_outlives_the_savepoint() {
         new.restore(import::import(&new.storage, "new", &path, false).unwrap());
         assert!(!new.files[0].file.is_local());
         complete(&new, 3, 2);
-        savepoint::dispose(&path).unwrap();
+        crate::checkpoint::disposal::dispose(&path).unwrap();
         assert!(!path.exists());
 
         assert_eq!(read_model(&new.files), read_model(&old.files));

@@ -22,9 +22,9 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
+pub(super) use self::archive::RestorePoint;
 pub(crate) use self::archive::{ArchiveRecorder, find_stale_sinks_on_resume};
 pub use self::archive::{Garbage, StaleCause, StaleSink, find_garbage, find_stale_sinks, prune_archive};
-pub(super) use self::archive::{RestorePoint, START_MARK_FILE};
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
 pub(crate) use self::subtask_log::has_initial_log;

@@ -31,4 +31,3 @@ pub(crate) use self::recorder::ArchiveRecorder;
 pub(in crate::checkpoint) use self::restore_point::RestorePoint;
 pub(crate) use self::revert::find_stale_sinks_on_resume;
 pub use self::revert::{StaleCause, StaleSink, find_stale_sinks};
-pub(in crate::checkpoint) use self::store::START_MARK_FILE;

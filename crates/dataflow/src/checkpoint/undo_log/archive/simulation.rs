@@ -241,7 +241,7 @@ impl World {
                 }
                 10 if !savepoints.is_empty() => {
                     let (deleted, _) = savepoints.remove(random.below(savepoints.len()));
-                    savepoint::dispose(&deleted.path).unwrap();
+                    crate::checkpoint::disposal::dispose(&deleted.path).unwrap();
                 }
                 11 if random.one_in(2) => {
                     self.run.query += 1;
@@ -401,7 +401,7 @@ fn stop_savepoint_is_reported_after_a_run_if_either_mark_remains() {
     let losses: [fn(&World, &State); 2] = [
         |world, _| std::fs::remove_dir_all(world.directory()).unwrap(),
         // A read-only savepoint has no mark either.
-        |_, stop| std::fs::remove_file(stop.path.join(super::START_MARK_FILE)).unwrap(),
+        |_, stop| std::fs::remove_file(stop.path.join(savepoint::START_MARK_FILE)).unwrap(),
     ];
     for lose in losses {
         for restores_older in [false, true] {

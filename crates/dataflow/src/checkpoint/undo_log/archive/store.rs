@@ -27,9 +27,6 @@ pub(super) const RECORD_FILE: &str = "record";
 pub(super) const ARCHIVE_MARK_FILE: &str = "started";
 pub(super) const SEGMENT_DIRECTORY: &str = "log";
 
-/// The empty file that a run leaves in the directory of the savepoint or checkpoint from which it starts.
-pub(in crate::checkpoint) const START_MARK_FILE: &str = "_started";
-
 /// An archive is dropped if it would delay a checkpoint for longer.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
