@@ -58,6 +58,8 @@ pub struct SinkFindings {
     pub inputs: Option<Vec<TableIdentity>>,
     /// Why its table could not be identified.
     pub probe_error: Option<String>,
+    /// Identifies the code of its UDFs, if it has any, and that is known.
+    pub udfs: Option<String>,
     /// Whether its table has rows.
     pub contents: Contents,
     /// Whether a version before the previous one has written its table.
@@ -321,6 +323,9 @@ impl Case<'_> {
         if self.known.rows == SinkRows::Mixed {
             return Some(Cause::Doubt("an earlier backfill did not complete".to_owned()));
         }
+        if self.known.udfs.as_ref().zip(self.found.udfs.as_ref()).is_some_and(|(old, new)| old != new) {
+            return change("the files or parameters of the job's UDFs have changed");
+        }
         self.found.change.as_deref().and_then(change)
     }
 
@@ -402,6 +407,7 @@ impl Case<'_> {
         KnownSink {
             table: self.found.table.clone().or(same_table),
             inputs: self.found.inputs.clone().unwrap_or_else(|| same_inputs.to_vec()),
+            udfs: self.found.udfs.clone(),
             rows,
         }
     }

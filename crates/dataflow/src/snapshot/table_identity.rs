@@ -53,6 +53,9 @@ pub struct KnownSink {
     pub table: Option<TableIdentity>,
     /// The identities of its inputs.
     pub inputs: Vec<TableIdentity>,
+    /// Identifies the code of its UDFs, if it has any, and a cluster has received it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub udfs: Option<String>,
     /// How its rows relate to its query.
     pub rows: SinkRows,
 }

@@ -93,6 +93,26 @@ fn results_by_name(graph: &JobGraph) -> BTreeMap<&str, &SinkResult> {
     results(graph).iter().map(|sink| (sink.name.as_str(), sink)).collect()
 }
 
+/// Identifies the files and parameters of a job's UDFs.
+pub(super) fn udf_digest(spec: &JobSpec) -> Result<String, String> {
+    let files = BTreeSet::from_iter(files_of(spec)?.into_iter().map(|file| file.chunks));
+    let text = serde_json::json!([files, spec.configuration.get(UDF_PARAMETERS_KEY)]).to_string();
+    Ok(format!("{:032x}", xxhash_rust::xxh3::xxh3_128(text.as_bytes())))
+}
+
+/// Adds the [`udf_digest`] to the findings about each of the job's `sinks` that calls a UDF.
+pub(super) fn identify_udfs(
+    spec: &JobSpec,
+    sinks: &[SinkResult],
+    findings: &mut [SinkFindings],
+) -> Result<(), String> {
+    let digest = udf_digest(spec)?;
+    for (sink, found) in sinks.iter().zip(findings) {
+        found.udfs = sink.calls_udf.then(|| digest.clone());
+    }
+    Ok(())
+}
+
 fn is_backfilled(change: &SinkChange) -> bool {
     change.action == SinkAction::Backfill
 }
@@ -174,11 +194,7 @@ impl Analysis<'_> {
         changes: &[SinkChange],
         findings: &mut [SinkFindings],
     ) -> Result<(), String> {
-        let code =
-            |spec| files_of(spec).map(|files| BTreeSet::from_iter(files.into_iter().map(|file| file.chunks)));
-        let has_other_udfs = code(spec)? != code(self.old.spec)?
-            || spec.configuration.get(UDF_PARAMETERS_KEY)
-                != self.old.spec.configuration.get(UDF_PARAMETERS_KEY);
+        identify_udfs(spec, sinks, findings)?;
 
         // A restored job publishes the backfill of its spec by itself.
         let old = &self.old.generations;
@@ -197,8 +213,6 @@ impl Analysis<'_> {
                 found.doubt = Some("it may hold rows of another version or run".to_owned());
             } else if unpublished.is_some() && generation == unpublished {
                 found.doubt = Some("an earlier backfill did not complete".to_owned());
-            } else if sink.calls_udf && has_other_udfs {
-                found.change = Some("the files or parameters of the job's UDFs have changed".to_owned());
             }
         }
         Ok(())

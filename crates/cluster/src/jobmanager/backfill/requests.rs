@@ -24,7 +24,7 @@ use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, SinkFindings};
 use streamkeeper_dataflow::snapshot::table_identity::KnownSinks;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::{Analysis, CurrentVersion, results};
+use super::analysis::{Analysis, CurrentVersion, results, udf_digest};
 use super::gate::Gate;
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
@@ -206,7 +206,12 @@ impl JobManagerHandle {
         // A shared reader's copies never change, and its subscribers examine their own inputs.
         let is_probed = !current.role().is_shared_reader();
         let mut findings = probe_sinks(info, |_| is_probed);
-        let known = known_sinks_of(current, &old.graph, &findings);
+        let mut known = known_sinks_of(current, &old.graph, &findings);
+        // The jobs of tables, and of earlier releases, have stored no digest.
+        let udfs = udf_digest(current).map_err(|reason| planned.error(reason))?;
+        for sink in results(&old.graph).iter().filter(|sink| sink.calls_udf) {
+            known.entry(sink.name.clone()).or_default().udfs = Some(udfs.clone());
+        }
         let documents = block_on(store.get(&id))?;
         // A repeated request finds the job that it has submitted itself.
         if documents.result.is_some()

@@ -24,7 +24,7 @@ use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange, notic
 use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, Decision, SinkFindings, Start};
 use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
 
-use super::analysis::{Analysis, CurrentVersion};
+use super::analysis::{Analysis, CurrentVersion, identify_udfs};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
@@ -84,6 +84,7 @@ impl JobManagerHandle {
         let mut findings = probe_sinks(info, |sink| plan.graph.is_unbounded() || sink.adds_snapshot);
         discount_logged_rows(info, self.directory_of(plan), &mut findings)
             .map_err(|error| invalid(spec, error.to_string()))?;
+        identify_udfs(spec, &info.results, &mut findings).map_err(|reason| invalid(spec, reason))?;
         let start = Start {
             sinks: &info.results,
             findings: &findings,

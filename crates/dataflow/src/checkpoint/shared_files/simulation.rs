@@ -13,7 +13,7 @@ use super::*;
 use crate::base::shared_file::ListedFile;
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::references::ReferenceCheck;
-use crate::checkpoint::{import, savepoint};
+use crate::checkpoint::{disposal, import};
 use crate::data::key_group::range_of;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::manifest::tests::manifest;
@@ -373,7 +373,7 @@ fn savepoint_outlives_its_job_and_the_restored_job_outlives_the_savepoint() {
         new.restore(import::import(&new.storage, "new", &path, false).unwrap());
         assert!(!new.files[0].file.is_local());
         complete(&new, 3, 2);
-        crate::checkpoint::disposal::dispose(&path).unwrap();
+        disposal::dispose(&path).unwrap();
         assert!(!path.exists());
 
         assert_eq!(read_model(&new.files), read_model(&old.files));

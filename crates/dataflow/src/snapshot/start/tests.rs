@@ -34,6 +34,8 @@ const NEW_IRREPRODUCIBLE: Edit = |it| it.new.irreproducible = Some("it has a loo
 const OLD_IRREPRODUCIBLE: Edit = |it| {
     it.old.iter_mut().for_each(|old| old.irreproducible = Some("it has a lookup join".to_owned()));
 };
+const OTHER_UDFS: Edit =
+    |it| (it.known.udfs, it.found.udfs) = (Some("old".to_owned()), Some("new".to_owned()));
 const KEPT: Edit = |it| it.known.rows = SinkRows::Kept;
 const OTHER_WRITER: Edit = |it| it.found.other_writer = Some("job 2".to_owned());
 const GAP: Edit = |it| it.found.gap = Some("its topic has expired".to_owned());
@@ -58,7 +60,7 @@ impl Scenario {
             ..SinkResult::default()
         };
         let known =
-            KnownSink { table: Some(table("first")), inputs: vec![table("source")], rows: SinkRows::Result };
+            KnownSink { table: Some(table("first")), inputs: vec![table("source")], ..KnownSink::default() };
         let found = SinkFindings {
             table: known.table.clone(),
             inputs: Some(known.inputs.clone()),
@@ -108,6 +110,7 @@ fn usual_starts_get_their_verdict() {
         (&[CHANGED], Backfill),
         (&[DOUBTED, RESTORE], Backfill),
         (&[MIXED], Backfill),
+        (&[OTHER_UDFS, RESTORE], Backfill),
         (&[OTHER_INPUT], Backfill),
         (&[OTHER_SERVER, EMPTY, NEW_IRREPRODUCIBLE], Backfill),
         (&[OTHER_SERVER], Refuse),
