@@ -112,7 +112,7 @@ class Ledger(abc.ABC):
             if "trailing slash" in redeclarations and "path" in options:
                 options = options | {"path": f"{options['path']}/"}
             if "default option" in redeclarations:
-                options = options | defaults[options["connector"]]
+                options = options | defaults[str(options["connector"])]
             statements.append(f"CREATE TEMPORARY TABLE {name} ({columns}) {with_clause(options)}")
         return statements
 
