@@ -804,9 +804,7 @@ def test_postgres_subquery_is_repaired_by_a_dead_letter_table(shop, request):
     until("the snapshot", has_valid_totals)
     shop.ask("UPDATE orders SET note = 'x' WHERE id = 1")
     until("the table is stale", lambda: "stale" in read().stderr)
-    rejected = shop.command("sql", "-e", f"USE nested; ALTER MATERIALIZED TABLE totals RESUME WITH ({setting})", code=2)
-    assert f"SET {setting}; ALTER MATERIALIZED TABLE … REFRESH" in rejected.stderr
-    shop.command("sql", "-e", f"USE nested; SET {setting}; ALTER MATERIALIZED TABLE totals REFRESH")
+    shop.command("sql", "-e", f"USE nested; ALTER MATERIALIZED TABLE totals RESUME WITH ({setting})")
     shop.confirm(shop.refresh_job("totals"))
     until("the letter", lambda: letters() == [1] and has_valid_totals())
     shop.change()

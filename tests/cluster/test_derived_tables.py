@@ -1,11 +1,13 @@
 """Materialized tables that depend on each other: agreement, staleness, background refresh, temporal filters and idle cost."""
 
 import collections
+import contextlib
 import datetime
 import glob
 import json
 import random
 import re
+import shutil
 import sys
 import threading
 import time
@@ -42,8 +44,15 @@ class Client:
 
     def start(self) -> None:
         self.host.start_all()
-        self.connection = connect(self.host.url("jm0"))
+        self.reconnect()
+
+    def reconnect(self) -> None:
+        self.connection = until("a connection", self.try_to_connect)
         self.connection.add_notice_handler(lambda notice: self.notices.append(notice.message_primary))
+
+    def try_to_connect(self) -> Any:
+        with contextlib.suppress(psycopg.OperationalError):
+            return connect(self.host.url("jm0"))
 
     def sql(self, statement: str) -> Any:
         self.notices.clear()
@@ -66,6 +75,19 @@ class Client:
 
     def await_state(self, table: str, state: str) -> None:
         until(f"{table} is {state}", lambda: self.status(table)["state"] == state)
+
+    def jobs(self, *tables: str) -> list[str]:
+        """The tables' jobs, once no backfill is pending."""
+        until("the backfills end", lambda: not any(self.status(table)["refreshing"] for table in tables))
+        return [self.status(table)["jobid"] for table in tables]
+
+    @contextlib.contextmanager
+    def consent(self, key: str) -> Iterator[None]:
+        self.sql(f"SET 'execution.state-recovery.{key}' = 'true'")
+        try:
+            yield
+        finally:
+            self.sql(f"RESET 'execution.state-recovery.{key}'")
 
     def command(self, *words: str) -> str:
         done = self.host.command("jm0", "operate", *words)
@@ -168,7 +190,7 @@ def test_last_good_rows_stay_readable_and_are_marked_stale(db: Client) -> None:
     db.becomes("SELECT sum(cents) FROM shops", [(113,)])
     assert "ALTER" in " ".join(db.notices)
 
-    assert "income" not in db.sql("ALTER MATERIALIZED TABLE shops AS SELECT shop, SUM(cents) AS cents, COUNT(*) AS n FROM paid GROUP BY shop")
+    db.sql("ALTER MATERIALIZED TABLE shops AS SELECT shop, SUM(cents) AS cents, COUNT(*) AS n FROM paid GROUP BY shop")
     db.await_state("shops", "RUNNING")
     db.becomes("SELECT cents FROM income", [(113,)])
     assert "income" in db.sql("DROP MATERIALIZED TABLE shops")
@@ -176,10 +198,218 @@ def test_last_good_rows_stay_readable_and_are_marked_stale(db: Client) -> None:
     db.sql(f"CREATE {definition}")
     db.add("paid", [{"shop": "c", "cents": 1000}])
     db.becomes("SELECT cents FROM income", [(1113,)])
-    assert "income" in db.sql("ALTER MATERIALIZED TABLE shops AS SELECT shop, COUNT(*) AS n FROM paid GROUP BY shop")
-    db.await_state("income", "STALE")
-    assert db.sql("SELECT cents FROM income") == [(1113,)]
     db.sql("DROP TABLE paid CASCADE")
+
+
+def test_edited_view_is_deployed_and_never_meets_the_old_state(db: Client) -> None:
+    db.source("bills", "status STRING, n INT", [{"status": "paid", "n": 10}, {"status": "new", "n": 5}, {"status": "void", "n": 1}])
+    view = "CREATE OR REPLACE VIEW good AS SELECT * FROM bills WHERE {}"
+    table = "CREATE OR ALTER MATERIALIZED TABLE billed AS SELECT SUM(n) AS n FROM good"
+    db.sql(view.format("status <> 'void'"))
+    db.sql(table)
+    db.becomes("SELECT n FROM billed", [(15,)])
+
+    [job] = db.jobs("billed")
+    db.sql(table)
+    db.sql(table.replace("FROM good", "FROM good AS aliased"))
+    assert db.jobs("billed") == [job]
+
+    assert "is backfilled" in db.command("upgrade", job, "--dry-run", "-e", f"""{view.format("status = 'paid'")}; {table}""")
+    assert (db.jobs("billed"), db.sql("SELECT n FROM billed")) == ([job], [(15,)])
+    db.sql(view.format("status = 'paid'"))
+    db.sql(table)
+    db.becomes("SELECT n FROM billed", [(10,)])
+
+    db.sql(view.format("status <> 'paid'"))
+    db.sql("ALTER MATERIALIZED TABLE billed RESUME")
+    db.add("bills", [{"status": "new", "n": 100}])
+    db.becomes("SELECT n FROM billed", [(106,)])
+    db.sql("DROP TABLE bills CASCADE")
+
+
+@pytest.mark.nightly
+def test_resume_derives_the_key_of_an_edited_view(db: Client) -> None:
+    db.source("votes", "a INT, b INT", [{"a": 1, "b": 1}, {"a": 1, "b": 2}, {"a": 1, "b": 2}])
+    view = "CREATE OR REPLACE VIEW tally AS SELECT a, COUNT(*) AS n FROM votes GROUP BY {}"
+    db.sql(view.format("a"))
+    db.sql("CREATE MATERIALIZED TABLE tallied AS SELECT * FROM tally")
+    db.becomes("SELECT * FROM tallied", [(1, 3)])
+    db.sql(view.format("a, b"))
+    db.sql("ALTER MATERIALIZED TABLE tallied RESUME")
+    db.becomes("SELECT * FROM tallied ORDER BY n", [(1, 1), (1, 2)])
+    db.sql("DROP TABLE votes CASCADE")
+
+
+def test_irreproducible_table_changes_only_with_consent(db: Client) -> None:
+    db.source("prices", "id INT NOT NULL, price INT", [{"id": 1, "price": 10}])
+    db.source("buys", "n INT, id INT, t AS PROCTIME()", [{"n": 1, "id": 1}])
+    priced = "MATERIALIZED TABLE priced (PRIMARY KEY (id) NOT ENFORCED) AS SELECT id, MAX(price) * {} AS price FROM prices GROUP BY id"
+    bought = "ALTER MATERIALIZED TABLE bought AS SELECT n, price + {} AS price FROM buys b JOIN priced FOR SYSTEM_TIME AS OF b.t AS p ON p.id = b.id"
+    rows = "SELECT n, CAST(price AS INT) FROM bought ORDER BY n"
+    db.sql(f"CREATE {priced.format(1)}")
+    db.becomes("SELECT price FROM priced", [(10,)])
+    db.sql(f"CREATE OR {bought.format(1)}")
+    db.becomes(rows, [(1, 11)])
+
+    assert "keeps its state" in db.sql(f"CREATE OR ALTER {priced.format(2)}")
+    db.becomes("SELECT price FROM priced", [(20,)])
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="lookup join.*state-recovery.reread"):
+        db.sql(bought.format(2))
+    with db.consent("from-now"):
+        db.sql(bought.format(2))
+    db.add("buys", [{"n": 2, "id": 1}])
+    db.becomes(rows, [(1, 11), (2, 22)])
+
+    with pytest.raises(psycopg.errors.DependentObjectsStillExist, match="bought.*state-recovery.reread"):
+        db.sql(f"CREATE OR ALTER {priced.format('CAST(2 AS BIGINT)')}")
+    assert (db.sql(rows), db.status("bought")["refreshing"], db.status("priced")["refreshing"]) == ([(1, 11), (2, 22)], None, None)
+
+    with db.consent("reread"):
+        db.sql(f"CREATE OR ALTER {priced.format('CAST(3 AS BIGINT)')}")
+    db.becomes(rows, [(1, 32), (2, 32)])
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+        db.sql(bought.format(4))
+    db.sql("DROP TABLE buys, prices CASCADE")
+
+
+class Diamond:
+    """`sales`, two tables that read it, and one that joins these."""
+
+    TABLES = ("sales", "revenue", "listed", "share")
+
+    def __init__(self, db: Client, options: str = "") -> None:
+        self.db = db
+        rows = [{"country": "NO", "channel": channel, "n": 1} for channel in ["shop"] * 30 + ["web"] * 10]
+        db.source("orders", "country STRING, channel STRING, n INT", rows, options)
+        self.group_by("country")
+        db.sql("CREATE MATERIALIZED TABLE revenue AS SELECT SUM(total) AS total FROM sales")
+        db.sql("CREATE MATERIALIZED TABLE listed AS SELECT country, total FROM sales")
+        db.sql("CREATE MATERIALIZED TABLE share AS SELECT 100 * l.total / r.total AS percent FROM listed l, revenue r")
+        self.has_shares(100)
+
+    def group_by(self, key: str, total: str = "SUM(n)") -> Any:
+        return self.db.sql(f"CREATE OR ALTER MATERIALIZED TABLE sales AS SELECT {key}, {total} AS total FROM orders GROUP BY {key}")
+
+    def has_shares(self, *percents: int) -> None:
+        self.db.becomes("SELECT percent FROM share ORDER BY 1", [(percent,) for percent in percents])
+
+    def jobs(self) -> list[str]:
+        return self.db.jobs(*self.TABLES)
+
+
+@pytest.fixture
+def diamond(db: Client, request: pytest.FixtureRequest) -> Iterator[Diamond]:
+    """With the parameter `slow`, a backfill takes longer than a statement waits for it."""
+    yield Diamond(db, ", 'source.max-rows-per-second' = '2'" if getattr(request, "param", "") == "slow" else "")
+    db.sql("DROP TABLE orders CASCADE")
+    shutil.rmtree(f"{db.host.directory}/orders")
+
+
+def test_dependents_switch_together_with_their_input(db: Client, diamond: Diamond) -> None:
+    old_jobs = diamond.jobs()
+    with pytest.raises(psycopg.errors.DependentObjectsStillExist, match="listed.*does not fit"):
+        diamond.group_by("channel")
+    assert diamond.jobs() == old_jobs
+
+    diamond.group_by("country, channel")
+    until("the switch", lambda: db.status("sales")["jobid"] != old_jobs[0])
+    assert not {db.status(table)["jobid"] for table in diamond.TABLES} & set(old_jobs)
+    db.add("orders", [{"country": "NO", "channel": "web", "n": 10}])
+    diamond.has_shares(40, 60)
+
+
+@pytest.mark.nightly
+def test_no_table_switches_if_a_dependent_fails(db: Client, diamond: Diamond) -> None:
+    db.sql("CREATE MATERIALIZED TABLE inverse AS SELECT CAST(CASE WHEN total = 10 THEN country ELSE '1' END AS INT) AS n FROM sales")
+    db.becomes("SELECT n FROM inverse", [(1,)])
+    old_jobs = diamond.jobs()
+    diamond.group_by("country, channel")
+    db.await_state("sales", "STALE")
+    assert "inverse" in db.status("sales")["stale"]
+    assert diamond.jobs() == old_jobs
+    db.add("orders", [{"country": "SE", "channel": "web", "n": 120}])
+    diamond.has_shares(25, 75)
+
+
+@pytest.mark.nightly
+def test_suspended_dependent_is_backfilled_when_it_resumes(db: Client, diamond: Diamond) -> None:
+    db.sql("ALTER MATERIALIZED TABLE listed SUSPEND")
+    diamond.group_by("country, channel")
+    db.becomes("SELECT count(*) FROM sales", [(2,)])
+    assert (db.sql("SELECT total FROM listed"), db.status("listed")["state"]) == ([(40,)], "SUSPENDED")
+    db.sql("ALTER MATERIALIZED TABLE listed RESUME")
+    diamond.has_shares(25, 75)
+
+
+@pytest.mark.nightly
+def test_tables_wait_for_a_dependent_that_lacks_slots(db: Client, diamond: Diamond) -> None:
+    assert "parallelism 4" in db.command("rescale", db.status("listed")["jobid"], "-p", "4")
+    diamond.group_by("country, channel")
+    for table in "listed", "share":
+        job = db.status(table)["jobid"]
+        until("the backfill waits", lambda job=job: "waits for free slots" in db.command("info", job))
+        assert db.sql("SELECT count(*) FROM sales") == [(1,)]
+        db.command("upgrade", job, "--confirm", "-d")
+    diamond.has_shares(25, 75)
+
+
+@pytest.mark.nightly
+def test_job_that_cannot_read_the_new_table_is_named(db: Client, diamond: Diamond) -> None:
+    db.sql("CREATE TABLE void (total INT) WITH ('connector' = 'blackhole')")
+    insert = "INSERT INTO void SELECT total FROM sales"
+    job = re.findall(r"JobID (\w+)", db.command("run", "-d", "-e", insert))[0]
+    diamond.group_by("country", "SUM(2 * n)")
+    db.becomes("SELECT total FROM revenue", [(80,)])
+    with pytest.raises(psycopg.errors.DependentObjectsStillExist, match=job):
+        diamond.group_by("country, channel")
+
+    db.command("cancel", job)
+    diamond.group_by("country, channel")
+    diamond.has_shares(25, 75)
+    resumed = db.command("upgrade", job, "-e", insert, "--allow-non-restored-state")
+    db.command("cancel", re.findall(r"JobID (\w+)", resumed)[0])
+    assert "error" not in resumed
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("diamond", ["slow"], indirect=True)
+def test_statements_during_a_backfill_extend_restart_or_revert_it(db: Client, diamond: Diamond) -> None:
+    old_jobs = diamond.jobs()
+    listed = "CREATE OR ALTER MATERIALIZED TABLE listed AS SELECT country, total FROM sales"
+    diamond.group_by("country, channel")
+    db.sql(listed + " WHERE channel = 'web'")
+    assert "is cancelled" in diamond.group_by("country")
+    assert diamond.jobs() == old_jobs
+
+    diamond.group_by("country, channel", "SUM(2 * n)")
+    db.sql(listed + " WHERE channel = 'web'")
+    diamond.group_by("country, channel")
+    pending = [db.status(table)["refreshing"] for table in diamond.TABLES]
+    diamond.group_by("country, channel")
+    db.sql(listed + " WHERE channel = 'web'")
+    assert diamond.jobs() == pending
+    diamond.has_shares(25)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("diamond", ["slow"], indirect=True)
+@pytest.mark.parametrize("victim", ["jm0", "tm0"])
+def test_backfill_of_dependents_survives_a_kill(db: Client, diamond: Diamond, victim: str) -> None:
+    diamond.group_by("country, channel")
+    db.host.kill(victim)
+    db.host.start(victim)
+    if victim == "jm0":
+        db.reconnect()
+    seen: set[tuple[int, int]] = set()
+
+    def has_switched() -> bool:
+        with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
+            seen.update(db.sql("SELECT (SELECT count(*) FROM sales), (SELECT sum(total) FROM listed)"))
+        return (2, 40) in seen
+
+    until("the switch", has_switched, 180)
+    assert seen <= {(1, 40), (2, 40)}
+    diamond.has_shares(25, 75)
 
 
 def test_refresh_fills_in_the_background_and_then_swaps(db: Client) -> None:

@@ -52,7 +52,7 @@ pub enum Error {
         /// The table's name, qualified with its database.
         table: String,
         /// The cause and the remedy.
-        reason: String,
+        reason: CodedError,
     },
     /// The catalog has not been loaded from ZooKeeper.
     #[error("the catalog is not loaded yet: ZooKeeper has not responded; try again")]
@@ -146,7 +146,9 @@ impl Error {
 impl From<Error> for CodedError {
     fn from(mut error: Error) -> Self {
         let state = match &mut error {
-            Error::InvalidJob { reason, .. } | Error::InvalidObject { reason, .. } => reason.state.take(),
+            Error::InvalidJob { reason, .. }
+            | Error::InvalidObject { reason, .. }
+            | Error::Table { reason, .. } => reason.state.take(),
             _ => None,
         };
         Self { message: error.to_string(), state }

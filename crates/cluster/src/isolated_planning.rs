@@ -26,7 +26,7 @@ use streamkeeper_diagnostics::CodedError;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;
-use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
+use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot, TableDraft};
 use crate::sealed;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
@@ -175,6 +175,19 @@ impl Planner for IsolatedPlanner {
 
     fn declare_copy(&self, name: &str, copy: &CopyDefinition, connection: &Connection) -> String {
         self.planner.declare_copy(name, copy, connection)
+    }
+
+    fn adapt_to_inputs(&self, draft: TableDraft, inputs: &[String]) -> Result<TableDraft, PlanError> {
+        let draft = TableDraft { spec: sealed::open_job(&draft.spec)?, ..draft };
+        let inputs = inputs.to_vec();
+        let adapted = self.run(move |planner| planner.adapt_to_inputs(draft, &inputs))??;
+        Ok(TableDraft { spec: sealed::seal_job(adapted.spec), ..adapted })
+    }
+
+    fn can_read(&self, spec: &JobSpec, inputs: &[String]) -> Result<bool, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        let inputs = inputs.to_vec();
+        self.run(move |planner| planner.can_read(&spec, &inputs))?
     }
 
     fn differ_only_in_query(&self, old: &str, new: &str) -> bool {

@@ -60,7 +60,7 @@ pub use jobmanager::{
 pub use plan_version::{known_sinks, plan_record};
 pub(crate) use planner::PLAN_VERSION;
 pub use planner::{JobPlan, PlanError, Planner};
-pub use planner::{ReplicationSlot, SHADOW_SUFFIX};
+pub use planner::{ReplicationSlot, SHADOW_SUFFIX, TableDraft};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::Heartbeat;
 pub use rpc::reencode_frame;

@@ -65,6 +65,15 @@ impl std::fmt::Display for ReplicationSlot {
     }
 }
 
+/// A materialized table's job, and the statement of its catalog object.
+#[derive(Debug, Clone)]
+pub struct TableDraft {
+    /// The job's spec.
+    pub spec: JobSpec,
+    /// The `CREATE MATERIALIZED TABLE` statement.
+    pub definition: String,
+}
+
 /// Why a job cannot be planned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
@@ -198,6 +207,23 @@ pub trait Planner: Send + Sync {
     /// The materialized tables that a job reads.
     fn input_tables(&self, _spec: &JobSpec) -> Vec<TableName> {
         Vec::new()
+    }
+
+    /// Adapts a materialized table to these definitions of the materialized tables that it reads. If they differ
+    /// from its job's, its columns and key are derived again.
+    ///
+    /// # Errors
+    /// When its query does not fit them.
+    fn adapt_to_inputs(&self, draft: TableDraft, _inputs: &[String]) -> Result<TableDraft, PlanError> {
+        Ok(draft)
+    }
+
+    /// Whether a job can keep running if the materialized tables that it reads get these definitions.
+    ///
+    /// # Errors
+    /// When the job cannot be planned.
+    fn can_read(&self, _spec: &JobSpec, _inputs: &[String]) -> Result<bool, PlanError> {
+        Ok(true)
     }
 
     /// Whether two statements that define a materialized table are equal except for their queries.

@@ -21,8 +21,14 @@ impl Shape {
 
     /// Whether a reader that was planned for `columns` of the `old` shape can read a table of this shape. The
     /// key must be the same, and those columns must still exist with the same types. A table that had no key
-    /// must retain all its columns instead.
+    /// must retain all its columns instead. No column that is read may become nullable.
     pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
+        let becomes_nullable =
+            |at: &usize| !old.columns[*at].data_type.nullable && !self.columns.contains(&old.columns[*at]);
+        if columns.iter().any(becomes_nullable) {
+            return false;
+        }
+
         let wanted = old.wanted(columns);
         let available = self.wanted(&Vec::from_iter(0..self.columns.len()));
         if old.key.is_empty() {

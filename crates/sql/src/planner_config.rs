@@ -85,6 +85,8 @@ pub(crate) struct PlannerConfig {
 pub(crate) struct RefreshJobSources {
     pub(crate) slot_suffix: Option<String>,
     pub(crate) reader_role: Option<ReaderRole>,
+    /// The ids of the replacement jobs that the job reads instead of their tables.
+    pub(crate) input_jobs: Arc<[String]>,
     /// Collects the options of each planned source.
     pub(crate) planned: Arc<std::sync::Mutex<BTreeSet<BTreeMap<String, String>>>>,
 }

@@ -66,6 +66,7 @@ mod slot_releases;
 mod standby;
 mod table_notices;
 mod table_sources;
+mod table_starts;
 mod table_status;
 mod table_supervisor;
 mod table_swap;

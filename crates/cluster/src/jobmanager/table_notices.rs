@@ -87,7 +87,7 @@ impl JobManagerHandle {
         if details.jobs().all(|referenced| referenced != job) {
             return Ok(StartState::Failed(match details.stale {
                 Some(stale) => format!("is stale: {}", stale.reason),
-                None => "has been changed by another statement".to_owned(),
+                None => "has been changed by another statement, or the backfill of a table that switches with it has ended".to_owned(),
             }));
         }
         let view = self.job(job)?;

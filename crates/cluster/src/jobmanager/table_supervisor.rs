@@ -16,14 +16,14 @@ use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_coordination::catalog::{Catalog, CatalogObject};
+use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::{Job, JobsView};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use self::steps::{Step, frozen_details, next_step, replaced_jobs, table_change};
 pub(super) use self::steps::{TableEntry, describe_ending};
-use super::handle::JobManagerHandle;
+use super::handle::{JobManagerHandle, Sinks};
 use super::tables::NextRefreshJob;
 use crate::tables::{RefreshAction, RefreshRequest, TableDetails};
 
@@ -95,22 +95,35 @@ impl JobManagerHandle {
             Step::StartBackfill => self.start_table_backfill(table),
             Step::RecordInputs(spec) => {
                 let inputs = Some(self.input_tables(spec));
-                self.update_table(table, table.object, &TableDetails { inputs, ..table.details.clone() })
+                self.update_table(table, &TableDetails { inputs, ..table.details.clone() })
             }
         }
     }
 
-    /// Writes a table's definition and details, and cancels the jobs that it no longer references.
-    pub(super) fn update_table(
+    fn update_table(&self, table: &TableEntry<'_>, details: &TableDetails) -> Result<()> {
+        self.update_tables(&[table_change(table, table.object, details)], std::slice::from_ref(table), ())
+    }
+
+    /// Writes the `changes` of `tables` atomically, and cancels the jobs that these no longer reference. `guard` is
+    /// dropped after the write.
+    pub(super) fn update_tables<Guard>(
         &self,
-        table: &TableEntry<'_>,
-        definition: &CatalogObject,
-        details: &TableDetails,
+        changes: &[Change],
+        tables: &[TableEntry<'_>],
+        guard: Guard,
     ) -> Result<()> {
-        table.details.jobs().try_for_each(|job| self.schedule_table_releases(&table.name, job))?;
-        let written = self.write_catalog(&[table_change(table, definition, details)]);
+        for table in tables {
+            table.details.jobs().try_for_each(|job| self.schedule_table_releases(&table.name, job))?;
+        }
+        let written = self.write_catalog(changes);
+        drop(guard);
         streamkeeper_dataflow::base::fault::point("table-updated");
-        table.details.jobs().chain(details.jobs()).for_each(|job| self.retire(&table.name, job));
+
+        for (table, change) in tables.iter().zip(changes) {
+            let Change::Object { content: Some(content), .. } = change else { continue };
+            let details = TableDetails::from_object(content).unwrap_or_default();
+            table.details.jobs().chain(details.jobs()).for_each(|job| self.retire(&table.name, job));
+        }
         written
     }
 
@@ -125,7 +138,7 @@ impl JobManagerHandle {
         let next = self.apply_refresh(&table.name, table.details.jobs().next(), Some(failed), &request)?;
         let NextRefreshJob::New(spec) = next else { return Ok(()) };
         let job = JobId::random();
-        self.submit(job, *spec)?;
-        self.update_table(table, table.object, &frozen_details(&table.details, job, failed))
+        self.submit_job(job, *spec, Sinks::Decided)?;
+        self.update_table(table, &frozen_details(&table.details, job, failed))
     }
 }

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::CodedError;
 
 use super::handle::JobManagerHandle;
+use super::table_starts::TableStart;
 use super::tables::{NextRefreshJob, TableSwap};
 use crate::tables::plain::{self, InheritedRows, NewRows};
 use crate::tables::{RefreshAction, RefreshRequest, is_materialized, job_of};
@@ -125,6 +126,12 @@ impl JobManagerHandle {
     fn take_dependent_refreshes(&self, changes: &mut [Change]) -> Result<Vec<Change>> {
         let changed: BTreeSet<TableName> =
             changes.iter().filter_map(changed_table).map(|(table, _)| table).collect();
+        let tables = changes.iter().filter_map(changed_table);
+        let plain_tables = tables.filter(|(_, content)| content.is_some_and(plain::is_plain));
+        let changed_plain = BTreeSet::from_iter(plain_tables.map(|(table, _)| table));
+        // A refusal must precede the commit point.
+        let starts = self.decide_table_starts(&mut changes.to_vec())?.tables;
+
         let mut refreshes = Vec::new();
         for change in changes {
             let Change::Object { database, object, content: Some(content), version } = change else {
@@ -133,7 +140,15 @@ impl JobManagerHandle {
             if !is_materialized(content) {
                 continue;
             }
-            let Some(request) = RefreshRequest::of(content) else { continue };
+            let Some(mut request) = RefreshRequest::of(content) else { continue };
+
+            let table = TableName { database: database.clone(), name: object.clone() };
+            if request.wish == RefreshAction::Alter
+                && matches!(starts.get(&table), Some((TableStart::Rebuild { .. }, _)))
+                && self.input_tables(&request.spec).iter().any(|input| changed_plain.contains(input))
+            {
+                request.wish = RefreshAction::Create;
+            }
 
             let starts_job = matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh);
             let reads_changed_table =
@@ -142,7 +157,6 @@ impl JobManagerHandle {
                 continue;
             }
 
-            let table = TableName { database: database.clone(), name: object.clone() };
             RefreshRequest::detach(content);
             let mut started = content.clone();
             self.with_current_settings(&table, request)?.attach(&mut started);

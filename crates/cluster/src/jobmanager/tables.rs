@@ -1,5 +1,6 @@
 //! Applies catalog changes, and starts and stops the refresh jobs of the affected materialized tables.
 //!
+//! [`super::table_starts`] decides on each table.
 //! The new job is submitted first, then the catalog is updated to reference it, and then the previous job is
 //! cancelled. A job that recomputes a readable table is referenced as its replacement instead, and
 //! takes over through a `backfill`. If a JobManager dies in between, it leaves an unreferenced job,
@@ -23,12 +24,12 @@ use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
 use super::documents::{current_spec, retained_spec};
-use super::handle::JobManagerHandle;
+use super::handle::{JobManagerHandle, Sinks};
+use super::table_starts::{TableStart, TableStarts};
 use crate::plan_version::CONFIG_KEY;
 use crate::planner::Planner;
 use crate::sealed;
@@ -53,8 +54,6 @@ const ORPHAN_GRACE_MS: i64 = 120_000;
 struct AffectedJobs {
     previous: Vec<(TableName, JobId)>,
     started: Vec<(TableName, JobId)>,
-    /// The tables that the requested jobs read.
-    inputs: Vec<TableName>,
 }
 
 /// The part of a catalog change that [replaces plain tables](super::table_swap).
@@ -66,15 +65,8 @@ pub(super) struct TableSwap<'a> {
     pub(super) confirm: &'a dyn Fn() -> Result<()>,
 }
 
-/// The spec that a change requests for its table's job.
-fn requested_spec(change: &Change) -> Option<JobSpec> {
-    let Change::Object { content: Some(content), .. } = change else { return None };
-    // Ignore an invalid request here, because applying the change rejects it.
-    take_refresh_request(&mut content.clone()).ok()?.map(|request| request.spec)
-}
-
-fn table_error(table: &TableName, reason: impl ToString) -> Error {
-    Error::Table { table: table.to_string(), reason: reason.to_string() }
+pub(super) fn table_error(table: &TableName, reason: impl ToString) -> Error {
+    Error::Table { table: table.to_string(), reason: reason.to_string().into() }
 }
 
 impl JobManagerHandle {
@@ -107,12 +99,12 @@ impl JobManagerHandle {
         let mut changes = changes.to_vec();
         let mut jobs = AffectedJobs::default();
         sealed::seal_changes(&mut changes);
-        jobs.inputs =
-            changes.iter().filter_map(requested_spec).flat_map(|spec| self.input_tables(&spec)).collect();
 
         let statement_guard = self.statement_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let begun =
-            changes.iter_mut().try_for_each(|change| self.begin_change(change, swap.is_some(), &mut jobs));
+        let mut starts = self.decide_table_starts(&mut changes)?;
+        let begun = changes
+            .iter_mut()
+            .try_for_each(|change| self.begin_change(change, swap.is_some(), &mut starts, &mut jobs));
         for change in &mut changes {
             if let Change::Object { database, object, content: Some(content), .. } = change
                 && let Some(swap) = &swap
@@ -139,7 +131,13 @@ impl JobManagerHandle {
             self.retire(table, *job);
         }
         written?;
-        Ok(self.await_jobs(&jobs.started, &jobs.previous))
+        starts.notices.extend(self.await_jobs(&jobs.started, &jobs.previous));
+        Ok(starts.notices)
+    }
+
+    /// Decides on the materialized tables of a catalog change, but changes nothing. Returns the notices.
+    pub(crate) fn preview_catalog_change(&self, changes: &[Change]) -> Result<Vec<String>> {
+        Ok(self.decide_table_starts(&mut changes.to_vec())?.notices)
     }
 
     /// Moves a change past the leader's writes that have left the table's definition and jobs as they were.
@@ -176,7 +174,13 @@ impl JobManagerHandle {
 
     /// Executes the refresh request in a catalog change, and stores the result in the change. Without a request, only
     /// a swap may replace the definition of a table with rows.
-    fn begin_change(&self, change: &mut Change, is_swap: bool, jobs: &mut AffectedJobs) -> Result<()> {
+    fn begin_change(
+        &self,
+        change: &mut Change,
+        is_swap: bool,
+        starts: &mut TableStarts,
+        jobs: &mut AffectedJobs,
+    ) -> Result<()> {
         let Change::Object { database, object, content, version } = change else { return Ok(()) };
         let table = TableName { database: database.clone(), name: object.clone() };
         let request = content
@@ -215,10 +219,18 @@ impl JobManagerHandle {
         };
 
         // The leader's own reaction to a failed job does not conflict with the statement that repairs the table.
-        if maintained_since.is_some() && (maintained_since..existing_version).contains(version) {
+        let is_maintained =
+            maintained_since.is_some() && (maintained_since..existing_version).contains(version);
+        // Nor does a takeover that has put the statement's own definition into effect.
+        let is_in_effect = request.wish == RefreshAction::Alter
+            && existing.as_ref().is_some_and(|existing| existing.statement == content.statement);
+        if is_maintained || is_in_effect {
             *version = existing_version;
         }
-        if existing_version != *version {
+        let decided = starts.tables.remove(&table);
+        let has_other_jobs =
+            !has_plain_rows && decided.as_ref().is_some_and(|(_, jobs)| !old.jobs().eq(jobs.iter().copied()));
+        if existing_version != *version || has_other_jobs {
             return Err(table_error(
                 &table,
                 "it was modified concurrently; check its definition, and try again",
@@ -245,50 +257,82 @@ impl JobManagerHandle {
 
         let (existing, mut old) =
             if has_plain_rows { (None, TableDetails::default()) } else { (existing, old) };
-        let documents = old.jobs().next().map(|job| self.read_job_documents(job)).transpose()?.flatten();
-        let (job, inputs) =
-            match self.apply_refresh(&table, old.jobs().next(), documents.as_ref(), &request)? {
-                // Record the inputs now. Otherwise the supervisor would add them, and conflict with the client's
-                // next statement.
-                NextRefreshJob::Existing(job) => {
-                    (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec)))
-                }
-                NextRefreshJob::New(spec) => {
-                    let job = JobId::random();
-                    let inputs = self.input_tables(&spec);
-                    jobs.started.push((table.clone(), job));
-                    self.submit(job, *spec).map_err(|error| with_refresh_advice(error, &request))?;
-                    (job, Some(inputs))
-                }
-            };
-        // If the same change starts a job that reads this table, that job expects the new definition, so the
-        // old job cannot keep serving the table.
-        let can_serve = documents.as_ref().is_some_and(has_rows) && !jobs.inputs.contains(&table);
-        let job = job.to_string();
         // A pending refresh has a copy of the definition, with which its takeover would revert this change.
         if let Some(next) = &mut old.next
             && existing.as_ref().is_some_and(|existing| existing.statement == next.definition.statement)
         {
             next.definition = content.clone();
         }
-        *content = match (request.wish, existing) {
-            (RefreshAction::Create | RefreshAction::Refresh, Some(existing)) if can_serve => {
+
+        let is_refresh = request.wish == RefreshAction::Refresh;
+        let start =
+            decided.map_or(TableStart::Continue { request, keeps_replacement: true }, |(start, _)| start);
+        let (job, spec, awaited_jobs) = match start {
+            TableStart::Rebuild { job, spec, awaited_jobs } => (job, spec, awaited_jobs),
+            TableStart::Continue { request, keeps_replacement } => {
+                if !keeps_replacement {
+                    old.next = None;
+                    old.stale.take_if(|stale| stale.frozen_ms.is_none());
+                }
+                *content = self.continue_table(&table, old, &request, jobs)?.attach(content.clone());
+                return Ok(());
+            }
+        };
+
+        let inputs = self.input_tables(&spec);
+        jobs.started.push((table.clone(), job));
+        self.submit(job, spec)?;
+
+        let job = job.to_string();
+        *content = match existing.zip(awaited_jobs) {
+            Some((existing, input_jobs)) => {
                 let next =
-                    Replacement { job, inputs: inputs.unwrap_or_default(), definition: content.clone() };
+                    Replacement { job, inputs, definition: content.clone(), input_jobs, filled_ms: None };
                 let stale = old.stale.filter(|stale| stale.frozen_ms.is_some());
                 // A refresh edits the query only to follow its inputs. Later statements must see their new names.
-                let follows_inputs = request.wish == RefreshAction::Refresh
-                    && self.planner.differ_only_in_query(&existing.statement, &content.statement);
+                let follows_inputs =
+                    is_refresh && self.planner.differ_only_in_query(&existing.statement, &content.statement);
                 let in_effect = if follows_inputs { content.clone() } else { existing };
                 TableDetails { next: Some(next), stale, ..old }.attach(in_effect)
             }
-            (RefreshAction::Keep, _) => TableDetails { inputs, ..old }.attach(content.clone()),
-            (action, _) => {
-                let next = if action == RefreshAction::Resume { old.next } else { None };
-                TableDetails { job, inputs, next, ..TableDetails::default() }.attach(content.clone())
+            None => {
+                TableDetails { job, inputs: Some(inputs), ..TableDetails::default() }.attach(content.clone())
             }
         };
         Ok(())
+    }
+
+    /// Applies a request that keeps the table's state, and returns the table's new details.
+    fn continue_table(
+        &self,
+        table: &TableName,
+        old: TableDetails,
+        request: &RefreshRequest,
+        jobs: &mut AffectedJobs,
+    ) -> Result<TableDetails> {
+        let serving = old.jobs().next();
+        let documents = serving.map(|job| self.read_job_documents(job)).transpose()?.flatten();
+        let (job, inputs) = match self.apply_refresh(table, serving, documents.as_ref(), request)? {
+            // Record the inputs now. Otherwise the supervisor would add them, and conflict with the client's next
+            // statement.
+            NextRefreshJob::Existing(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
+            NextRefreshJob::New(spec) => {
+                let job = JobId::random();
+                let inputs = self.input_tables(&spec);
+                jobs.started.push((table.clone(), job));
+                let restores_savepoint = request.settings.contains_key(RECOVERY_PATH);
+                self.submit_job(
+                    job,
+                    *spec,
+                    if restores_savepoint { Sinks::Undecided } else { Sinks::Decided },
+                )?;
+                (job, Some(inputs))
+            }
+        };
+        Ok(match request.wish {
+            RefreshAction::Keep => TableDetails { inputs, ..old },
+            _ => TableDetails { job: job.to_string(), inputs, next: old.next, ..TableDetails::default() },
+        })
     }
 
     /// Reads a catalog object and its version from ZooKeeper, unless the cache has the `expected` version.
@@ -325,8 +369,7 @@ impl JobManagerHandle {
             }
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(old_documents)) if is_running(old_documents) => {
-                self.suspend_or_resume(table, old, old_documents, request)
-                    .map_err(|error| with_refresh_advice(error, request))?;
+                self.suspend_or_resume(table, old, old_documents, request)?;
                 Ok(NextRefreshJob::Existing(old))
             }
             (_, Some(old), Some(old_documents)) => {
@@ -400,7 +443,7 @@ impl JobManagerHandle {
         }
     }
 
-    fn requested_job_spec(
+    pub(super) fn requested_job_spec(
         &self,
         table: &TableName,
         documents: Option<&Job>,
@@ -531,31 +574,13 @@ pub(super) enum NextRefreshJob {
     New(Box<JobSpec>),
 }
 
-/// Recommends REFRESH if a RESUME that sets the dead-letter table is rejected.
-///
-/// The setting changes the plan of PostgreSQL subqueries. The general advice, to drop the state, would leave
-/// wrong rows in the table.
-fn with_refresh_advice(mut error: Error, request: &RefreshRequest) -> Error {
-    if request.wish == RefreshAction::Resume
-        && let Some(name) = request.settings.get(DEAD_LETTER_TABLE)
-        && let Error::InvalidJob { reason: CodedError { message: reason, .. }, .. }
-        | Error::Table { reason, .. } = &mut error
-    {
-        *reason = format!(
-            "{reason}. If the dead-letter table has changed the plan, recompute the table instead: \
-             SET '{DEAD_LETTER_TABLE}' = '{name}'; ALTER MATERIALIZED TABLE … REFRESH"
-        );
-    }
-    error
-}
-
 fn references(object: &CatalogObject, job: JobId) -> bool {
     TableDetails::from_object(object)
         .is_some_and(|details| details.jobs().any(|referenced| referenced == job))
 }
 
 /// Whether the job has rows to serve, now or after a restart.
-fn has_rows(job: &Job) -> bool {
+pub(super) fn has_rows(job: &Job) -> bool {
     let has_checkpoint = job.checkpoint.as_ref().is_some_and(|pointer| pointer.value.latest().is_some());
     let is_restored =
         job.spec.as_ref().is_some_and(|spec| spec.value.configuration.contains_key(RECOVERY_PATH));
@@ -580,7 +605,8 @@ fn next_spec(
     let mut spec = match old {
         Some(old) if request.spec.statements.is_empty() => old,
         Some(old) => {
-            let spec = crate::job_files::with_statements_of(old.clone(), &request.spec);
+            let mut spec = crate::job_files::with_statements_of(old.clone(), &request.spec);
+            spec.details.known_sinks.extend(request.spec.details.known_sinks.clone());
             if request.settings.contains_key(DEAD_LETTER_TABLE)
                 || !old.configuration.contains_key(DEAD_LETTER_TABLE)
             {
@@ -616,6 +642,7 @@ fn next_spec(
 
     if matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
+        spec.details.known_sinks.clear();
         crate::plan_version::clear_decisions(&mut spec);
         let requested = request.spec.configuration.get_key_value(CONFIG_KEY);
         spec.configuration.extend(requested.map(|(key, version)| (key.clone(), version.clone())));

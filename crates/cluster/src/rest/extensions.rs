@@ -121,6 +121,7 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "can_rerun": view.can_rerun,
         "problems": problems,
         "is_pipeline": api.handle.runs_pipeline(id)?,
+        "table": view.table,
         "tables": Vec::from_iter(source_tables(&view).iter().map(pipelines::table_json)),
         "last_failure": view.failures.entries.back().map(failure_json),
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
@@ -204,6 +205,8 @@ fn notice_json(notice: &NoticeView) -> Value {
 #[serde(deny_unknown_fields)]
 struct CatalogChanges {
     changes: Vec<Change>,
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// `GET /v1/streamkeeper/catalog`: the current tables and views.
@@ -226,10 +229,14 @@ pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
 
 /// `POST /v1/streamkeeper/catalog`: changes tables and views atomically.
 pub(super) fn change_catalog(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let CatalogChanges { changes } = serde_json::from_slice(&request.body)
+    let CatalogChanges { changes, dry_run } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a catalog change: {e}")))?;
-    changes.iter().for_each(|change| request.audit(catalog_object(change)));
-    let notices = api.handle.change_catalog_with_notices(&changes)?;
+    let notices = if dry_run {
+        api.handle.preview_catalog_change(&changes)?
+    } else {
+        changes.iter().for_each(|change| request.audit(catalog_object(change)));
+        api.handle.change_catalog_with_notices(&changes)?
+    };
     Ok(if notices.is_empty() { json!({}) } else { json!({ "notices": notices }) }.into())
 }
 

@@ -11,6 +11,7 @@ use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
+use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
 use streamkeeper_dataflow::snapshot::start::Choice;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
@@ -112,10 +113,15 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
 
-    let savepoint_directory = match job.state.is_terminal() {
+    let directory = match job.state.is_terminal() {
         // No savepoint is taken, so no directory is needed.
-        true => PathBuf::new(),
-        false => savepoints::target_directory(api, &job, savepoint_directory, "savepoint_directory")?,
+        true => Ok(PathBuf::new()),
+        false => savepoints::target_directory(api, &job, savepoint_directory, "savepoint_directory"),
+    };
+    // The backfill of a materialized table needs none either, which only the verdict shows.
+    let (savepoint_directory, directory_error) = match directory {
+        Err(error) if dry_run && job.table.is_some() => (PathBuf::new(), Some(error)),
+        directory => (directory?, None),
     };
     let upgrade =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
@@ -126,6 +132,11 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
     }
     let planned = api.handle.plan_upgrade(request.job()?, upgrade, choice)?;
     let upgrade = planned.request.clone();
+    let keeps_job =
+        planned.sinks.iter().all(|sink| matches!(sink.action, SinkAction::Keep | SinkAction::FromNow));
+    if let Some(error) = directory_error.filter(|_| keeps_job) {
+        return Err(error);
+    }
 
     let state = match api.handle.fit_planned(request.job()?, &planned) {
         // Ignore the error here: the upgrade below reports it, and changes nothing.

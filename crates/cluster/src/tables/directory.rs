@@ -26,7 +26,7 @@ use streamkeeper_zookeeper::{State, block_on};
 use super::reader_registry::{REGISTRY_NAME, ReaderRegistry};
 pub(crate) use super::remote::Credentials;
 use super::remote::{Peer, RemoteShard};
-use super::{is_materialized, job_of, plain, subscriptions};
+use super::{TableDetails, TableMarker, is_materialized, plain, subscriptions};
 use crate::jobmanager::documents::AssignmentDetails;
 
 /// How long a cached location is used.
@@ -72,7 +72,8 @@ struct CachedLocation {
 pub(crate) struct TableDirectory {
     cluster: Cluster,
     credentials: Credentials,
-    cache: Mutex<BTreeMap<TableName, CachedLocation>>,
+    /// The locations by table, and by the replacement jobs that the reader prefers.
+    cache: Mutex<BTreeMap<(TableName, Vec<String>), CachedLocation>>,
     peers: Mutex<BTreeMap<String, Weak<Peer>>>,
 }
 
@@ -86,7 +87,11 @@ impl TableDirectory {
     }
 
     /// Looks a table up in ZooKeeper. The outer error means that ZooKeeper is unavailable.
-    async fn look_up(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
+    async fn look_up(
+        &self,
+        table: &TableName,
+        replacements: &[String],
+    ) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
         let lookup =
             async {
@@ -98,7 +103,12 @@ impl TableDirectory {
                     CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
                 let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
                 let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
-                let id = match object.and_then(|object| job_of(&object.value)) {
+                let details = object.and_then(|object| TableDetails::from_object(&object.value));
+                let job = match self.preferred_job(table, details.unwrap_or_default(), replacements).await? {
+                    Ok(job) => job,
+                    Err(error) => return Ok(Err(error)),
+                };
+                let id = match job {
                     Some(id) => id,
                     None if is_plain => return Ok(Ok(ShardAssignment::default())),
                     None if is_materialized => {
@@ -130,6 +140,32 @@ Ok(Err(ShardError::Passing(cause.context(format_args!("its job {id} has ended, a
             .await
             .map_err(|_| "the ZooKeeper request timed out")?;
         result.map_err(|error| error.to_string())
+    }
+
+    /// The job that a reader reads: one of `replacements` if that computes the table, and otherwise the table's own.
+    async fn preferred_job(
+        &self,
+        table: &TableName,
+        details: TableDetails,
+        replacements: &[String],
+    ) -> Result<Result<Option<JobId>, ShardError>, streamkeeper_coordination::Error> {
+        let not_ready = || Ok(Err(ShardError::Passing("its backfill has yet to catch up".into())));
+        if let Some(next) = details.next.as_ref().filter(|next| replacements.contains(&next.job)) {
+            return if next.filled_ms.is_some() { Ok(Ok(next.job.parse().ok())) } else { not_ready() };
+        }
+
+        // A statement submits its jobs before the catalog names them.
+        for id in replacements.iter().filter(|_| !replacements.contains(&details.job)) {
+            let job = match JobStore::new(self.cluster.clone()).get(id).await {
+                Err(streamkeeper_coordination::Error::NoJob { .. }) => continue,
+                found => found?,
+            };
+            let marker = job.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
+            if job.result.is_none() && marker.is_some_and(|marker| marker.table == *table) {
+                return not_ready();
+            }
+        }
+        Ok(Ok(details.job.parse().ok()))
     }
 
     async fn look_up_subscription(
@@ -199,8 +235,18 @@ Ok(Err(ShardError::Passing(cause.context(format_args!("its job {id} has ended, a
 
 impl queryable::Directory for TableDirectory {
     fn find(&self, table: &TableName, is_suspect: bool) -> Result<Arc<TableLocation>, ShardError> {
+        self.find_preferring(table, &[], is_suspect)
+    }
+
+    fn find_preferring(
+        &self,
+        table: &TableName,
+        replacements: &[String],
+        is_suspect: bool,
+    ) -> Result<Arc<TableLocation>, ShardError> {
+        let key = (table.clone(), replacements.to_vec());
         let mut last_known = None;
-        if let Some(cached) = lock(&self.cache).get_mut(table) {
+        if let Some(cached) = lock(&self.cache).get_mut(&key) {
             let is_fresh =
                 cached.refreshed_at.elapsed() < if is_suspect { SUSPECT_CACHE_TTL } else { CACHE_TTL };
             if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
@@ -210,7 +256,7 @@ impl queryable::Directory for TableDirectory {
             (cached.refreshed_at, last_known) = (Instant::now(), Some(cached.location.clone()));
         }
 
-        let assignment = match block_on(self.look_up(table)) {
+        let assignment = match block_on(self.look_up(table, replacements)) {
             Ok(assignment) => assignment,
             Err(reason) => {
                 return last_known
@@ -218,7 +264,7 @@ impl queryable::Directory for TableDirectory {
             }
         };
         let mut entries = lock(&self.cache);
-        let cached = entries.remove(table);
+        let cached = entries.remove(&key);
         let assignment = assignment?;
         // Do not cache an empty assignment: a plain table's first write may come at any time, and every later
         // read must see it.
@@ -234,7 +280,7 @@ impl queryable::Directory for TableDirectory {
             });
 
         entries.insert(
-            table.clone(),
+            key,
             CachedLocation { assignment, location: location.clone(), refreshed_at: Instant::now() },
         );
         Ok(location)

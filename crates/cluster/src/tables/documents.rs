@@ -58,11 +58,13 @@ pub enum RefreshAction {
     Keep,
     /// Starts a new job without state, from the request's spec.
     Create,
+    /// Like `Create` if the request's spec has another plan than the current job, which otherwise continues.
+    Alter,
     /// Starts a new job without state, with the current job's configuration.
     Refresh,
     /// Stops reading input.
     Suspend,
-    /// Resumes reading input.
+    /// Resumes reading input, or rebuilds the table if its plan has changed.
     Resume,
 }
 
@@ -146,6 +148,12 @@ pub(crate) struct Replacement {
     pub(crate) job: String,
     pub(crate) inputs: Vec<TableName>,
     pub(crate) definition: CatalogObject,
+    /// The ids of the inputs' replacement jobs that the job reads. They [take over together](super::rebuilds).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) input_jobs: Vec<String>,
+    /// Since when the job may take over, and be read by its dependents, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) filled_ms: Option<i64>,
 }
 
 impl TableDetails {
@@ -165,6 +173,11 @@ impl TableDetails {
     /// Why the table itself is stale. A reason for which its rows are frozen takes precedence.
     pub(crate) fn staleness(&self) -> Option<&Staleness> {
         self.stale.iter().chain(&self.repair).min_by_key(|staleness| staleness.frozen_ms.is_none())
+    }
+
+    /// The tables that the replacement reads, or else the serving job.
+    pub(crate) fn latest_inputs(&self) -> &[TableName] {
+        self.next.as_ref().map(|next| &next.inputs).or(self.inputs.as_ref()).map_or(&[], Vec::as_slice)
     }
 
     /// The ids of the job that serves the rows and of its replacement job, if any.

@@ -4,6 +4,7 @@
 //! - `documents`: the references between table and job in ZooKeeper
 //! - `generation`: identifies a table's job across restores
 //! - `plain`: the job specs of plain tables, whose rows are written by DML statements
+//! - `rebuilds`: which tables are rebuilt together, and in which order
 //! - `staleness`: which tables are stale
 //! - `subscriptions`: what tables ask of shared readers; `reader_registry`: which reader serves them
 //! - `directory`: resolves a table's name to its shards
@@ -17,6 +18,7 @@ mod documents;
 pub mod generation;
 pub mod plain;
 pub(crate) mod reader_registry;
+pub(crate) mod rebuilds;
 mod remote;
 pub(crate) mod serve;
 mod staleness;

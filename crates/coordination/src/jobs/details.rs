@@ -130,6 +130,8 @@ pub struct JobDetails {
     pub subscriber: Option<String>,
     /// The subscriber id that must not reuse existing copies.
     pub rereading_subscriber: Option<String>,
+    /// The ids of the replacement jobs that a table's job reads, until they have taken over their tables.
+    pub input_jobs: Vec<String>,
     /// The id of the ended job that an upgrade has resumed as this one.
     pub resumes: Option<String>,
     /// The id of the job whose result this shadow job, or this refresh of a table, computes again.

@@ -287,6 +287,20 @@ pub trait Directory: Send + Sync {
     /// # Errors
     /// When the table cannot be located.
     fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError>;
+
+    /// Like [`Directory::find`], but locates the job that is rebuilding the table if its id is among
+    /// `replacements`. That job is unavailable until it has caught up with its input.
+    ///
+    /// # Errors
+    /// When the table cannot be located.
+    fn find_preferring(
+        &self,
+        table: &TableName,
+        _replacements: &[String],
+        is_doubted: bool,
+    ) -> Result<Arc<TableLocation>, ShardError> {
+        self.find(table, is_doubted)
+    }
 }
 
 static DIRECTORIES: Mutex<Vec<Weak<dyn Directory>>> = Mutex::new(Vec::new());

@@ -109,6 +109,7 @@ pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
 pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshRequest {
     let wish = match job.wish {
         session::TableJobAction::Create => RefreshAction::Create,
+        session::TableJobAction::Alter => RefreshAction::Alter,
         session::TableJobAction::Refresh => RefreshAction::Refresh,
         session::TableJobAction::Suspend => RefreshAction::Suspend,
         session::TableJobAction::Resume => RefreshAction::Resume,

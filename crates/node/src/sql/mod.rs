@@ -29,6 +29,7 @@ mod staged_catalog;
 mod staged_rows;
 mod statement_summary;
 pub mod statements;
+mod table_inputs;
 
 use serde_json::Value;
 use streamkeeper_dataflow::config::Config;

@@ -14,7 +14,7 @@ use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSum
 use streamkeeper_cluster::tables::subscriptions::{self, Connection, CopyDefinition, SubscriptionRequest};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
-    JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, known_sinks, plan_record,
+    JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, TableDraft, known_sinks, plan_record,
 };
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
@@ -48,7 +48,7 @@ use super::catalog_validation::ValidatedCatalog;
 use super::job_files::{LocalCopies, collect};
 use super::pipelines::MirrorController;
 use super::scripts::ScriptPlanner;
-use super::shared_readers;
+use super::{shared_readers, table_inputs};
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
 
@@ -150,6 +150,7 @@ impl SqlPlanner {
         if let Some(marker) = &table {
             session.set_refresh_job(&marker.table.name, generation::of(spec));
             session.allow_subscriptions(subscriptions::name_prefix(spec));
+            session.read_replacements(&spec.details.input_jobs);
             session.set_materializing(MaterializedTableMode::Planned);
         }
 
@@ -321,6 +322,20 @@ impl Planner for SqlPlanner {
 
     fn declare_copy(&self, name: &str, copy: &CopyDefinition, connection: &Connection) -> String {
         shared_readers::create_table(name, copy, connection)
+    }
+
+    fn adapt_to_inputs(&self, draft: TableDraft, inputs: &[String]) -> Result<TableDraft, PlanError> {
+        table_inputs::adapt(draft, inputs)
+    }
+
+    fn can_read(&self, spec: &JobSpec, inputs: &[String]) -> Result<bool, PlanError> {
+        let (session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        for definition in inputs {
+            if !session.can_read(&job, definition).map_err(table_inputs::plan_error)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn differ_only_in_query(&self, old: &str, new: &str) -> bool {

@@ -186,9 +186,14 @@ impl StagedCatalog {
             return self.check_available(name);
         }
 
-        match RefreshRequest::of(content).map(|request| request.wish) {
-            Some(RefreshAction::Keep) => pending.attach(content),
-            Some(RefreshAction::Create | RefreshAction::Refresh) => {}
+        let Some(request) = RefreshRequest::of(content) else { return self.check_available(name) };
+        match request.wish {
+            RefreshAction::Keep => pending.attach(content),
+            // The table is not the one that the cluster has under this name.
+            RefreshAction::Alter if pending.wish == RefreshAction::Create => {
+                RefreshRequest { wish: RefreshAction::Create, ..request }.attach(content)
+            }
+            RefreshAction::Create | RefreshAction::Alter | RefreshAction::Refresh => {}
             _ => return self.check_available(name),
         }
         Ok(())

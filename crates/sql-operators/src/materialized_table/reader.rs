@@ -49,6 +49,8 @@ pub struct Reader {
     has_key: bool,
     snapshot: Option<Arc<QuerySnapshot>>,
     is_plain: bool,
+    /// The ids of the replacement jobs to read instead of their tables' jobs.
+    replacements: Arc<[String]>,
     /// The session-local plain table to read, instead of a table in the cluster.
     local: Option<Arc<LocalTable>>,
     /// The changes of the reader's transaction, and the positions of the columns to emit. If it is set, the
@@ -83,6 +85,7 @@ impl Reader {
             has_key: !shape.key.is_empty(),
             snapshot: None,
             is_plain: false,
+            replacements: Arc::default(),
             local: None,
             uncommitted: None,
         }
@@ -92,6 +95,12 @@ impl Reader {
     #[must_use]
     pub fn of_plain_table(self, local: Option<Arc<LocalTable>>) -> Self {
         Self { is_plain: true, local, ..self }
+    }
+
+    /// Makes the reader read one of these jobs while that job is the table's replacement.
+    #[must_use]
+    pub fn preferring(self, replacements: Arc<[String]>) -> Self {
+        Self { replacements, ..self }
     }
 
     /// Makes scans and lookups see the changes of a transaction.
@@ -118,7 +127,7 @@ impl Reader {
             return Ok(table.location());
         }
 
-        let location = directory()?.find(&self.name, may_be_stale)?;
+        let location = directory()?.find_preferring(&self.name, &self.replacements, may_be_stale)?;
         if location.shards.is_empty() && !self.is_plain {
             return Err(ShardError::Gone(SqlState::UndefinedTable.error("it has been dropped")));
         }

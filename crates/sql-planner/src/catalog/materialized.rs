@@ -71,6 +71,11 @@ impl CatalogTable {
         if self.materialized.is_none() && !self.is_plain() {
             return None;
         }
+        self.declared_shape()
+    }
+
+    /// Like [`Self::shape`], but also for the declaration through which a job [reads](Self::for_readers) a table.
+    pub fn declared_shape(&self) -> Option<Shape> {
         let persisted = self.columns.iter().filter(|column| column.is_persisted());
         let field = |column: &super::Column| Some(super::Field::new(&column.name, column.data_type.clone()?));
         let columns: Vec<_> = persisted.map(field).collect::<Option<_>>()?;

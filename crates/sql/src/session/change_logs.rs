@@ -21,8 +21,20 @@ impl Session {
             let name = table.chars().take(MAX_TABLE_NAME_CHARS).chain(['_']).chain(generation.chars());
             name.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' }).collect()
         });
-        self.refresh_job =
-            Some(RefreshJobSources { slot_suffix, reader_role: None, planned: Default::default() });
+        self.refresh_job = Some(RefreshJobSources {
+            slot_suffix,
+            reader_role: None,
+            input_jobs: Default::default(),
+            planned: Default::default(),
+        });
+    }
+
+    /// Lets the [refresh job](Session::set_refresh_job) read an input from one of these jobs, while that job is the
+    /// input's replacement.
+    pub fn read_replacements(&mut self, jobs: &[String]) {
+        if let Some(job) = &mut self.refresh_job {
+            job.input_jobs = jobs.into();
+        }
     }
 
     /// Drops the replication slots of the planned refresh job, which must have ended. Returns a message for each

@@ -1,7 +1,7 @@
-//! Finds the materialized tables that depend on a catalog object, and checks DROP and ALTER against them.
+//! Finds the materialized tables that depend on a catalog object, and checks a DROP against them.
 //!
-//! A change that would break a materialized view, or an object that depends on a materialized view, is
-//! rejected without CASCADE, as in PostgreSQL. A change that affects only materialized tables is allowed with
+//! A DROP that would break a materialized view, or an object that depends on a materialized view, is
+//! rejected without CASCADE, as in PostgreSQL. One that affects only materialized tables is allowed with
 //! a warning, as in earlier releases.
 
 use std::collections::BTreeSet;
@@ -11,15 +11,12 @@ use sqlparser::ast::{ObjectName, Query, Spanned};
 use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::EvalContext;
-use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_statement};
 use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
-use streamkeeper_sql_planner::catalog::{
-    CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath,
-};
-use streamkeeper_sql_planner::plan::{Node, Plan};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath, ObjectPath};
+use streamkeeper_sql_planner::plan::Plan;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, StatementLookups};
@@ -31,8 +28,6 @@ const MAX_NAMED_DEPENDENTS: usize = 20;
 pub(super) struct Dependent {
     pub(super) path: ObjectPath,
     kind: DependentKind,
-    /// The dependent's query and its pending one, each if it reads the object and is currently valid.
-    plans: Vec<Plan>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,13 +44,18 @@ pub(super) fn is_materialized_view(query: &Query) -> bool {
 
 /// The materialized tables that a job reads, given the statements of its spec.
 pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
-    let input_name = |statement: &String| {
-        let Statement::CreateTable(create) = parse_statement(statement).ok()?.node else { return None };
-        create.options.iter().find(|(key, value)| key == "connector" && value == CONNECTOR)?;
-        let [.., database, name] = create.name.0.0.as_slice() else { return None };
-        Some(TableName { database: database.as_ident()?.value.clone(), name: name.as_ident()?.value.clone() })
-    };
-    statements.iter().filter(|statement| statement.contains(CONNECTOR)).filter_map(input_name).collect()
+    statements.iter().filter_map(|statement| materialized_input(statement)).collect()
+}
+
+/// The materialized table that a statement of a job's spec declares as an input.
+pub(super) fn materialized_input(statement: &str) -> Option<TableName> {
+    if !statement.contains(CONNECTOR) {
+        return None;
+    }
+    let Statement::CreateTable(create) = parse_statement(statement).ok()?.node else { return None };
+    create.options.iter().find(|(key, value)| key == "connector" && value == CONNECTOR)?;
+    let [.., database, name] = create.name.0.0.as_slice() else { return None };
+    Some(TableName { database: database.as_ident()?.value.clone(), name: name.as_ident()?.value.clone() })
 }
 
 impl Session {
@@ -108,34 +108,6 @@ impl Session {
                 .push(format!("drop cascades to {}", format_dependents(dependents.iter())));
         }
         Ok(())
-    }
-
-    /// Checks a new definition of a materialized table against the columns and the key that its dependents read.
-    pub(super) fn check_redefinition(
-        &mut self,
-        name: &ObjectName,
-        path: &ObjectPath,
-        new: &CatalogTable,
-    ) -> Result<()> {
-        let Some(CatalogObject::Table(old)) = self.catalog.object(path) else { return Ok(()) };
-        let Some((old, new)) = old.shape().zip(new.shape()).filter(|(old, new)| old != new) else {
-            return Ok(());
-        };
-
-        let mut broken = Vec::new();
-        for mut dependent in
-            self.dependents(path).into_iter().filter(|dependent| dependent.kind != DependentKind::View)
-        {
-            let mut plans = std::mem::take(&mut dependent.plans).into_iter().map(|plan| self.optimized(plan));
-            if plans.any(|plan| reads_changed_columns(&plan, path, &old, &new)) {
-                broken.extend(self.dependents(&dependent.path));
-                broken.push(dependent);
-            }
-        }
-
-        let rejection =
-            format!("cannot change the key or columns of `{path}` because other objects depend on them");
-        self.check_broken_dependents(name, path, &broken, &rejection)
     }
 
     /// Rejects a change that breaks `dependents` if a materialized view is involved. Otherwise warns if
@@ -258,24 +230,19 @@ impl Session {
     /// Returns the object at `path` as a dependent, if its current or pending query reads `input`.
     fn as_dependent_of(&self, path: &ObjectPath, input: &ObjectPath) -> Option<Dependent> {
         let kind = kind_of(self.catalog.object(path)?)?;
-        let mut queries = self.bind_queries_of(path);
-        queries.retain(|(_, lookups)| lookups.object_paths.contains(input));
-        if queries.is_empty() {
-            return None;
-        }
-
-        let plans = queries.into_iter().filter_map(|(plan, _)| plan.ok()).collect();
-        Some(Dependent { path: path.clone(), kind, plans })
+        let reads_input =
+            self.bind_queries_of(path).iter().any(|lookups| lookups.object_paths.contains(input));
+        reads_input.then(|| Dependent { path: path.clone(), kind })
     }
 
-    /// Binds the query of a view or materialized table, and its pending one.
-    fn bind_queries_of(&self, path: &ObjectPath) -> Vec<(Result<Plan>, StatementLookups)> {
+    /// Binds the query of a view or materialized table, and its pending one. Returns the names that each resolves.
+    fn bind_queries_of(&self, path: &ObjectPath) -> Vec<StatementLookups> {
         let mut bound = Vec::new();
         if let Some((query, database)) = self.catalog.object(path).and_then(CatalogObject::query) {
-            bound.push(self.bind_stored(query, database, true));
+            bound.push(self.bind_stored(query, database, true).1);
         }
         if let Some((query, database)) = self.pending_query(path) {
-            bound.push(self.bind_stored(&query, &database, true));
+            bound.push(self.bind_stored(&query, &database, true).1);
         }
         bound
     }
@@ -291,8 +258,7 @@ impl Session {
             }
 
             let queries = self.bind_queries_of(&input);
-            let upstream: Vec<_> =
-                queries.into_iter().flat_map(|(_, lookups)| lookups.object_paths).collect();
+            let upstream: Vec<_> = queries.into_iter().flat_map(|lookups| lookups.object_paths).collect();
             if upstream.contains(path) {
                 self.warnings.push(format!(
                     "`{0}` now depends on itself, through `{1}`. Its rows can multiply without bound, and can \
@@ -341,17 +307,6 @@ fn kind_of(object: &CatalogObject) -> Option<DependentKind> {
         }
         CatalogObject::Table(_) => Some(DependentKind::MaterializedTable),
     }
-}
-
-/// Whether a plan reads the table at `path` and is affected by its new shape. That is the case if the table's
-/// key or a column that the plan reads has changed.
-fn reads_changed_columns(plan: &Plan, path: &ObjectPath, old: &Shape, new: &Shape) -> bool {
-    let Node::Scan { table, columns } = &plan.node else {
-        return plan.node.operands().into_iter().any(|input| reads_changed_columns(input, path, old, new));
-    };
-    let is_same_table =
-        table.path[1] == path.database && table.path[2] == path.object && table.is_materialized();
-    is_same_table && !new.serves(old, columns)
 }
 
 fn format_dependents<'a>(dependents: impl Iterator<Item = &'a Dependent>) -> String {

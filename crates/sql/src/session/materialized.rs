@@ -24,7 +24,7 @@ use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::binder::scope::Scope;
 use streamkeeper_sql_planner::catalog::materialized::{DIRECTORY, KEY, key_positions};
 use streamkeeper_sql_planner::catalog::{
-    Catalog, CatalogObject, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
+    Catalog, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
 };
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::clock_series::with_clock_series;
@@ -63,11 +63,13 @@ pub enum MaterializedTableMode {
 pub enum TableJobAction {
     /// Start the job without state, with the session's settings.
     Create,
+    /// Give an existing table this definition. The cluster compares the plans, and rebuilds the table if they differ.
+    Alter,
     /// Restart the job without state, with its existing settings.
     Refresh,
     /// Stop reading the sources.
     Suspend,
-    /// Resume a suspended job.
+    /// Resume a suspended job, or rebuild the table if its plan has changed.
     Resume,
 }
 
@@ -175,9 +177,9 @@ impl Session {
         &self.table_jobs
     }
 
-    /// Removes and returns the requested job actions, for a caller that applies them itself.
-    pub fn take_table_jobs(&mut self) -> BTreeMap<(String, String), TableJob> {
-        std::mem::take(&mut self.table_jobs)
+    /// Removes the action that was requested for a table's job, for a caller that applies it itself.
+    pub fn remove_table_job(&mut self, table: &(String, String)) {
+        self.table_jobs.remove(table);
     }
 
     /// Restricts queries to materialized tables, or lifts that restriction.
@@ -207,24 +209,30 @@ impl Session {
             return Ok(StatementResult::Job(Box::new(job)));
         }
         if self.catalog.is_materialized(&path) {
-            let is_same = |existing: &CatalogObject| {
-                existing.show_create(&path, false) == table.show_create(&path, false)
-            };
-            // The definition in effect must supersede a pending one, which would otherwise take over later.
-            let is_revert = create.or_alter && self.pending_definition(&path).is_some();
-            // An identical definition is accepted, so that a script can be rerun.
-            if !is_revert && self.catalog.object(&path).is_some_and(is_same) {
-                return Ok(StatementResult::Ok("OK".to_owned()));
-            }
-            if !create.or_alter {
+            let is_repeated = self.has_definition(&path, &table);
+            if !create.or_alter && !is_repeated {
                 let message = SqlState::DuplicateTable.error(format!(
-                    "the materialized table `{path}` already exists; use CREATE OR ALTER to redefine \
-                     and recompute it"
+                    "the materialized table `{path}` already exists; use CREATE OR ALTER to redefine it"
                 ));
                 return Err(SqlError::catalog(message).at(name.span()));
             }
+
+            // A repeated definition supersedes neither a REFRESH, nor a pending ALTER without OR ALTER.
+            let requested = self.table_jobs.get(&(path.database.clone(), path.object.clone()));
+            let is_other_request = requested
+                .is_some_and(|job| !matches!(job.wish, TableJobAction::Create | TableJobAction::Alter));
+            if is_repeated
+                && (is_other_request || !create.or_alter && self.pending_definition(&path).is_some())
+            {
+                return Ok(StatementResult::Ok("OK".to_owned()));
+            }
         }
-        self.store_table_and_job(name, table, job, TableJobAction::Create)
+        self.store_table_and_job(name, table, job)
+    }
+
+    fn has_definition(&self, path: &ObjectPath, table: &CatalogTable) -> bool {
+        let existing = self.catalog.object(path);
+        existing.is_some_and(|existing| existing.show_create(path, false) == table.show_create(path, false))
     }
 
     pub(super) fn alter_materialized(
@@ -251,7 +259,7 @@ impl Session {
                 // definition.
                 create.table.name.0 = name.clone();
                 let (table, job) = self.plan_materialized(&path, &create, self.catalog.current().clone())?;
-                return self.store_table_and_job(name, table, job, TableJobAction::Create);
+                return self.store_table_and_job(name, table, job);
             }
             AlterMaterializedTable::Refresh(partition) if !partition.is_empty() => {
                 return Err(SqlError::unsupported(
@@ -265,7 +273,10 @@ impl Session {
         };
 
         let key = (path.database.clone(), path.object.clone());
-        if self.table_jobs.contains_key(&key) {
+        let stored =
+            self.catalog.snapshot().and_then(|stored| stored.definition(&path.database, &path.object));
+        let is_unchanged = stored.is_some_and(|stored| stored.statement == table.show_create(&path, false));
+        if self.table_jobs.get(&key).is_some_and(|job| job.wish != TableJobAction::Alter || !is_unchanged) {
             let message = format!(
                 "this script has already changed `{path}`, and all changes of a script are applied \
                  together: run this statement in a separate script"
@@ -296,10 +307,13 @@ impl Session {
             self.config = session_config;
 
             match planned {
-                Ok((table, job)) => {
+                Ok((replanned, job)) => {
                     // A view that the query reads may have changed.
                     self.warn_of_cycle(&path);
-                    table_job.statements = job_statements(&path, &table, job);
+                    table_job.statements = job_statements(&path, &replanned, job);
+                    if replanned.shape() != table.shape() {
+                        self.catalog.put_materialized(name, replanned)?;
+                    }
                     if let Some(name) = table_job.config.entries().get(DEAD_LETTER_TABLE) {
                         table_job.settings.insert(DEAD_LETTER_TABLE.to_owned(), name.clone());
                     }
@@ -320,12 +334,14 @@ impl Session {
         name: &ObjectName,
         table: CatalogTable,
         job: PlannedJob,
-        action: TableJobAction,
     ) -> Result<StatementResult> {
         let path = self.catalog.path(name)?;
-        self.check_redefinition(name, &path, &table)?;
+        let requested = self.table_jobs.get(&(path.database.clone(), path.object.clone()));
+        let is_new = !self.catalog.is_materialized(&path)
+            || requested.is_some_and(|job| job.wish == TableJobAction::Create);
+        let action = if is_new { TableJobAction::Create } else { TableJobAction::Alter };
 
-        if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
+        if !self.has_definition(&path, &table) && !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
             super::lock_lookups(&self.lookups).notes.push(format!(
                 "All inputs of `{}` are bounded, so they are read once: ALTER MATERIALIZED TABLE … \
                  REFRESH reads them again. To monitor a directory, set 'source.monitor-interval'",
@@ -393,7 +409,8 @@ impl Session {
     }
 
     /// Builds the table that a statement declares, and plans its job in streaming mode. Names are resolved in
-    /// `database`, and relative paths in the table's own directory.
+    /// `database`, and relative paths in the table's own directory. An input that is being rebuilt has its pending
+    /// definition, because the job reads its replacement.
     pub(super) fn plan_materialized(
         &mut self,
         path: &ObjectPath,
@@ -403,6 +420,7 @@ impl Session {
         let config = self.config.clone();
         let base_dir = self.base_dir.clone();
 
+        let catalog_in_effect = self.assume_pending_definitions(path);
         let previous_database = self.catalog.enter(database);
         self.config.reset(Some(RUNTIME_MODE));
         if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
@@ -413,6 +431,9 @@ impl Session {
 
         (self.config, self.base_dir) = (config, base_dir);
         self.catalog.enter(previous_database);
+        if let Some(catalog) = catalog_in_effect {
+            self.catalog = catalog;
+        }
         planned
     }
 
@@ -477,8 +498,16 @@ impl Session {
         };
 
         // A stored definition is planned with its stored key, or without a key, even if a newer planner would
-        // derive a different one.
-        if table.primary_key.is_none() && !declares_all_columns {
+        // derive a different one. But a changed view or input may have made that key ambiguous.
+        let mut derives_key = !declares_all_columns;
+        if declares_all_columns
+            && self.materialized_table_mode == MaterializedTableMode::Kept
+            && table.option(KEY).is_some()
+            && let Some(shape) = table.shape()
+        {
+            derives_key = !is_unique(&self.optimized(sink(&table)?.plan), self.features(), &shape.key);
+        }
+        if table.primary_key.is_none() && derives_key {
             let key = derived_key(&self.optimized(sink(&table)?.plan), self.features());
             let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();
             table.options.retain(|(option, _)| option != KEY);
@@ -514,6 +543,13 @@ fn derived_key(plan: &Plan, features: PlanFeatures) -> Vec<usize> {
     let keys = Keys::of(plan);
     let smallest = keys.unique().iter().min_by_key(|key| (key.len(), *key));
     smallest.into_iter().flatten().copied().collect()
+}
+
+/// Whether the columns of `key` identify the rows of a query.
+fn is_unique(plan: &Plan, features: PlanFeatures, key: &[usize]) -> bool {
+    let derived = derived_key(plan, features);
+    !derived.is_empty() && derived.iter().all(|column| key.contains(column))
+        || Keys::of(plan).unique().iter().any(|unique| unique.iter().all(|column| key.contains(column)))
 }
 
 pub(super) fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {

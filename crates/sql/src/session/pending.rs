@@ -7,7 +7,7 @@ use sqlparser::ast::Query;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Statement, parse_statement};
-use streamkeeper_sql_planner::catalog::{DatabasePath, Definition, ObjectPath};
+use streamkeeper_sql_planner::catalog::{Catalog, DatabasePath, Definition, ObjectPath};
 
 use super::{Result, Session, TableJobAction};
 
@@ -27,6 +27,24 @@ impl Session {
             return None;
         }
         self.catalog.snapshot()?.pending_definition(&path.database, &path.object)
+    }
+
+    /// Puts the pending definitions of all tables but `except` into effect. Returns the previous catalog, unless
+    /// there are none.
+    pub(super) fn assume_pending_definitions(&mut self, except: &ObjectPath) -> Option<Catalog> {
+        let mut pending = Vec::new();
+        for (path, _) in self.catalog.permanent_where(|object| object.is_materialized) {
+            if let Some(definition) = self.pending_definition(&path).filter(|_| path != *except) {
+                pending.push(((path.database, path.object), definition));
+            }
+        }
+        if pending.is_empty() {
+            return None;
+        }
+
+        let previous = self.catalog.clone();
+        self.declare(pending.iter().map(|(name, definition)| (name.clone(), definition)));
+        Some(previous)
     }
 
     /// The query of a pending definition, and the database of its unqualified names.

@@ -34,6 +34,10 @@ pub(super) fn has_backfill(response: &Value) -> bool {
     sink_changes(response).any(|change| change.action == SinkAction::Backfill)
 }
 
+pub(super) fn has_refusal(response: &Value) -> bool {
+    sink_changes(response).any(|change| change.action == SinkAction::Refuse)
+}
+
 /// The id of the upgrade that has started the job's latest backfill.
 pub(super) fn latest_id(client: &Client, job: &str) -> Result<Option<String>, Failure> {
     let response = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?.unwrap_or_default();

@@ -55,6 +55,20 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
 
 /// Stores the session's catalog changes in one transaction.
 pub(super) fn store(loaded: &LoadedCatalog, client: &Client, session: &Session) -> Result<(), Failure> {
+    post_changes(loaded, client, session, false)
+}
+
+/// Fails as [`store`] would if a materialized table's change is refused, but changes nothing.
+pub(super) fn preview(loaded: &LoadedCatalog, client: &Client, session: &Session) -> Result<(), Failure> {
+    post_changes(loaded, client, session, true)
+}
+
+fn post_changes(
+    loaded: &LoadedCatalog,
+    client: &Client,
+    session: &Session,
+    dry_run: bool,
+) -> Result<(), Failure> {
     let changes = loaded.prepared_changes_in(session, |spec| {
         set_script_directory(spec, session.script_directory());
         super::job_files::upload(client, spec)
@@ -63,7 +77,7 @@ pub(super) fn store(loaded: &LoadedCatalog, client: &Client, session: &Session) 
         return Ok(());
     }
 
-    let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes }))?;
+    let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes, "dry_run": dry_run }))?;
     for notice in response["notices"].as_array().into_iter().flatten().filter_map(|notice| notice.as_str()) {
         tracing::warn!("{notice}");
     }

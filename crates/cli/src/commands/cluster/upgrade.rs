@@ -9,6 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
+use streamkeeper_dataflow::config::REREAD;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql_planner::catalog::ExternalChanges;
@@ -120,6 +121,10 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
+    let job_table = table_of(&client, &job)?;
+    if job_table.is_some() && args.reread.is_some() {
+        config.set(REREAD, "true").map_err(Failure::usage)?;
+    }
     args.script.apply(&mut config)?;
     args.event_time.apply(&mut config)?;
 
@@ -132,12 +137,15 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let loaded_catalog = catalog::load(&client, &mut session)?;
     let mut specs: Vec<_> =
         args.script.plan(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
-    // A materialized table's refresh job can be upgraded too.
-    specs.extend(session.table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
+    // A script may repeat other materialized tables. If it has only one of those, the cluster reports the mismatch.
+    let tables = session.table_jobs();
+    let only_table = tables.keys().next().filter(|_| specs.is_empty() && tables.len() == 1);
+    let table = job_table.filter(|name| tables.contains_key(name)).or(only_table.cloned());
+    specs.extend(table.iter().map(|name| job_spec::table(name, &session.table_jobs()[name])));
     let (Some(mut spec), true) = (specs.pop(), specs.is_empty()) else {
         return Err(Failure::usage(
             "an upgrade requires a script with one job: one INSERT, one EXECUTE STATEMENT SET, or \
-             one CREATE OR ALTER MATERIALIZED TABLE that changes something",
+             one CREATE OR ALTER MATERIALIZED TABLE",
         ));
     };
 
@@ -155,17 +163,34 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     if args.from_now {
         body["from_now"] = Value::Bool(true);
     }
-    if !args.dry_run && !session.table_jobs().is_empty() {
+    if let Some(table) = &table {
+        // For a table, a reread only overcomes a refusal.
         let mut preview = body.clone();
         preview["dry_run"] = Value::Bool(true);
+        preview["reread"] = Value::Null;
+        let rereads =
+            spec.configuration.remove(REREAD).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        preview["spec"] = json!(spec);
         let response = client.post(&path, &preview)?;
-        // Storing the table's definition together with its job recomputes it.
-        if backfill::has_backfill(&response) {
+
+        // Storing the table's definition together with its job backfills it, and its dependents.
+        if backfill::has_backfill(&response) || rereads && backfill::has_refusal(&response) {
+            if args.dry_run {
+                let report = || backfill::describe_sinks(&response);
+                print(&if args.target.json { format!("{response}\n") } else { report() })?;
+                return catalog::preview(&loaded_catalog, &client, &session);
+            }
             let earlier = backfill::latest_id(&client, &job)?;
             catalog::store(&loaded_catalog, &client, &session)?;
             return follow_table_backfill(args, &client, &job, earlier.as_deref(), &response);
         }
-        session.take_table_jobs();
+        if args.reread.is_some() {
+            return Err(Failure::usage(
+                "the table's plan is unchanged: ALTER MATERIALIZED TABLE … REFRESH backfills it",
+            ));
+        }
+        body["spec"] = json!(spec);
+        session.remove_table_job(table);
     }
 
     if args.dry_run {
@@ -176,11 +201,10 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
     if args.dry_run {
         print(&if args.target.json { format!("{response}\n") } else { report })?;
-        // The real command has the catalog recompute a table.
-        let recomputes_table = !session.table_jobs().is_empty() && backfill::has_backfill(&response);
         return match response["refusal"].as_str() {
-            Some(refusal) if !recomputes_table => Err(Failure::usage(refusal)),
-            _ => Ok(()),
+            Some(refusal) => Err(Failure::usage(refusal)),
+            None if session.table_jobs().is_empty() => Ok(()),
+            None => catalog::preview(&loaded_catalog, &client, &session),
         };
     }
 
@@ -217,6 +241,14 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         outcome => outcome?,
     };
     print_outcome(&args.target, &job, &outcome)
+}
+
+/// The materialized table that a job refreshes.
+fn table_of(client: &Client, job: &str) -> Result<Option<(String, String)>, Failure> {
+    let marker = &client.get(&format!("/v1/streamkeeper/jobs/{job}"))?["table"];
+    Ok(marker
+        .is_object()
+        .then(|| (str_field(marker, "database").to_owned(), str_field(marker, "name").to_owned())))
 }
 
 /// Waits for the backfill that a changed materialized table has started. `earlier` is the job's previous backfill.

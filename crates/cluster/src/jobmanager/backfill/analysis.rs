@@ -163,9 +163,9 @@ impl Analysis<'_> {
                 store_generations(&mut next, &self.assign_generations(sinks, changes, &pinned_sinks));
                 graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
                 store_planned(&mut next, &graph);
-                if self.find_lost_state(&graph, changes, &mut findings, &mut pinned_sinks) {
-                    continue;
-                }
+            }
+            if self.find_lost_state(&graph, changes, &mut findings, &mut pinned_sinks) {
+                continue;
             }
             if !self.find_gaps(&next, &graph, changes, &mut findings)? {
                 break decision;
@@ -357,7 +357,9 @@ impl Analysis<'_> {
             {
                 if old.scanned_columns != new.scanned_columns && pinned_sinks.insert(old.name.clone()) {
                     has_found = true;
-                } else if new.obstacle.is_none() && found.change.is_none() {
+                } else if (new.obstacle.is_none() || self.old.spec.role().is_table())
+                    && found.change.is_none()
+                {
                     found.change = Some("the new plan cannot restore its state".to_owned());
                     has_found = true;
                 }

@@ -134,6 +134,17 @@ impl JobManagerHandle {
         request: UpgradeRequest,
         choice: Choice,
     ) -> Result<PlannedUpgrade> {
+        self.plan_changed_upgrade(job, request, choice, None)
+    }
+
+    /// Like [`Self::plan_upgrade`], given a `change` of all sinks that their plans do not show.
+    pub(in crate::jobmanager) fn plan_changed_upgrade(
+        &self,
+        job: JobId,
+        request: UpgradeRequest,
+        choice: Choice,
+        change: Option<&str>,
+    ) -> Result<PlannedUpgrade> {
         let mixed_targets = self.mixed_targets(job)?;
         let current = self.spec_of(job)?;
         let mut planned = PlannedUpgrade {
@@ -206,6 +217,7 @@ impl JobManagerHandle {
         // A shared reader's copies never change, and its subscribers examine their own inputs.
         let is_probed = !current.role().is_shared_reader();
         let mut findings = probe_sinks(info, |_| is_probed);
+        findings.iter_mut().for_each(|found| found.change = change.map(str::to_owned));
         let mut known = known_sinks_of(current, &old.graph, &findings);
         // The jobs of tables, and of earlier releases, have stored no digest.
         let udfs = udf_digest(current).map_err(|reason| planned.error(reason))?;

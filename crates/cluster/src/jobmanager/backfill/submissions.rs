@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
-use streamkeeper_coordination::jobs::{Job, JobKind, JobSpec, JobState};
+use streamkeeper_coordination::jobs::{Job, JobKind, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
@@ -45,9 +45,9 @@ impl JobManagerHandle {
         spec: &mut JobSpec,
         plan: &JobPlan,
     ) -> Result<Vec<String>> {
-        // The statements of tables decide before they submit, and a shadow job writes no sink.
-        let is_decided =
-            spec.role().is_table() || spec.role().is_shared_reader() || generations(spec).is_shadow();
+        // A shared reader's copies never change, a plain table has no query, and a shadow job writes no sink.
+        let is_decided = matches!(spec.role(), JobRole::SharedReader { .. } | JobRole::PlainTable(_))
+            || generations(spec).is_shadow();
         let Some(info) = plan.graph.plan_info().filter(|info| !is_decided && !info.results.is_empty()) else {
             return Ok(Vec::new());
         };
@@ -119,6 +119,8 @@ impl JobManagerHandle {
             Backfills::Impossible(
                 "a mirror is repaired by `streamkeeper verify JOB --repair` instead, once it runs",
             )
+        } else if spec.role().is_table() {
+            Backfills::Impossible("a materialized table is backfilled by REFRESH instead")
         } else if spec.kind != JobKind::Sql {
             Backfills::Impossible("a compiled program cannot be backfilled")
         } else if !plan.graph.is_unbounded() {

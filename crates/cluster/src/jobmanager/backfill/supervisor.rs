@@ -113,6 +113,7 @@ impl JobManagerHandle {
         if record.gate != stored_gate {
             return self.store_backfill(record, Some(version));
         }
+        let shadow = self.await_group(record, shadow)?;
 
         let has_recovered = self.has_recovered(job)?;
         let observed = Observation { job, documents, shadow_documents, shadow, target, has_recovered };
@@ -166,9 +167,9 @@ impl JobManagerHandle {
                 block_on(JobStore::new(self.cluster().clone()).cancel(&record.shadow.to_string()))?
             }
             Step::RequestTakeover => {
-                if let Some(table) = &record.table {
+                if record.table.is_some() {
                     // Record the success at once, because the next statement may already be replacing the job.
-                    return Ok(self.promote_shadow(table, record.shadow)?.then_some(Phase::Finishing));
+                    return Ok(self.promote_shadow(record.shadow)?.then_some(Phase::Finishing));
                 }
 
                 let mut request = record.request.clone();

@@ -1,12 +1,14 @@
 //! The parts of a backfill that are specific to a materialized table. Its rows are the state of its job, so the
 //! shadow job takes over by becoming the table's job.
 //!
-//! A statement submits the shadow job, and names it as the table's [`Replacement`] in its own catalog write.
+//! A statement submits the shadow job, and names it as the table's replacement in its own catalog write. Each
+//! table of a [`Group`] has its own backfill, and the first to find all of them filled promotes them all.
 //!
-//! Invariant: the takeover is one conditional write of the table's catalog object, which must still name the
-//! shadow job. A concurrent statement therefore supersedes the backfill.
+//! Invariant: the takeover is one conditional write of the group's catalog objects, which must still name the
+//! shadow jobs. A concurrent statement therefore supersedes the backfill.
 
 use std::path::PathBuf;
+use std::sync::TryLockError;
 
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_cluster_common::time::now_ms;
@@ -16,12 +18,15 @@ use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, Shar
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::phases::{Shadow, Target};
-use super::promotion::{abandoned_details, observe_promotion, promoted_details};
+use super::promotion::{
+    abandonment_changes, filled_change, group_entries, observe_orphan, observe_promotion, promotion_changes,
+};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::table_supervisor::TableEntry;
-use crate::tables::{Replacement, TableDetails};
+use crate::tables::TableDetails;
+use crate::tables::rebuilds::{Group, TableGraph};
 
 /// How long a table's shadow job may take to catch up with its input. After that the user may confirm it.
 const FILL_TIMEOUT_MS: i64 = 3_600_000;
@@ -56,19 +61,40 @@ impl JobManagerHandle {
     ) -> Result<(JobId, Shadow, Target)> {
         let object = self.current_object(table)?;
         let details = object.and_then(|(object, _)| TableDetails::from_object(&object)).unwrap_or_default();
-        let is_filled = |running: &Job| Ok(self.is_filled(&record.shadow.to_string(), running));
+        let id = record.shadow.to_string();
+        let catalog = self.catalog()?;
+        let graph = TableGraph::of(&catalog);
+        // The cache may lag behind the statement that has started the shadow job.
+        let group = graph.group_of(&id);
+        if let Some(observed) = group.as_ref().and_then(|group| observe_orphan(record, group)) {
+            return Ok(observed);
+        }
+
+        // Until its inputs are filled, a dependent waits for their backfills.
+        let readable_ms = group.as_ref().and_then(|group| group.inputs_filled_ms(group.members[table]));
+        let is_filled = |running: &Job| Ok(readable_ms.is_some() && self.is_filled(&id, running));
         let (job, mut shadow, target) = observe_promotion(record, &details, shadow, is_filled)?;
-        if shadow == Shadow::Filling {
-            shadow = self.unfilled_shadow(record, &details.job)?;
+        if shadow == Shadow::Filling
+            && let Some((group, readable_ms)) = group.zip(readable_ms)
+        {
+            shadow = self.unfilled_shadow(&group, table, record.requested_ms.max(readable_ms))?;
         }
         Ok((job, shadow, target))
     }
 
-    /// The state of a shadow job that has not caught up. If it may never do so, the user can confirm it.
-    fn unfilled_shadow(&self, record: &BackfillRecord, serving: &str) -> Result<Shadow> {
-        let awaited = if self.needs_slots_of(record.shadow, serving)? {
+    /// The state of a shadow job that has not caught up since `since_ms`. If it may never do so, the user can
+    /// confirm it.
+    fn unfilled_shadow(&self, group: &Group<'_>, table: &TableName, since_ms: i64) -> Result<Shadow> {
+        // A member that the user has confirmed without slots cannot be read before the takeover.
+        let mut needs_slots = false;
+        for (name, member) in &group.members {
+            needs_slots |= (*name == table || member.filled_ms.is_some())
+                && self.needs_slots_of(&member.job, &group.details(name).job)?;
+        }
+
+        let awaited = if needs_slots {
             "free slots. If it takes those of the table's job instead, readers see the table fill up"
-        } else if now_ms() > record.requested_ms + FILL_TIMEOUT_MS {
+        } else if now_ms() > since_ms + FILL_TIMEOUT_MS {
             "its job to catch up with its input, which it has not within an hour"
         } else {
             return Ok(Shadow::Filling);
@@ -76,23 +102,65 @@ impl JobManagerHandle {
         Ok(Shadow::Stalled(awaited.to_owned()))
     }
 
-    /// Makes the shadow job the table's job, together with its definition. Returns `false` if it was superseded.
-    pub(super) fn promote_shadow(&self, table: &TableName, shadow: JobId) -> Result<bool> {
-        self.resolve_replacement(table, shadow, |table, next| {
-            self.update_table(table, &next.definition, &promoted_details(&next))
-        })
+    /// Holds back a table's shadow job that has passed its gate until its whole group has. Its dependents can read
+    /// it from now on.
+    pub(super) fn await_group(&self, record: &BackfillRecord, shadow: Shadow) -> Result<Shadow> {
+        let Some(table) = record.table.as_ref().filter(|_| shadow == Shadow::CaughtUp) else {
+            return Ok(shadow);
+        };
+        let catalog = self.catalog()?;
+        let graph = TableGraph::of(&catalog);
+        let Some(group) = graph.group_of(&record.shadow.to_string()) else { return Ok(shadow) };
+        if group.members.len() > 1 && group.members[table].filled_ms.is_none() {
+            self.write_catalog(&Vec::from_iter(filled_change(&catalog, table, now_ms())))?;
+        }
+        Ok(if self.may_take_over(&group)? { shadow } else { Shadow::Filling })
     }
 
-    /// Retires the job that the table does not use. If the shadow job has ended by itself, the table is stale.
+    /// Whether the other backfills of a group have passed their gates too, and their jobs still run.
+    fn may_take_over(&self, group: &Group<'_>) -> Result<bool> {
+        if group.members.len() == 1 {
+            return Ok(true);
+        }
+        let Some(jobs) = self.job_documents()? else { return Ok(false) };
+        let is_live = |job: &str| jobs.job(job).is_some_and(|job| job.result.is_none());
+        Ok(group.is_filled() && group.members.values().all(|member| is_live(&member.job)))
+    }
+
+    /// Makes the jobs of the shadow job's group their tables' jobs, together with their definitions. Returns `false`
+    /// if it was superseded, or must wait.
+    pub(super) fn promote_shadow(&self, shadow: JobId) -> Result<bool> {
+        // A takeover would invalidate the decisions of a running statement.
+        let statement_guard = match self.statement_lock.try_write() {
+            Ok(guard) => guard,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return Ok(false),
+        };
+        let catalog = self.catalog()?;
+        let graph = TableGraph::of(&catalog);
+        let Some(group) = graph.group_of(&shadow.to_string()) else { return Ok(false) };
+        // A table may have joined since the group was observed.
+        if !self.may_take_over(&group)? {
+            return Ok(false);
+        }
+
+        let tables = group_entries(&catalog, &group);
+        self.update_tables(&promotion_changes(&tables), &tables, statement_guard).map(|()| true)
+    }
+
+    /// Abandons the shadow job's group unless it has taken over, and retires the jobs that are unused.
     pub(super) fn clean_up_table(
         &self,
         record: &BackfillRecord,
         table: &TableName,
         shadow: Option<&Job>,
     ) -> Result<()> {
-        self.resolve_replacement(table, record.shadow, |table, _| {
-            self.update_table(table, table.object, &abandoned_details(&table.details, shadow))
-        })?;
+        let catalog = self.catalog()?;
+        let graph = TableGraph::of(&catalog);
+        if let Some(group) = graph.group_of(&record.shadow.to_string()) {
+            let tables = group_entries(&catalog, &group);
+            self.update_tables(&abandonment_changes(&tables, table, shadow), &tables, ())?;
+        }
 
         // An earlier leader may have died right after its catalog write.
         for job in [record.job, record.shadow] {
@@ -101,24 +169,6 @@ impl JobManagerHandle {
             }
         }
         Ok(())
-    }
-
-    /// Calls `resolve` if the table's replacement is still the job `shadow`, and returns whether it is.
-    fn resolve_replacement(
-        &self,
-        table: &TableName,
-        shadow: JobId,
-        resolve: impl FnOnce(&TableEntry<'_>, Replacement) -> Result<()>,
-    ) -> Result<bool> {
-        let Some((object, version)) = self.current_object(table)? else { return Ok(false) };
-        let details = TableDetails::from_object(&object).unwrap_or_default();
-        match details.next.clone() {
-            Some(next) if next.job == shadow.to_string() => {
-                resolve(&TableEntry { name: table.clone(), object: &object, version, details }, next)
-                    .map(|()| true)
-            }
-            _ => Ok(false),
-        }
     }
 
     /// Whether all shards of a job are readable and have caught up with its input.
@@ -137,7 +187,8 @@ impl JobManagerHandle {
     }
 
     /// Whether the replacement job `id` can start only if it gets the slots of the serving job.
-    fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
+    fn needs_slots_of(&self, id: &str, serving: &str) -> Result<bool> {
+        let Ok(id) = id.parse() else { return Ok(false) };
         let Some(job) = self.job(id)? else { return Ok(false) };
         if job.started_ms > 0 || job.slot_shortage.is_none() {
             return Ok(false);

@@ -25,24 +25,33 @@ use crate::physical::meaning;
 use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
 use crate::physical::sink_audit::ServedResult;
 use crate::physical::watermark::CommitWatermark;
+use crate::planner_config::PlannerConfig;
 use crate::session_rows::SessionRows;
 
 /// The state that a job's readers of materialized tables share: one snapshot, and the set of tables that are
 /// read as changelogs.
-#[derive(Default)]
 pub(super) struct TableReads {
     snapshot: Arc<QuerySnapshot>,
     followed: Arc<FollowedTables>,
+    input_jobs: Arc<[String]>,
+}
+
+impl TableReads {
+    pub(super) fn new(config: &PlannerConfig) -> Self {
+        let input_jobs = config.refresh_job.as_ref().map(|job| job.input_jobs.clone()).unwrap_or_default();
+        Self { snapshot: Arc::default(), followed: Arc::default(), input_jobs }
+    }
 }
 
 fn table_reader(
     table: &Table,
     shape: &Shape,
     columns: &[usize],
+    reads: &TableReads,
     rows: &SessionRows,
 ) -> Result<Reader, SqlError> {
     let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
-    rows.adapt(Reader::new(name, shape, columns), table, shape)
+    rows.adapt(Reader::new(name, shape, columns).preferring(reads.input_jobs.clone()), table, shape)
 }
 
 impl Lowering<'_> {
@@ -133,8 +142,8 @@ impl Lowering<'_> {
         }
 
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
-        let mut reader = table_reader(table, &shape, &read, &self.config.session_rows)?;
-        let TableReads { snapshot, followed } = &self.table_reads;
+        let mut reader = table_reader(table, &shape, &read, &self.table_reads, &self.config.session_rows)?;
+        let TableReads { snapshot, followed, .. } = &self.table_reads;
         let reads = if table.is_changelog() {
             let followed = (followed.clone(), followed.add(reader.name().clone()));
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
@@ -187,7 +196,7 @@ pub(super) fn lookup_source(
     let key_position = |key: &usize| lookup_key?.iter().position(|at| columns[*at] == *key);
     match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
         Some(key) => {
-            let mut reader = table_reader(table, &shape, columns, rows)?;
+            let mut reader = table_reader(table, &shape, columns, reads, rows)?;
             // A lookup that replaces a scan must read the same snapshot as the query's other reads.
             if table.options.contains_key(KEY_READ) {
                 reader.join_snapshot(&reads.snapshot);

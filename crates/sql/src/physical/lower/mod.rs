@@ -282,7 +282,7 @@ impl<'a> Lowering<'a> {
             current_sink_name: String::new(),
             runtime_filters: HashMap::new(),
             key_requests: HashMap::new(),
-            table_reads: TableReads::default(),
+            table_reads: TableReads::new(config),
             copies: PlannedCopies::default(),
             related_tables: RelatedTables::default(),
             hosted_sink_count: 0,

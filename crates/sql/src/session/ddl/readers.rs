@@ -73,9 +73,7 @@ impl Reader {
         let used: Vec<usize> = (0..old.columns.len())
             .filter(|at| self.scanned_columns.contains(&old.columns[*at].name))
             .collect();
-        let becomes_nullable =
-            |at: &usize| !old.columns[*at].data_type.nullable && !new.columns.contains(&old.columns[*at]);
-        new.serves(old, &used) && !used.iter().any(becomes_nullable)
+        new.serves(old, &used)
     }
 
     fn cannot_follow(&self, cause: &str) -> SqlError {
