@@ -19,6 +19,7 @@ use streamkeeper_zookeeper::block_on;
 use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
+use super::documents::successors::live_successor;
 use super::documents::{expiry, restore_point};
 use super::handle::{JobManagerHandle, Sinks};
 use super::job::fallback::GRACE_PERIOD_MS;
@@ -188,12 +189,9 @@ impl JobManagerHandle {
 
     /// The id of the live job as which an upgrade has resumed `job`.
     fn successor_of(&self, job: JobId) -> Result<Option<String>> {
-        let Some(jobs) = self.job_documents()? else { return Ok(None) };
-        let job = job.to_string();
-        let successor = jobs.live().find(|(_, other)| {
-            other.spec.as_ref().is_some_and(|spec| spec.value.details.resumes.as_ref() == Some(&job))
-        });
-        Ok(successor.map(|(id, _)| id.to_owned()))
+        // The cached documents may lack a successor that was submitted a moment ago.
+        let jobs = block_on(JobStore::new(self.cluster().clone()).list())?;
+        Ok(live_successor(&jobs, &job.to_string()).map(str::to_owned))
     }
 
     /// The warning about the event time at which a job would resume from its last checkpoint.

@@ -30,6 +30,7 @@ use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatu
 use super::documents::{current_spec, retained_spec};
 use super::handle::{JobManagerHandle, Sinks};
 use super::table_starts::{TableStart, TableStarts};
+use super::table_supervisor::steps::{orphaned_jobs, references};
 use crate::plan_version::CONFIG_KEY;
 use crate::planner::Planner;
 use crate::sealed;
@@ -44,10 +45,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often SUSPEND or RESUME requests its upgrade, if other upgrades overtake it.
 const MAX_UPGRADE_ATTEMPTS: usize = 3;
-
-/// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference
-/// it.
-const ORPHAN_GRACE_MS: i64 = 120_000;
 
 /// The jobs that a catalog change concerns. After the change, those that no table references are cancelled.
 #[derive(Default)]
@@ -529,6 +526,8 @@ impl JobManagerHandle {
         if object.is_some_and(|object| references(&object.value, job)) {
             return Ok(false);
         }
+        // A statement that has failed may not have stored the release, and the result may retain no spec.
+        self.schedule_table_releases(table, job)?;
         let successor = current_job
             .map(|current_job| self.read_job_documents(current_job))
             .transpose()?
@@ -545,19 +544,12 @@ impl JobManagerHandle {
         }
     }
 
-    /// Cancels the refresh jobs that no table references. Their checkpoints are retained.
+    /// Cancels the refresh jobs that no table references, and releases their slots. Their checkpoints are retained.
     pub(super) fn cancel_unreferenced(&self) -> Result<()> {
         let catalog = self.catalog()?;
-        for job in self.view()?.jobs {
-            let (Some(TableMarker { table, .. }), Ok(id)) = (&job.table, job.id.parse()) else { continue };
-            let is_referenced =
-                catalog.get(&table.database, &table.name).is_some_and(|object| references(&object.value, id));
-            if is_referenced || now_ms() - job.submitted_ms as i64 <= ORPHAN_GRACE_MS {
-                continue;
-            }
-
-            self.schedule_table_releases(table, id)?;
-            if self.cancel_unless_referenced(table, id, false)? {
+        let jobs = self.job_documents()?.unwrap_or_default();
+        for (table, id) in orphaned_jobs(&catalog, &jobs, now_ms()) {
+            if self.cancel_unless_referenced(&table, id, false)? {
                 let entry = JournalEntry::new(Kind::Request).job(id).actor("leader").subject("cancel");
                 self.journal().record(
                     entry.reason(format!("the catalog does not reference it as the refresh job of {table}")),
@@ -572,11 +564,6 @@ impl JobManagerHandle {
 pub(super) enum NextRefreshJob {
     Existing(JobId),
     New(Box<JobSpec>),
-}
-
-fn references(object: &CatalogObject, job: JobId) -> bool {
-    TableDetails::from_object(object)
-        .is_some_and(|details| details.jobs().any(|referenced| referenced == job))
 }
 
 /// Whether the job has rows to serve, now or after a restart.

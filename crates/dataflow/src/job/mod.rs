@@ -261,7 +261,8 @@ impl JobHandle {
     /// # Errors
     /// The error that failed the job.
     pub fn wait(mut self) -> Result<JobStatus, Error> {
-        let Some(master) = self.master.take() else { return Ok(JobStatus::Finished) };
+        // A stepped master has no thread.
+        let Some(master) = self.master.take() else { return Ok(self.status()) };
         master.join().unwrap_or_else(|_| Err(Error::InvalidJob("the job's master thread panicked".into())))
     }
 }

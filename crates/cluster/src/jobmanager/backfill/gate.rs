@@ -13,6 +13,8 @@ use streamkeeper_dataflow::snapshot::event_time::format_watermark;
 use streamkeeper_dataflow::snapshot::sink_audit::RejectedRows;
 use streamkeeper_dataflow::snapshot::sink_progress::{InputTime, SinkProgress};
 
+use super::phases::{Phase, Shadow};
+
 /// A smaller sink may lose all its rows.
 pub(super) const MIN_GUARDED_ROWS: u64 = 100;
 
@@ -36,13 +38,42 @@ pub(crate) struct Gate {
     /// Why the backfill needs a confirmation.
     pub(super) objections: Vec<String>,
     /// Whether the user has allowed the takeover, whatever the checks find.
-    pub(super) is_confirmed: bool,
+    pub(crate) is_confirmed: bool,
 }
 
 impl Gate {
     /// Whether a confirmation would make a difference.
-    pub(super) fn is_blocking(&self) -> bool {
+    pub(crate) fn is_blocking(&self) -> bool {
         !self.is_confirmed && (self.awaited.is_some() || !self.objections.is_empty())
+    }
+
+    /// The state of the shadow job after the gate, unless that depends on a new verdict.
+    pub(crate) fn state_without_verdict(&self, phase: &Phase, observed: &Shadow) -> Option<Shadow> {
+        let is_live = matches!(observed, Shadow::Filling | Shadow::Stalled(_) | Shadow::CaughtUp);
+        if !is_live || !phase.is_before_gate() {
+            return Some(observed.clone());
+        }
+        if self.is_confirmed {
+            return Some(if *observed == Shadow::Filling { Shadow::Filling } else { Shadow::CaughtUp });
+        }
+        (!self.objections.is_empty()).then_some(Shadow::Disputed)
+    }
+
+    /// Records a verdict, and returns the state of the shadow job after the gate.
+    pub(crate) fn apply(&mut self, verdict: Verdict) -> Shadow {
+        self.awaited = None;
+        match verdict {
+            Verdict::Await(awaited) => {
+                self.awaited = Some(awaited);
+                Shadow::Filling
+            }
+            Verdict::Compare => Shadow::Filling,
+            Verdict::Object(objections) => {
+                self.objections = objections;
+                Shadow::Disputed
+            }
+            Verdict::Pass => Shadow::CaughtUp,
+        }
     }
 }
 
@@ -84,7 +115,7 @@ pub(super) struct Evidence {
 
 /// What the gate decides.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// The backfill keeps filling, and waits for this.
     Await(String),
     /// The verdict depends on comparisons that are missing.

@@ -17,7 +17,7 @@
 
 mod analysis;
 mod comparison;
-mod gate;
+pub(super) mod gate;
 mod inheritance;
 mod key_sample;
 pub(super) mod observation;

@@ -148,6 +148,3 @@ pub(crate) fn next_step(phase: &Phase, takeover: Takeover, shadow: Shadow, targe
         Phase::Done(_) => Step::Wait,
     }
 }
-
-#[cfg(test)]
-mod simulation;

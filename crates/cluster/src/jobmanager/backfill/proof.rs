@@ -35,15 +35,8 @@ impl JobManagerHandle {
     /// Passes the observed state of a shadow job through the gate, so that it is caught up only if it may take over.
     /// The caller must store the record if its gate has changed.
     pub(super) fn apply_gate(&self, record: &mut BackfillRecord, observed: Shadow) -> Result<Shadow> {
-        let is_live = matches!(observed, Shadow::Filling | Shadow::Stalled(_) | Shadow::CaughtUp);
-        if !is_live || !record.phase.is_before_gate() {
-            return Ok(observed);
-        }
-        if record.gate.is_confirmed {
-            return Ok(if observed == Shadow::Filling { observed } else { Shadow::CaughtUp });
-        }
-        if !record.gate.objections.is_empty() {
-            return Ok(Shadow::Disputed);
+        if let Some(shadow) = record.gate.state_without_verdict(&record.phase, &observed) {
+            return Ok(shadow);
         }
 
         let comparison = self.comparisons.state(record.job, record.shadow);
@@ -59,20 +52,7 @@ impl JobManagerHandle {
             (_, None) if !record.gate.watermarks.is_empty() => return Ok(Shadow::Filling),
             _ => Verdict::Compare,
         };
-
-        record.gate.awaited = None;
-        Ok(match verdict {
-            Verdict::Await(awaited) => {
-                record.gate.awaited = Some(awaited);
-                Shadow::Filling
-            }
-            Verdict::Compare => Shadow::Filling,
-            Verdict::Object(objections) => {
-                record.gate.objections = objections;
-                Shadow::Disputed
-            }
-            Verdict::Pass => Shadow::CaughtUp,
-        })
+        Ok(record.gate.apply(verdict))
     }
 
     /// Judges a backfill by its checkpoint, and starts the comparison once the verdict depends on it.

@@ -9,7 +9,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{Job, JobStore};
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
@@ -21,8 +21,10 @@ use streamkeeper_zookeeper::block_on;
 use super::observation::{Observation, has_recovered, observe_shadow, observe_target};
 use super::phases::{Outcome, Phase, Step};
 use super::record::BackfillRecord;
-use super::transitions::{Retention, choose_step, next_record, retention, starts_repair, unused_slots};
-use crate::jobmanager::documents::desired::UpgradeRequest;
+use super::transitions::{
+    Retention, choose_step, next_record, orphaned_shadows, retention, starts_repair, unused_slots,
+};
+use crate::jobmanager::documents::desired::{UpgradeRequest, cancel_request};
 use crate::jobmanager::documents::shadow_spec::{BackfillVersion, shadow_spec};
 use crate::jobmanager::documents::{restore_point, shadow_checkpoint};
 use crate::jobmanager::handle::JobManagerHandle;
@@ -38,6 +40,7 @@ impl JobManagerHandle {
             return Ok(());
         }
 
+        let jobs = self.job_documents()?.unwrap_or_default();
         let records = self.intents::<BackfillRecord>(IntentKind::Backfill)?;
         self.comparisons.retain(|job, shadow| {
             let record = records.get(&shadow.to_string()).map(|stored| &stored.value);
@@ -45,6 +48,10 @@ impl JobManagerHandle {
         });
 
         let mut result = Ok(());
+        for (job, spec) in orphaned_shadows(&jobs, records.values().map(|stored| &stored.value)) {
+            result = self.cancel_orphaned_shadow(job, spec).and(result);
+        }
+
         for (name, Versioned { value: record, version }) in &records {
             if !matches!(record.phase, Phase::Done(_)) {
                 self.revisit_intents(IntentKind::Backfill);
@@ -63,6 +70,15 @@ impl JobManagerHandle {
             }
         }
         result
+    }
+
+    fn cancel_orphaned_shadow(&self, job: JobId, spec: &JobSpec) -> Result<()> {
+        // The cached documents may not show yet that the job has ended with its backfill.
+        if self.read_job_documents(job)?.is_none_or(|documents| documents.result.is_some()) {
+            return Ok(());
+        }
+        self.schedule_releases(&self.slots_of(spec)?, &ReleaseCondition::Unused)?;
+        Ok(block_on(JobStore::new(self.cluster().clone()).desire(&job.to_string(), &cancel_request(true)))?)
     }
 
     /// The job that the backfill upgrades, or its successor, with its documents.

@@ -4,12 +4,14 @@
 //! have written to it without completing.
 
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_coordination::jobs::{Job, JobResult};
+use streamkeeper_coordination::jobs::{Job, JobResult, JobSpec, JobsView};
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::observation::Observation;
 use super::phases::{Outcome, Phase, Step, next_step};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::last_upgrade;
+use crate::plan_version::generations;
 use crate::planner::ReplicationSlot;
 
 /// How often the old version is backfilled after a rollback. Each attempt reads the whole input.
@@ -123,4 +125,17 @@ pub(crate) fn retention<'a, 'b>(
         Some(ended) if needs_repair => Retention::PassOnRepair(&ended.value),
         _ => Retention::Retain,
     }
+}
+
+/// The live shadow jobs without a backfill. A deposed leader can submit one after the next leader's cleanup.
+///
+/// `jobs` must have been read before `records`, because a record precedes its shadow job.
+pub(crate) fn orphaned_shadows<'a, 'b>(
+    jobs: &'a JobsView,
+    records: impl Iterator<Item = &'b BackfillRecord>,
+) -> Vec<(JobId, &'a JobSpec)> {
+    let active = records.filter(|record| !matches!(record.phase, Phase::Done(_)));
+    let active_shadows = Vec::from_iter(active.map(|record| record.shadow));
+    let specs = jobs.live().filter_map(|(id, job)| Some((id.parse().ok()?, &job.spec.as_ref()?.value)));
+    specs.filter(|(id, spec)| generations(spec).is_shadow() && !active_shadows.contains(id)).collect()
 }

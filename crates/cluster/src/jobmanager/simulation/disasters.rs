@@ -3,10 +3,7 @@
 //! Rollbacks, outages and failing marker writes are mixed with all other faults. A permanent loss is mixed only with
 //! failovers and reconnects, because a task that fails before the next checkpoint has nothing to restore.
 
-use std::sync::Arc;
-
 use streamkeeper_cluster_common::lock::lock;
-use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_files::simulated::WriteFault;
 
 use super::STEPS;
@@ -51,7 +48,9 @@ impl Simulation {
     }
 
     fn latest_checkpoint_has_marker(&self) -> bool {
-        matches!(self.storage.read_marker(lock(&self.zookeeper).latest_checkpoint()), Ok(Some(_)))
+        let zookeeper = lock(&self.zookeeper);
+        let storage = self.storages.of(&zookeeper.id.to_string());
+        matches!(storage.read_marker(zookeeper.latest_checkpoint()), Ok(Some(_)))
     }
 
     /// Kills the leader, or breaks its connections, so that the job gets a new master.
@@ -76,7 +75,8 @@ impl Simulation {
     /// Sets a configuration option before the job starts.
     fn configure(&self, key: &str, value: &str) {
         let mut zookeeper = lock(&self.zookeeper);
-        let spec = &mut zookeeper.job.spec.as_mut().expect("submitted").value;
+        let id = zookeeper.id;
+        let spec = &mut zookeeper.live_job_mut(id).expect("live").spec.as_mut().expect("submitted").value;
         spec.configuration.insert(key.into(), value.into());
     }
 
@@ -206,10 +206,9 @@ fn rollback_duplicates_rows_if_the_checkpoint_pointer_is_not_checked_against_sto
 
 #[test]
 fn storage_loss_discards_tasks_if_the_restore_point_is_not_checked() {
-    assert_some_seed_fails_with("healthy tasks are discarded", |mut world| {
+    assert_some_seed_fails_with("healthy tasks are discarded", |world| {
         let lineage = lock(&world.zookeeper).id.to_string();
-        world.storage =
-            Arc::new(CheckpointStorage::simulated(&world.object_store, &lineage, false).expect("opened"));
+        world.storages.insert(&lineage, &world.object_store, false);
         simulate_storage_loss(world);
     });
 }

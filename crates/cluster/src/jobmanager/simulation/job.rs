@@ -13,7 +13,9 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
 use streamkeeper_dataflow::api::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::transport::exchange::Exchange;
@@ -55,6 +57,7 @@ impl NumberRange {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Transaction {
     pub(super) id: String,
+    pub(super) job: JobId,
     pub(super) subtask: usize,
     pub(super) attempt: u32,
     pub(super) numbers: Vec<u64>,
@@ -67,14 +70,16 @@ pub(super) struct CommitLedger {
     pub(super) durable: BTreeMap<String, Transaction>,
     /// Committed transactions.
     pub(super) committed: BTreeSet<String>,
-    /// Committed numbers.
-    pub(super) numbers: BTreeSet<u64>,
+    /// The committed numbers of each job.
+    pub(super) numbers: BTreeSet<(JobId, u64)>,
     /// The number of upcoming sink task starts that fail because the sink is unreachable.
     pub(super) failing_sink_starts: usize,
     /// The sink rejects the credentials of job versions before this one.
     pub(super) first_authorized_version: u32,
     /// The tasks of job versions before this one hang, and pass no barrier.
     pub(super) first_responsive_version: u32,
+    /// The versions whose shadow job's last checkpoint was deleted, so that it cannot be grafted.
+    pub(super) unstaged_versions: BTreeSet<u32>,
     /// How many numbers the sources have emitted, including repetitions.
     pub(super) emitted_count: u64,
     pub(super) is_verbose: bool,
@@ -98,6 +103,8 @@ pub(super) struct SimulatedJob {
     /// Whether JobManagers trust ZooKeeper's checkpoint pointer without comparing it with the storage. Tests
     /// set this to show what the comparison prevents.
     pub(super) trusts_pointer: bool,
+    /// Whether the scenario cancels and fails jobs.
+    pub(super) may_end: bool,
     /// The version of the job whose credentials the sink presents.
     pub(super) version: u32,
 }
@@ -143,7 +150,8 @@ impl SimulatedJob {
 impl Planner for SimulatedJob {
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         let mut config = Config::default();
-        for (key, value) in &spec.configuration {
+        // A job cannot import the checkpoint of another simulated storage, so it starts without state.
+        for (key, value) in spec.configuration.iter().filter(|(key, _)| *key != RECOVERY_PATH) {
             config.set(key, value)?;
         }
         let mut settings = config.job();
@@ -152,6 +160,18 @@ impl Planner for SimulatedJob {
         let graph =
             job.graph(if spec.parallelism > 0 { spec.parallelism as usize } else { self.parallelism });
         Ok(JobPlan { name: spec.name.clone(), graph, settings, config: Arc::default() })
+    }
+
+    /// A takeover calls this just before its graft, so it fails where the graft would.
+    fn input_gaps(
+        &self,
+        spec: &JobSpec,
+        _: Vec<SourceProgress>,
+    ) -> Result<BTreeMap<String, String>, PlanError> {
+        if lock(&self.ledger).unstaged_versions.contains(&version_of(spec)) {
+            return Err("the checkpoint of the shadow job no longer exists".into());
+        }
+        Ok(BTreeMap::new())
     }
 }
 
@@ -217,7 +237,7 @@ impl Committer for SimulatedJob {
             if ledger.committed.insert(transaction.id.clone()) {
                 ledger.trace(|| format!("committed {}: {:?}", transaction.id, transaction.numbers));
                 for number in transaction.numbers {
-                    assert!(ledger.numbers.insert(number), "{number} is committed twice");
+                    assert!(ledger.numbers.insert((transaction.job, number)), "{number} is committed twice");
                 }
             }
         }

@@ -20,6 +20,7 @@ use streamkeeper_dataflow::job::{JobHandle, MasterSetup};
 use streamkeeper_test_rounds::Random;
 
 use super::job::SimulatedJob;
+use super::storages::Storages;
 use super::zookeeper::{DeposedWrite, SimulatedStore, ZooKeeper};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::io_executor::{BlockingWork, IoExecutor};
@@ -34,10 +35,24 @@ use crate::rpc::Heartbeat;
 pub(super) struct SimulatedRuntime {
     now: Arc<AtomicI64>,
     clock_skew_ms: i64,
-    storage: Arc<CheckpointStorage>,
+    storages: Storages,
     trusts_pointer: bool,
+    may_end: bool,
     pub(super) masters: Mutex<Vec<SteppedMaster>>,
     work: Mutex<VecDeque<Receiver<BlockingWork>>>,
+}
+
+impl SimulatedRuntime {
+    /// Lets a master end its job, if that was cancelled or has failed. Returns whether it did.
+    fn end_stopped_job(&self, master: &mut SteppedMaster) -> bool {
+        if !master.is_ending() || master.cannot_restore() {
+            return false;
+        }
+        assert!(self.may_end, "the job has ended: {:?}", master.failure());
+        write_pending_checkpoint(master);
+        master.end();
+        true
+    }
 }
 
 impl Clock for SimulatedRuntime {
@@ -56,12 +71,12 @@ impl Services for SimulatedServices {
         executor
     }
 
-    fn storage(&self, _: &JobCheckpointLocation) -> Result<Arc<CheckpointStorage>, Error> {
-        Ok(self.0.storage.clone())
+    fn storage(&self, location: &JobCheckpointLocation) -> Result<Arc<CheckpointStorage>, Error> {
+        Ok(self.0.storages.of(&location.lineage))
     }
 
-    fn has_checkpoint(&self, _: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
-        self.0.storage.manifest(checkpoint).is_ok()
+    fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
+        self.0.storages.of(&location.lineage).manifest(checkpoint).is_ok()
     }
 
     fn may_exist(&self, _: &JobCheckpointLocation) -> bool {
@@ -111,13 +126,14 @@ impl JobManager {
         id: String,
         now: Arc<AtomicI64>,
         skew: i64,
-        storage: Arc<CheckpointStorage>,
+        storages: Storages,
         job: &SimulatedJob,
     ) -> Self {
         let runtime = Arc::new(SimulatedRuntime {
             now,
             clock_skew_ms: skew,
-            storage,
+            storages,
+            may_end: job.may_end,
             trusts_pointer: job.trusts_pointer,
             masters: Mutex::default(),
             work: Mutex::default(),
@@ -175,10 +191,8 @@ impl JobManager {
         } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.runtime.now_ms()) {
             master.tick();
         }
-        if let Some(failure) = master.failure()
-            && !master.cannot_restore()
-        {
-            panic!("the job has failed: {failure}");
+        if self.runtime.end_stopped_job(master) {
+            masters.remove(master_index);
         }
         masters.retain(|master| !master.is_abandoned() || master.has_chore());
     }
@@ -198,7 +212,7 @@ impl JobManager {
                 write_pending_checkpoint(master);
             }
         }
-        masters.retain(|master| !master.is_abandoned());
+        masters.retain_mut(|master| !master.is_abandoned() && !self.runtime.end_stopped_job(master));
         lock(&self.runtime.masters).extend(masters);
         work();
     }
@@ -239,7 +253,7 @@ impl JobManager {
         if is_newly_elected {
             let store = Arc::new(SimulatedStore {
                 zookeeper: zookeeper.clone(),
-                storage: self.runtime.storage.clone(),
+                storages: self.runtime.storages.clone(),
                 job: job.clone(),
                 epoch: leader.epoch,
                 version,

@@ -90,7 +90,7 @@ impl Simulation {
     }
 
     pub(super) fn restart_count(&self) -> u32 {
-        lock(&self.zookeeper).job.status.as_ref().map_or(0, |status| status.value.restarts)
+        lock(&self.zookeeper).job().status.as_ref().map_or(0, |status| status.value.restarts)
     }
 }
 

@@ -13,7 +13,7 @@
 //! committed. In half of the seeds the job is elastic (`elastic`), and must also end up using its slots.
 //! `maintenance` mixes in drains, shutdowns, broken hosts and changes of load. `disasters` adds ZooKeeper
 //! rollbacks, and outages and losses of the checkpoint storage. `repairs` upgrades a job that can take no
-//! checkpoint.
+//! checkpoint. `supervision` runs the supervisors of backfills, replication slots and tables, with several jobs.
 //!
 //! A failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-cluster --lib simulation` runs
 //! it alone, with a trace. `STREAMKEEPER_SEEDS` sets the number of seeds.
@@ -26,6 +26,8 @@ mod job_manager;
 mod maintenance;
 mod network;
 mod repairs;
+mod storages;
+mod supervision;
 mod wire;
 mod worker;
 mod world;

@@ -141,7 +141,7 @@ impl Simulation {
     }
 
     pub(super) fn step_random_slot(&mut self, tm_index: usize) {
-        let slot_index = self.random.below(SLOTS);
+        let slot_index = self.random.below(self.tms[tm_index].slot_count().max(SLOTS));
         let action = self.random.below(4);
         self.tms[tm_index].step_slot(slot_index, action);
         self.collect_outgoing();

@@ -48,7 +48,7 @@ impl Simulation {
     fn await_upgrade(&mut self) -> UpgradeStatus {
         for _ in 0..STEPS {
             (0..30).for_each(|_| self.step(false));
-            if let Some(status) = last_upgrade(&lock(&self.zookeeper).job).filter(UpgradeStatus::has_ended) {
+            if let Some(status) = last_upgrade(lock(&self.zookeeper).job()).filter(UpgradeStatus::has_ended) {
                 return status;
             }
         }
@@ -57,7 +57,7 @@ impl Simulation {
     }
 
     fn stored_version(&self) -> Option<u32> {
-        lock(&self.zookeeper).job.spec.as_ref().map(|spec| version_of(&spec.value))
+        lock(&self.zookeeper).job().spec.as_ref().map(|spec| version_of(&spec.value))
     }
 }
 

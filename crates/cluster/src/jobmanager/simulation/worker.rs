@@ -2,7 +2,6 @@
 //! tasks are modelled as one unit: a reader and its downstream sink.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_cluster_common::lock::lock;
@@ -10,7 +9,7 @@ use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::api::sink::Committer;
 use streamkeeper_dataflow::api::source::Assignment;
 use streamkeeper_dataflow::base::ids::TaskId;
-use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{
     Deployment, Inventory, Order, Report, TaskInventory, TaskState, Worker,
@@ -20,6 +19,8 @@ use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::job::{NumberRange, SINK, SOURCE, SimulatedJob, Transaction, version_of};
+use super::storages::Storages;
+use super::supervision::versions::start_failure;
 use crate::jobmanager::view::metrics::busy_time_index;
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, OpenJob, Registration, TaskProgress};
 use crate::taskmanager::link::{Effect, Event, LeaderLink};
@@ -75,9 +76,11 @@ impl Slot {
     }
 }
 
-/// The job's executor on this TaskManager.
+/// A job's executor on this TaskManager.
 struct Executor {
     open: OpenJob,
+    /// The version of the deployed tasks.
+    version: u32,
     /// The connection attempt on which the inventory was sent. Reports are sent on that connection.
     inventory_attempt: u64,
     master_snapshot: Option<Box<MasterSnapshot>>,
@@ -104,9 +107,9 @@ pub(super) struct TaskManager {
     pub(super) is_released: bool,
     /// Whether all tasks deployed to this TaskManager fail.
     pub(super) is_broken: bool,
-    executor: Option<Executor>,
+    executors: BTreeMap<JobId, Executor>,
     job: SimulatedJob,
-    storage: Arc<CheckpointStorage>,
+    storages: Storages,
 }
 
 fn tasks(slot: usize, attempt: u32) -> [TaskId; 2] {
@@ -114,7 +117,7 @@ fn tasks(slot: usize, attempt: u32) -> [TaskId; 2] {
 }
 
 impl TaskManager {
-    pub(super) fn new(id: String, job: SimulatedJob, storage: Arc<CheckpointStorage>, now: u64) -> Self {
+    pub(super) fn new(id: String, job: SimulatedJob, storages: Storages, now: u64) -> Self {
         Self {
             me: Worker { id, exchange_address: String::new() },
             link: LeaderLink::new(Duration::from_secs(3600), now),
@@ -124,9 +127,9 @@ impl TaskManager {
             is_leaving: false,
             is_released: false,
             is_broken: false,
-            executor: None,
+            executors: BTreeMap::new(),
             job,
-            storage,
+            storages,
         }
     }
 
@@ -137,7 +140,7 @@ impl TaskManager {
                 Effect::Disconnect(attempt) => self.closing_attempts.push(attempt),
                 Effect::Register => self.register(),
                 Effect::LeaderLost => {
-                    if let Some(executor) = &mut self.executor {
+                    for executor in self.executors.values_mut() {
                         executor.closed_checkpoint =
                             executor.closed_checkpoint.max(executor.highest_checkpoint);
                         let closed = executor.closed_checkpoint;
@@ -152,13 +155,15 @@ impl TaskManager {
 
     fn register(&mut self) {
         let attempt = self.link.attempt();
-        let jobs = self.executor.iter().map(|executor| executor.open.job).collect();
+        let jobs = self.executors.keys().copied().collect();
         let registration = Registration { worker: self.me.clone(), slots: SLOTS, jobs };
         self.outbox.push((attempt, FromTaskManager::Register(registration)));
         if self.is_leaving {
             self.leave();
         }
-        self.send_inventory(attempt, 0);
+        for job in Vec::from_iter(self.executors.keys().copied()) {
+            self.send_inventory(job, attempt, 0);
+        }
     }
 
     /// Simulates SIGTERM.
@@ -170,41 +175,29 @@ impl TaskManager {
     /// Builds a load report in which `busy_subtasks` have always been fully busy, and all other subtasks
     /// idle.
     pub(super) fn load_report(&self, busy_subtasks: &[usize], now: i64) -> [FromTaskManager; 2] {
-        let mut progress = Vec::new();
-        for (slot_index, slot) in self.executor.iter().flat_map(|executor| &executor.slots) {
-            if busy_subtasks.contains(slot_index) && !slot.exited {
-                let metrics = vec![now; busy_time_index() + 1];
-                let task = tasks(*slot_index, slot.attempt)[0];
-                progress.push(TaskProgress {
-                    task,
-                    metrics,
-                    call: None,
-                    hot_key: None,
-                    own: Vec::new(),
-                    source: Default::default(),
-                });
-            }
-        }
-        let load_permille = 1000 * progress.len() as u64;
+        let tasks =
+            self.executors.iter().map(|(job, executor)| (*job, executor.progress(busy_subtasks, now)));
+        let tasks = Vec::from_iter(tasks);
+        let load_permille = tasks.iter().map(|(_, progress)| 1000 * progress.len() as u64).sum();
         let process = ProcessStatus { cores: 2, load_permille, ..ProcessStatus::default() };
-        let tasks = self.executor.as_ref().map(|executor| (executor.open.job, progress));
         [FromTaskManager::Process(process, now), FromTaskManager::Tasks(tasks.into_iter().collect())]
     }
 
-    fn send_inventory(&mut self, attempt: u64, request: u64) {
-        let Some(executor) = &mut self.executor else { return };
+    fn send_inventory(&mut self, job: JobId, attempt: u64, request: u64) {
+        let Some(executor) = self.executors.get_mut(&job) else {
+            return self.outbox.push((attempt, FromTaskManager::Inventory(job, request, None)));
+        };
         executor.inventory_attempt = attempt;
         if let Some(snapshot) = executor.master_snapshot.clone() {
-            self.outbox.push((attempt, FromTaskManager::MasterSnapshot(executor.open.job, snapshot)));
+            self.outbox.push((attempt, FromTaskManager::MasterSnapshot(job, snapshot)));
         }
         let inventory = executor.inventory(executor.open.fingerprint);
-        self.outbox.push((attempt, FromTaskManager::Inventory(executor.open.job, request, Some(inventory))));
+        self.outbox.push((attempt, FromTaskManager::Inventory(job, request, Some(inventory))));
     }
 
-    fn report(&mut self, report: Report) {
-        if let Some(executor) = &self.executor {
-            self.outbox
-                .push((executor.inventory_attempt, FromTaskManager::Report(executor.open.job, report)));
+    fn report(&mut self, job: JobId, report: Report) {
+        if let Some(executor) = self.executors.get(&job) {
+            self.outbox.push((executor.inventory_attempt, FromTaskManager::Report(job, report)));
         }
     }
 
@@ -220,52 +213,50 @@ impl TaskManager {
             | Command::Survey
             | Command::ProbePeer(_) => {}
             Command::Release => self.is_released = true,
-            Command::Open(open) => match &mut self.executor {
+            Command::Open(open) => match self.executors.get_mut(&open.job) {
                 Some(executor) if executor.open == *open => {}
                 // A rescale ends the tasks of the previous plan.
                 Some(executor) => (executor.open, executor.slots) = (*open, BTreeMap::new()),
-                None => self.executor = Some(Executor::new(*open, attempt)),
+                None => drop(self.executors.insert(open.job, Executor::new(*open, attempt))),
             },
             Command::Order(job, order) => {
-                let is_open = self.executor.as_ref().is_some_and(|executor| executor.open.job == job);
+                let is_open = self.executors.contains_key(&job);
                 assert!(is_open || !matches!(order, Order::Deploy(_)), "tasks of a job that is not open");
-                if is_open {
-                    self.on_order(order);
-                }
+                self.on_order(job, order);
             }
-            Command::KeepMasterSnapshot(_, snapshot) => {
-                if let Some(executor) = &mut self.executor {
+            Command::KeepMasterSnapshot(job, snapshot) => {
+                if let Some(executor) = self.executors.get_mut(&job) {
                     executor.master_snapshot = Some(snapshot);
                 }
             }
-            Command::Close(_) => self.executor = None,
-            Command::TakeInventory(job, request) if self.executor.is_none() => {
-                self.outbox.push((attempt, FromTaskManager::Inventory(job, request, None)));
-            }
+            Command::Close(job) => drop(self.executors.remove(&job)),
             // The simulation never sends these.
             Command::ReadLog(..) | Command::FetchResults(..) => {}
-            Command::TakeInventory(_, request) => self.send_inventory(attempt, request),
+            Command::TakeInventory(job, request) => self.send_inventory(job, attempt, request),
         }
     }
 
-    fn on_order(&mut self, order: Order) {
-        let Some(executor) = &mut self.executor else { return };
+    fn on_order(&mut self, job: JobId, order: Order) {
+        let Some(executor) = self.executors.get_mut(&job) else { return };
         match order {
             Order::Deploy(deployment) => {
-                self.job.version = version_of(&serde_json::from_str(&executor.open.spec).expect("a spec"));
+                let spec = serde_json::from_str(&executor.open.spec).expect("a spec");
+                executor.version = version_of(&spec);
                 executor.deploy(&self.me, deployment);
                 let running: Vec<TaskId> = executor
                     .slots
                     .iter()
                     .flat_map(|(slot_index, slot)| tasks(*slot_index, slot.attempt))
                     .collect();
-                executor.slots.values_mut().for_each(|slot| slot.exited |= self.is_broken);
+                let host_failure = self.is_broken.then(|| OperatorError::recoverable("a mount is missing"));
+                let failure = host_failure.or_else(|| start_failure(&spec));
+                executor.slots.values_mut().for_each(|slot| slot.exited |= failure.is_some());
                 for task in running {
-                    let failure = OperatorError::recoverable("a mount is missing");
-                    self.report(match self.is_broken {
-                        true => Report::Exited(task, Some(failure)),
-                        false => Report::Running(task),
-                    });
+                    let report = match &failure {
+                        Some(failure) => Report::Exited(task, Some(failure.clone())),
+                        None => Report::Running(task),
+                    };
+                    self.report(job, report);
                 }
             }
             Order::Cancel(attempts) => {
@@ -318,30 +309,49 @@ impl TaskManager {
         }
     }
 
+    /// The number of slots with tasks. It can exceed [`SLOTS`], because some jobs take none.
+    pub(super) fn slot_count(&self) -> usize {
+        self.executors.values().map(|executor| executor.slots.len()).sum()
+    }
+
+    /// The job and the index of the slot at `position`, modulo their number, unless its tasks have exited.
+    fn running_slot(&self, position: usize) -> Option<(JobId, usize)> {
+        let slots = self.executors.iter();
+        let mut slots = slots.flat_map(|(job, executor)| executor.slots.iter().map(move |slot| (*job, slot)));
+        let (job, (slot_index, slot)) = slots.nth(position.checked_rem(self.slot_count())?)?;
+        (!slot.exited).then_some((job, *slot_index))
+    }
+
+    /// Fails the tasks of one slot with an error that no restart recovers from.
+    pub(super) fn fail_job(&mut self, position: usize) {
+        if let Some((job, slot_index)) = self.running_slot(position) {
+            lock(&self.job.ledger).trace(|| format!("a task of job {job} fails for good"));
+            self.exit_slot(job, slot_index, Some(OperatorError::fatal("a row is malformed")));
+        }
+    }
+
+    fn exit_slot(&mut self, job: JobId, slot_index: usize, failure: Option<OperatorError>) {
+        let executor = self.executors.get_mut(&job).expect("an open job");
+        let slot = executor.slots.get_mut(&slot_index).expect("a deployed slot");
+        slot.exited = true;
+        for task in tasks(slot_index, slot.attempt) {
+            self.report(job, Report::Exited(task, failure.clone()));
+        }
+    }
+
     /// Steps one slot: it handles a command, reads, or stops if it was cancelled.
     pub(super) fn step_slot(&mut self, position: usize, action: usize) {
-        let Some(executor) = &mut self.executor else { return };
-        if executor.slots.is_empty() {
-            return;
-        }
-        let position = position % executor.slots.len();
-        let Some((slot_index, slot)) = executor.slots.iter_mut().nth(position) else { return };
-        let slot_index = *slot_index;
-        if slot.exited {
-            return;
-        }
+        let Some((job, slot_index)) = self.running_slot(position) else { return };
+        let executor = self.executors.get_mut(&job).expect("an open job");
+        let slot = executor.slots.get_mut(&slot_index).expect("a deployed slot");
+        let version = executor.version;
         let attempt = slot.attempt;
         match action {
-            0 if slot.cancelled => {
-                slot.exited = true;
-                tasks(slot_index, attempt)
-                    .into_iter()
-                    .for_each(|task| self.report(Report::Exited(task, None)));
-            }
-            _ if self.job.version < lock(&self.job.ledger).first_responsive_version => {}
+            0 if slot.cancelled => self.exit_slot(job, slot_index, None),
+            _ if version < lock(&self.job.ledger).first_responsive_version => {}
             0 | 1 => match slot.mailbox.pop_front() {
                 Some(SlotCommand::Trigger(checkpoint, pauses)) => {
-                    self.pass_barrier(slot_index, checkpoint, pauses)
+                    self.pass_barrier(job, slot_index, checkpoint, pauses)
                 }
                 Some(SlotCommand::Assign(Assignment::Split(split))) => {
                     slot.assigned_ranges.push((split.id.clone(), NumberRange::from_split(&split)));
@@ -349,11 +359,9 @@ impl TaskManager {
                 Some(SlotCommand::Assign(Assignment::NoMoreSplits)) => slot.no_more_splits = true,
                 Some(SlotCommand::Completed(checkpoint)) => {
                     let due = slot.take_due_transactions(checkpoint);
-                    if let Err(error) = self.job.commit(&due) {
-                        slot.exited = true;
-                        for task in tasks(slot_index, attempt) {
-                            self.report(Report::Exited(task, Some(error.clone())));
-                        }
+                    let sink = SimulatedJob { version, ..self.job.clone() };
+                    if let Err(error) = sink.commit(&due) {
+                        self.exit_slot(job, slot_index, Some(error));
                     }
                 }
                 None => {}
@@ -371,21 +379,21 @@ impl TaskManager {
                 None if slot.wants_split || slot.no_more_splits || !slot.mailbox.is_empty() => {}
                 None => {
                     slot.wants_split = true;
-                    self.report(Report::RequestSplit(tasks(slot_index, attempt)[0]));
+                    self.report(job, Report::RequestSplit(tasks(slot_index, attempt)[0]));
                 }
             },
         }
     }
 
-    fn pass_barrier(&mut self, slot_index: usize, checkpoint: u64, pauses: bool) {
-        let Some(executor) = &mut self.executor else { return };
+    fn pass_barrier(&mut self, job: JobId, slot_index: usize, checkpoint: u64, pauses: bool) {
+        let Some(executor) = self.executors.get_mut(&job) else { return };
         let Some(slot) = executor.slots.get_mut(&slot_index) else { return };
         executor.highest_checkpoint = executor.highest_checkpoint.max(checkpoint);
 
         let attempt = slot.attempt;
         let numbers = std::mem::take(&mut slot.numbers);
-        let id = format!("{checkpoint}-{slot_index}-{attempt}");
-        slot.pending.insert(checkpoint, Transaction { id, subtask: slot_index, attempt, numbers });
+        let id = format!("{job}-{checkpoint}-{slot_index}-{attempt}");
+        slot.pending.insert(checkpoint, Transaction { id, job, subtask: slot_index, attempt, numbers });
 
         let splits = slot
             .assigned_ranges
@@ -415,12 +423,14 @@ impl TaskManager {
             .flat_map(|slot_index| tasks(*slot_index, executor.slots[slot_index].attempt))
             .collect();
         let states = passed.into_values().flatten().collect();
-        self.report(match write_model_state(&self.storage, checkpoint, &self.me.id, states) {
+        let storage = self.storages.of(&executor.open.lineage);
+        let report = match write_model_state(&storage, checkpoint, &self.me.id, states) {
             Ok(entries) => {
                 Report::Snapshot { checkpoint, tasks, state: entries.into(), status: Default::default() }
             }
             Err(error) => Report::SnapshotFailed { checkpoint, reason: error.to_string() },
-        });
+        };
+        self.report(job, report);
     }
 }
 
@@ -428,6 +438,7 @@ impl Executor {
     fn new(open: OpenJob, inventory_attempt: u64) -> Self {
         Self {
             open,
+            version: 0,
             inventory_attempt,
             master_snapshot: None,
             slots: BTreeMap::new(),
@@ -459,6 +470,20 @@ impl Executor {
             }
             self.slots.insert(slot_index, slot);
         }
+    }
+
+    fn progress(&self, busy_subtasks: &[usize], now: i64) -> Vec<TaskProgress> {
+        let busy =
+            self.slots.iter().filter(|(slot_index, slot)| busy_subtasks.contains(slot_index) && !slot.exited);
+        let progress = |(slot_index, slot): (&usize, &Slot)| TaskProgress {
+            task: tasks(*slot_index, slot.attempt)[0],
+            metrics: vec![now; busy_time_index() + 1],
+            call: None,
+            hot_key: None,
+            own: Vec::new(),
+            source: Default::default(),
+        };
+        busy.map(progress).collect()
     }
 
     fn inventory(&self, fingerprint: u64) -> Inventory {

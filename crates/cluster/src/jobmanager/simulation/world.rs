@@ -8,7 +8,6 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::simulate;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::time::Clock;
-use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::master::stepped::SteppedMaster;
 use streamkeeper_files::simulated::SimulatedObjectStore;
 use streamkeeper_test_rounds::Random;
@@ -16,6 +15,7 @@ use streamkeeper_test_rounds::Random;
 use super::elastic::SCHEDULERS;
 use super::job::{CommitLedger, SimulatedJob, TOTAL_NUMBERS};
 use super::job_manager::JobManager;
+use super::storages::Storages;
 use super::wire::SimulatedConnection;
 use super::worker::TaskManager;
 use super::zookeeper::ZooKeeper;
@@ -30,8 +30,9 @@ pub(super) struct Simulation {
     pub(super) random: Random,
     pub(super) now: Arc<AtomicI64>,
     pub(super) zookeeper: Arc<Mutex<ZooKeeper>>,
+    /// The store of the first job's checkpoints.
     pub(super) object_store: SimulatedObjectStore,
-    pub(super) storage: Arc<CheckpointStorage>,
+    pub(super) storages: Storages,
     pub(super) job: SimulatedJob,
     pub(super) jms: Vec<JobManager>,
     pub(super) tms: Vec<TaskManager>,
@@ -47,6 +48,7 @@ pub(super) struct Simulation {
     pub(super) steps_per_fault: usize,
     /// The exclusive upper bound of one clock advance, in milliseconds.
     pub(super) max_clock_step_ms: usize,
+    pub(super) max_clock_skew_ms: usize,
     /// The subtasks that use a core each.
     pub(super) busy_subtasks: Vec<usize>,
     pub(super) is_verbose: bool,
@@ -63,19 +65,21 @@ impl Simulation {
             parallelism: 2 + random.below(3),
             scheduler: SCHEDULERS[(seed % 4) as usize],
             trusts_pointer: false,
+            may_end: false,
             version: 0,
         };
 
         let id = JobId([7; 16]);
         let object_store = SimulatedObjectStore::default();
-        let storage = CheckpointStorage::simulated(&object_store, &id.to_string(), true).expect("memory");
+        let storages = Storages::default();
+        storages.insert(&id.to_string(), &object_store, true);
 
         let mut world = Self {
             random,
             now: Arc::new(AtomicI64::new(1_000_000)),
             zookeeper: Arc::new(Mutex::new(ZooKeeper::new(id, job.spec()))),
             object_store,
-            storage: Arc::new(storage),
+            storages,
             job,
             jms: Vec::new(),
             tms: Vec::new(),
@@ -86,6 +90,7 @@ impl Simulation {
             upper_bound: None,
             steps_per_fault,
             max_clock_step_ms,
+            max_clock_skew_ms: 100_000,
             busy_subtasks: Vec::new(),
             is_verbose,
             steps: Cell::new(0),
@@ -114,15 +119,15 @@ impl Simulation {
 
     pub(super) fn new_job_manager(&mut self) -> JobManager {
         self.started_processes += 1;
-        let skew = self.random.below(200_000) as i64 - 100_000;
+        let skew = self.random.below(2 * self.max_clock_skew_ms) as i64 - self.max_clock_skew_ms as i64;
         let id = format!("jm-{}", self.started_processes);
-        JobManager::new(id, self.now.clone(), skew, self.storage.clone(), &self.job)
+        JobManager::new(id, self.now.clone(), skew, self.storages.clone(), &self.job)
     }
 
     pub(super) fn new_task_manager(&mut self) -> TaskManager {
         self.started_processes += 1;
         let id = format!("tm-{}", self.started_processes);
-        TaskManager::new(id, self.job.clone(), self.storage.clone(), self.now().unsigned_abs())
+        TaskManager::new(id, self.job.clone(), self.storages.clone(), self.now().unsigned_abs())
     }
 
     fn use_clock_of(&self, jm: usize) {
@@ -236,7 +241,7 @@ impl Simulation {
     /// Returns the number of epochs, the latest checkpoint id, and the numbers of attempts and rescales.
     pub(super) fn coverage_counts(&self) -> [u64; 4] {
         let zookeeper = lock(&self.zookeeper);
-        let attempts = zookeeper.job.assignment.as_ref().map_or(0, |assignment| {
+        let attempts = zookeeper.job().assignment.as_ref().map_or(0, |assignment| {
             let regions = assignment.value.regions.iter();
             regions.map(|region| u64::from(region.attempt) + 1).max().unwrap_or(0)
         });

@@ -6,11 +6,17 @@ use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 
-use crate::jobmanager::documents::retained_spec;
+use crate::jobmanager::documents::{current_spec, retained_spec};
 use crate::tables::{Staleness, TableDetails, TableMarker, plain};
 
 /// Maximum length of a job's error in the catalog.
 const MAX_ERROR_CHARS: usize = 1_000;
+
+/// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference it.
+const ORPHAN_GRACE_MS: i64 = 120_000;
+
+/// For how long after its end the slots of an unreferenced refresh job are released. It spans several checks.
+const ENDED_ORPHAN_WINDOW_MS: i64 = 300_000;
 
 /// A table's catalog object, at the version that was read.
 pub(crate) struct TableEntry<'a> {
@@ -71,6 +77,32 @@ pub(crate) fn replaced_jobs(catalog: &Catalog, jobs: &JobsView) -> Vec<(TableNam
         }
     }
     replaced
+}
+
+/// The refresh jobs that no table references, because their statement was interrupted. Such a job may have ended
+/// before the release of its slots was stored.
+pub(crate) fn orphaned_jobs(catalog: &Catalog, jobs: &JobsView, now_ms: i64) -> Vec<(TableName, JobId)> {
+    let is_due = |job: &Job| match (&job.result, &job.spec) {
+        (Some(result), _) => now_ms.saturating_sub_unsigned(result.value.ended_ms) < ENDED_ORPHAN_WINDOW_MS,
+        (None, Some(spec)) => now_ms.saturating_sub_unsigned(spec.value.submitted_ms) > ORPHAN_GRACE_MS,
+        (None, None) => false,
+    };
+
+    let mut orphans = Vec::new();
+    for (id, job) in jobs.jobs().filter(|(_, job)| is_due(job)) {
+        let marker = current_spec(job).as_ref().and_then(TableMarker::of);
+        let (Some(TableMarker { table, .. }), Ok(id)) = (marker, id.parse()) else { continue };
+        if !catalog.get(&table.database, &table.name).is_some_and(|object| references(&object.value, id)) {
+            orphans.push((table, id));
+        }
+    }
+    orphans
+}
+
+/// Whether a job serves a table, or is its replacement.
+pub(crate) fn references(object: &CatalogObject, job: JobId) -> bool {
+    TableDetails::from_object(object)
+        .is_some_and(|details| details.jobs().any(|referenced| referenced == job))
 }
 
 /// The conditional write of a table's definition and details.

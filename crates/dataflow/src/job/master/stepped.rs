@@ -11,7 +11,8 @@ use crate::base::ids::CheckpointId;
 use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::job::{JobHandle, MasterSetup, start_with};
+use crate::executor::order::Order;
+use crate::job::{JobHandle, JobStatus, MasterSetup, start_with};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::state::SnapshotFn;
 use crate::task::{SPLITS, encode_split};
@@ -119,6 +120,18 @@ impl SteppedMaster {
         if let Some(write_job) = write_job {
             write_job();
         }
+    }
+
+    /// Whether the master has stopped because its job was cancelled or has failed.
+    pub fn is_ending(&self) -> bool {
+        matches!(self.stop, Some(StopReason::Canceled | StopReason::Failed(_)))
+    }
+
+    /// Ends the job of a master that [is ending](Self::is_ending), without waiting for its tasks.
+    pub fn end(&mut self) {
+        self.master.broadcast(&Order::Cancel(self.master.attempts.clone()));
+        let status = if self.failure().is_some() { JobStatus::Failed } else { JobStatus::Canceled };
+        self.master.set_status(status);
     }
 
     /// Whether the master has stopped because it lost leadership.
