@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_operators::sink_kinds::TypeLengthEnforcer;
 use streamkeeper_sql_planner::plan::digest::{fingerprint, list, quoted, table_text};
@@ -75,10 +74,7 @@ impl<'a> RowContext<'a> {
         let respell = |table: &Table| canonical(table, &self.config.base_dir);
         let mut inserts = Vec::from_iter(inserts.iter().map(|insert| map_tables(insert, &respell)));
         for insert in &mut inserts {
-            // The start decision compares the sink's table by its identity. A URL's parameters can affect the values.
-            let Capabilities { target_options, url_option, .. } = *insert.table.capabilities();
-            let names_table = |option: &str| target_options.contains(&option) && url_option != Some(option);
-            Arc::make_mut(&mut insert.table).options.retain(|option, _| !names_table(option));
+            remove_target(Arc::make_mut(&mut insert.table));
         }
         rows_fingerprint(inserts.iter(), &settings)
     }
@@ -87,6 +83,24 @@ impl<'a> RowContext<'a> {
 /// The table with its options in their canonical spelling.
 pub(super) fn canonical(table: &Table, base_dir: &Path) -> Table {
     Table { options: table.provider.canonical_options(&table.options, base_dir), ..table.clone() }
+}
+
+/// Removes the options that select a sink's table. They alter no row, and the decision to start a job compares the
+/// tables themselves.
+fn remove_target(table: &mut Table) {
+    let capabilities = *table.capabilities();
+    table.options.retain(|name, value| {
+        if capabilities.url_option != Some(name.as_str()) {
+            return !capabilities.target_options.contains(&name.as_str());
+        }
+
+        // The other parameters of a URL can alter values.
+        if let Some((location, query)) = value.split_once('?') {
+            let parameters = query.split('&').filter(|parameter| !parameter.starts_with("currentSchema="));
+            *value = format!("{location}?{}", Vec::from_iter(parameters).join("&"));
+        }
+        true
+    });
 }
 
 fn rows_fingerprint<'p>(inserts: impl Iterator<Item = &'p SinkPlan>, settings: &BTreeSet<String>) -> String {
