@@ -186,7 +186,8 @@ def test_table_cannot_join_a_reader_whose_tables_are_all_suspended(shop):
 
 def test_commands_of_the_guide(shop):
     guide = GUIDE.read_text().split("## State compatibility")[0]
-    preview, upgrade, detached, cancel, from_now = re.findall(r"(?m)^streamkeeper (.*)", guide)
+    preview, upgrade, detached, _info, cancel = re.findall(r"(?m)^(?:\$ )?streamkeeper (.*)", guide)[:5]
+    from_now = f"{upgrade} --from-now"
 
     def run(line, query):
         Path(shop.directory, "new.sql").write_text(shop.script(a=query))

@@ -15,7 +15,7 @@ import time
 
 import pytest
 
-from harness.checks import expect
+from harness.checks import expect, until
 from harness.postgres_cluster import PostgresCluster, has
 from harness.postgres_drivers import connect, outcome
 from harness.secured_cluster import PASSWORD
@@ -178,6 +178,8 @@ def end(bank):
     for path in glob.glob(f"{bank.host.directory}/transfers/file-*"):
         os.remove(path)
     expect("refresh", (has_files(old), bank.sql("ALTER MATERIALIZED TABLE balances REFRESH")), (True, "ALTER MATERIALIZED TABLE"))
+    until("the refresh, which deletes nearly all rows, waits", lambda: "waits for a confirmation" in bank.command("info", old))
+    bank.command("upgrade", old, "--confirm")
     bank.becomes("computed anew", "SELECT balance FROM balances ORDER BY 1", [(-7,), (7,)])
     bank.becomes("who follows takes back what is gone", "TABLE debts", [(0,)])
     new = bank.status()["jobid"]

@@ -57,7 +57,7 @@ class JoinedMirror:
 
         self.job = Job(self.binary, f"{script} INSERT INTO `copy` {self.query()}", self.directory)
         self.cleanup.callback(self.job.kill)
-        self.job.start()
+        self.job.start("--from-now")
 
     def write(self):
         for table, columns in self.columns.items():

@@ -180,7 +180,7 @@ def test_copy_permutes_unique_values_and_loads_children_after_parents(parameters
     server.ask(f"INSERT INTO {child} SELECT * FROM {parent}; INSERT INTO {parent_copy} SELECT id, (id * 7 + 1) % {half} FROM {parent} WHERE id < {half}")
 
     script = source(server, child) + source(server, parent) + table(server, parent_copy) + table(server, child_copy)
-    sql_rows(args.binary, f"{script} EXECUTE STATEMENT SET BEGIN INSERT INTO {child_copy} TABLE {child}; INSERT INTO {parent_copy} TABLE {parent}; END", "-p", "3")
+    sql_rows(args.binary, f"{script} EXECUTE STATEMENT SET BEGIN INSERT INTO {child_copy} TABLE {child}; INSERT INTO {parent_copy} TABLE {parent}; END", "-p", "3", "--from-now")
     assert server.ask(f"SELECT COUNT(*) FROM {child_copy} c JOIN {parent_copy} p ON p.u = c.p AND p.id = c.id") == [str(2 * half)]
 
 

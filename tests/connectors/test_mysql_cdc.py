@@ -370,7 +370,7 @@ def test_schema_changes(runner):
             script = file.read()
         with open(job.command[3], "w", encoding="utf-8") as file:
             file.write(script.replace("d[0-9]", "[de][0-9]"))
-        job.start()
+        job.start("--from-now")
         has(runner, job, "d", "1a,2ü,3c,4d,5e,6f,9z")
         ask("ALTER TABLE d1 DROP v; INSERT INTO d1 (id) VALUES (7)")
         wait_for(lambda: "table shop.d1 has no column `v`" in said(job), "a column that is gone is not named")

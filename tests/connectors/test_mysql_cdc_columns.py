@@ -49,7 +49,7 @@ def test_the_copy_is_equal_or_the_job_asks_for_a_snapshot(runner, directory, cle
         script += runner.database.log("t", columns, {}) + runner.table("t", columns) + "INSERT INTO t SELECT * FROM log;"
         started = Job(runner.binary, script, directory)
         cleanup.callback(started.kill)
-        started.start()
+        started.start("--from-now")
         return started
 
     def latest_checkpoint():

@@ -252,6 +252,8 @@ def test_source_identity_is_verified(runner, directory):
         try:
             other.ask("CREATE TABLE known_copy (id bigint PRIMARY KEY)")
             job.start()
+            ends_with(job, "one of its inputs is another table")
+            job.start("--from-now")
             ends_with(job, "not the database cluster")
         finally:
             other.stop()
@@ -264,7 +266,7 @@ def test_source_identity_is_verified(runner, directory):
         ends_with(job, "or recreated there", "If another job uses the slot")
         ask("DROP TABLE known")
         ask("CREATE TABLE known (id bigint PRIMARY KEY)")
-        job.start()
+        job.start("--from-now")
         ends_with(job, "was dropped and recreated")
     finally:
         job.kill()

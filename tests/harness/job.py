@@ -26,8 +26,8 @@ class Job:
             file.write(script)
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
-        again = ["--from-checkpoint", self.checkpoints] if self.has_checkpoint() else []
+    def start(self, *restore_options: str) -> None:
+        again = ["--from-checkpoint", self.checkpoints, *restore_options] if self.has_checkpoint() else []
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([*self.command, *again], stdout=log, stderr=log)
 

@@ -52,6 +52,7 @@ class Mirror:
         self.history = [f"-- seed {seed}, {self.mode}, {self.layout}, {self.publication}"]
         self.job = Job(binary, "", str(directory))
         self.is_running = False
+        self.has_new_column = False
 
     def execute(self, statement: str, *values: object) -> Any:
         self.history.append(statement)
@@ -126,7 +127,7 @@ class Mirror:
             INSERT INTO copy SELECT {self.select_list("ARRAY_JOIN")} FROM t;"""
         self.history.append("-- start")
         self.job = Job(self.binary, script, str(self.directory))
-        self.job.start()
+        self.job.start(*(["--from-now"] if self.has_new_column else []))
         self.is_running = True
 
     def select_list(self, join: str) -> str:
@@ -220,6 +221,7 @@ class Mirror:
         columns = list(self.columns.items())
         columns.insert(self.rng.choice([0, 2, len(columns), len(columns)]), (name, "INT"))
         self.columns = dict(columns)
+        self.has_new_column = True
 
     def add_column(self) -> None:
         self.checkpoint()

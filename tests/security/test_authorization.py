@@ -35,7 +35,7 @@ ARGUMENTS = {
     "sql": ["-e", "SHOW TABLES"], "run": ["-e", "SHOW TABLES"], "list": [], "info": [NO_JOB], "cancel": [NO_JOB], "savepoint": [NO_JOB],
     "savepoint dispose": ["/nowhere"], "stop": [NO_JOB], "checkpoint": [NO_JOB], "rerun": [NO_JOB],
     "rescale": [A_JOB, "--parallelism", "1", "--detached"],
-    "upgrade": [NO_JOB, "-e", "SELECT 1"], "events": [], "logs": [], "alerts": [], "alerts list": [], "alerts set": ["slots", "--off"],
+    "upgrade": [A_JOB, "-e", "SELECT 1", "--dry-run"], "events": [], "logs": [], "alerts": [], "alerts list": [], "alerts set": ["slots", "--off"],
     "alerts test": [], "alerts acknowledge": [], "alerts silence": ["--for", "1 s"], "alerts resolve": [], "gc": [], "doctor": [],
     "config get": ["shared/rules"], "config set": ["shared/rules", '{"a": 1}'], "config rollback": ["shared/rules", "1"],
     "config diff": ["shared/rules"], "config history": ["shared/rules"], "config list": [],

@@ -67,7 +67,7 @@ def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory)
     script = lake_job(directory)
     assert runs(job, script, restore_option(2)), job.log.read_text()
     for _ in ("recorded", "unrecorded"):
-        assert not runs(job, script, *at_version(LATEST))
+        assert not runs(job, script, "--from-now", *at_version(LATEST))
         assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
         assert runs(job, script), job.log.read_text()
         assert recorded_version(job) == 2

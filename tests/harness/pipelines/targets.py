@@ -33,6 +33,10 @@ class ConstrainedSink(Sink):
         self.options = {"connector": "jdbc", "url": context.server.url, "table-name": context.name, "username": context.server.user,
                         "password": "secret", "sink.buffer-flush.max-rows": rng.choice([None, 1, 7])}
 
+    def declarations(self) -> list[str]:
+        # The job overwrites the table's stale rows.
+        return ["SET 'execution.state-recovery.from-now' = 'true'", *super().declarations()]
+
     def result_at(self, progress: float) -> list[Row]:
         """The result at a pause of the input. It satisfies the constraints, whereas the results in between need not."""
         tables = [replace(table, history=table.history[:round(progress * len(table.history))]) for table in self.pipeline.tables]

@@ -188,7 +188,7 @@ impl JobManagerHandle {
     }
 
     /// The id of the live job as which an upgrade has resumed `job`.
-    fn successor_of(&self, job: JobId) -> Result<Option<String>> {
+    pub(super) fn successor_of(&self, job: JobId) -> Result<Option<String>> {
         // The cached documents may lack a successor that was submitted a moment ago.
         let jobs = block_on(JobStore::new(self.cluster().clone()).list())?;
         Ok(live_successor(&jobs, &job.to_string()).map(str::to_owned))

@@ -137,6 +137,10 @@ impl RestoredVersion {
                 respell_sinks(&mut stored.results, &plan.results);
                 (Self { sinks: stored.results, known: stored.known_sinks }, BTreeSet::new())
             }
+            // No query has written rows that this state accounts for.
+            _ if manifest.operators.is_empty() => {
+                (Self { sinks: plan.results.clone(), known: KnownSinks::new() }, BTreeSet::new())
+            }
             _ => (
                 Self { sinks: plan.results.clone(), known: KnownSinks::new() },
                 names(sinks_with_new_operators(&plan.results, manifest)),

@@ -82,7 +82,13 @@ impl<'a> RowContext<'a> {
 
 /// The table with its options in their canonical spelling.
 pub(super) fn canonical(table: &Table, base_dir: &Path) -> Table {
-    Table { options: table.provider.canonical_options(&table.options, base_dir), ..table.clone() }
+    let mut table =
+        Table { options: table.provider.canonical_options(&table.options, base_dir), ..table.clone() };
+    // Only a directory's partitions supply values. A catalog can change the others at any time.
+    if table.connector() != "filesystem" {
+        table.partition_keys.clear();
+    }
+    table
 }
 
 /// Removes the options that select a sink's table. They alter no row, and the decision to start a job compares the

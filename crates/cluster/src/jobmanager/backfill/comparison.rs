@@ -69,9 +69,13 @@ impl Comparisons {
 
     /// Stops and drops the comparisons of all other backfills.
     pub(super) fn retain(&self, is_needed: impl Fn(JobId, JobId) -> bool) {
-        for (_, comparison) in lock(&self.0).extract_if(.., |(job, shadow), _| !is_needed(*job, *shadow)) {
-            comparison.is_abandoned.store(true, Ordering::Relaxed);
-        }
+        lock(&self.0).retain(|(job, shadow), comparison| {
+            let is_needed = is_needed(*job, *shadow);
+            if !is_needed {
+                comparison.is_abandoned.store(true, Ordering::Relaxed);
+            }
+            is_needed
+        });
     }
 }
 

@@ -225,9 +225,10 @@ impl JobManagerHandle {
             known.entry(sink.name.clone()).or_default().udfs = Some(udfs.clone());
         }
         let documents = block_on(store.get(&id))?;
-        // A repeated request finds the job that it has submitted itself.
+        // The resumption rejects a job that has a successor, unless it is the one that a repeated request has submitted.
         if documents.result.is_some()
             && !self.has_successor(&planned.request)?
+            && self.successor_of(job)?.is_none()
             && let Some((point, manifest)) = restore_point(&documents, now_ms()).zip(checkpoint.as_ref())
         {
             self.examine_restore(&spec, &plan, &point.path(), manifest, &mut findings)?;

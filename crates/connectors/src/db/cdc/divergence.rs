@@ -67,7 +67,7 @@ impl DivergenceMode {
         if self != Self::Suspend {
             notice::warn(format_args!(
                 "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to \
-                 the script and to the sink, and resume the job"
+                 the script and to the sink, and resume the job with --from-now"
             ));
         }
     }

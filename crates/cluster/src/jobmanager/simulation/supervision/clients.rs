@@ -248,7 +248,13 @@ impl Session {
         let job = job.to_string();
         Ok(match existing {
             Some(object) if can_serve => {
-                let next = Some(Replacement { job, inputs: Vec::new(), definition });
+                let next = Some(Replacement {
+                    job,
+                    inputs: Vec::new(),
+                    definition,
+                    input_jobs: Vec::new(),
+                    filled_ms: None,
+                });
                 TableDetails { next, ..details_of(existing) }.attach(object.value.clone())
             }
             _ => TableDetails { job, ..TableDetails::default() }.attach(definition),

@@ -115,7 +115,7 @@ impl Supervision {
             if unfinished.is_none() {
                 return;
             }
-            // No request is in flight, so the grace periods that protect requests may pass faster.
+            // No request is in flight, so the grace periods that protect requests can expire sooner.
             self.environment.clock_offset_ms.update(|offset_ms| offset_ms + 20_000);
             self.start(Work::Request(Request::Decide));
         }
