@@ -26,7 +26,8 @@ KILL_POLL_INTERVAL_S = 0.03
 EVENT_LOG_TARGET = b" streamkeeper::events: "
 SETTINGS = {
     "jobmanager.rpc.port": 0,
-    "taskmanager.numberOfTaskSlots": 16,
+    # Two versions of a chain of three materialized tables, at parallelism 4, and some to spare.
+    "taskmanager.numberOfTaskSlots": 32,
     "restart-strategy.type": "exponential-delay",
     "restart-strategy.exponential-delay.max-backoff": "3 s",
     "env.log.dir": "none",

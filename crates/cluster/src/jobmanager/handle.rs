@@ -28,6 +28,7 @@ use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
+use super::backfill::running_comparisons::Comparisons;
 use super::catalog::CatalogCache;
 use super::default_interval;
 use super::dispatcher;
@@ -60,7 +61,7 @@ pub struct JobManagerHandle {
     journal: Journal,
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
-    pub(super) comparisons: Arc<super::backfill::Comparisons>,
+    pub(super) comparisons: Arc<Comparisons>,
     /// The current problems of each pipeline job.
     pub(super) pipeline_problems: Arc<Mutex<BTreeMap<JobId, Vec<String>>>>,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.

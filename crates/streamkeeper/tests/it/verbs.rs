@@ -249,7 +249,8 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         "a script with one job",
     );
     upgrade(&["-e", &job_script("nothing", "out")], 2, "'nothing'");
-    upgrade(&["-e", &job_script("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
+    let other_source = job_script("1", "out").replace("numbers", "others").replace("'1000000'", "'2000000'");
+    upgrade(&["-e", &other_source], 2, "--allow-non-restored-state");
 
     let faster = job_script("1", "elsewhere").replace("'100'", "'200'");
     let (code, state, error) =

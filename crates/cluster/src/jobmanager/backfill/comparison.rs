@@ -1,6 +1,5 @@
 //! Compares the result of a backfill with the rows that it would replace. That reads both, so it takes a thread.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,11 +15,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::gate::{Comparison, Deletion, Evidence, MIN_GUARDED_ROWS, truncate};
 use super::key_sample::KeySample;
 use super::proof::GatedSink;
-use crate::jobmanager::OperationKind;
+use super::running_comparisons::{ComparisonState, SharedComparison};
+use crate::jobmanager::dispatcher::operations::OperationKind;
 use crate::jobmanager::handle::JobManagerHandle;
-
-/// After this long, the status names a comparison as what the backfill waits for.
-const LONG_COMPARISON: Duration = Duration::from_secs(60);
 
 /// The delay before a comparison is repeated after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -33,51 +30,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The search for rejected rows stops this far beyond the number that needs a confirmation. Each takes several
 /// requests.
 const MAX_EXCESS_REJECTIONS: u64 = 1_000;
-
-/// How far the comparison of a backfill has come.
-#[derive(Clone)]
-pub(super) enum ComparisonState {
-    /// Holds what the backfill waits for, if that is worth reporting.
-    Running(Option<String>),
-    Complete(Vec<Evidence>),
-}
-
-/// The part of a comparison that its thread shares with the supervisor.
-struct SharedComparison {
-    state: Mutex<ComparisonState>,
-    is_abandoned: AtomicBool,
-    started_at: Instant,
-}
-
-/// The comparisons of this leader, by job and shadow job. A new leader repeats those whose verdict is not stored.
-#[derive(Default)]
-pub(in crate::jobmanager) struct Comparisons(Mutex<BTreeMap<(JobId, JobId), Arc<SharedComparison>>>);
-
-impl Comparisons {
-    pub(super) fn state(&self, job: JobId, shadow: JobId) -> Option<ComparisonState> {
-        let comparison = lock(&self.0).get(&(job, shadow)).cloned()?;
-        let state = lock(&comparison.state).clone();
-        if matches!(state, ComparisonState::Running(None))
-            && comparison.started_at.elapsed() > LONG_COMPARISON
-        {
-            return Some(ComparisonState::Running(Some(
-                "the comparison of its rows with the sinks'".to_owned(),
-            )));
-        }
-        Some(state)
-    }
-
-    /// Stops and drops the comparisons of all other backfills.
-    pub(super) fn retain(&self, is_needed: impl Fn(JobId, JobId) -> bool) {
-        lock(&self.0).retain(|(job, shadow), comparison| {
-            let is_needed = is_needed(*job, *shadow);
-            if !is_needed {
-                comparison.is_abandoned.store(true, Ordering::Relaxed);
-            }
-            is_needed
-        });
-    }
-}
 
 /// The comparison of one backfill, on its thread.
 struct Comparer {
@@ -99,7 +51,7 @@ impl JobManagerHandle {
         let comparer = Comparer { handle: self.clone(), job, shadow, sinks, shared: Arc::clone(&shared) };
         let thread = std::thread::Builder::new().name("backfill-comparison".into());
         thread.spawn(move || comparer.run()).map_err(Error::Thread)?;
-        lock(&self.comparisons.0).insert((job, shadow), shared);
+        self.comparisons.insert(job, shadow, shared);
         Ok(())
     }
 }

@@ -27,12 +27,12 @@ pub(super) mod promotion;
 mod proof;
 pub(super) mod record;
 mod requests;
+pub(super) mod running_comparisons;
 mod submissions;
 mod supervisor;
 mod tables;
 pub(super) mod transitions;
 mod writers;
 
-pub(super) use self::comparison::Comparisons;
 pub(crate) use self::progress::BackfillProgress;
 pub(crate) use self::requests::BackfillStatus;

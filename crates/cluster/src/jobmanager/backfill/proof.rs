@@ -13,10 +13,10 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
 use streamkeeper_dataflow::snapshot::sink_progress::{SinkProgress, recorded_progress};
 
-use super::comparison::ComparisonState;
 use super::gate::{Evidence, Gate, Verdict, judge, required_watermarks};
 use super::phases::Shadow;
 use super::record::BackfillRecord;
+use super::running_comparisons::ComparisonState;
 use crate::jobmanager::handle::JobManagerHandle;
 
 /// A sink whose backfill succeeds an earlier result.

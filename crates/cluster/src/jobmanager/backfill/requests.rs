@@ -138,7 +138,7 @@ impl JobManagerHandle {
     }
 
     /// Like [`Self::plan_upgrade`], given a `change` of all sinks that their plans do not show.
-    pub(in crate::jobmanager) fn plan_changed_upgrade(
+    pub(crate) fn plan_changed_upgrade(
         &self,
         job: JobId,
         request: UpgradeRequest,
