@@ -33,7 +33,7 @@ pub(super) fn defect_of(spec: &JobSpec) -> Option<Defect> {
 }
 
 /// The error with which the tasks of a version start, if any.
-pub(in crate::jobmanager::simulation) fn start_failure(spec: &JobSpec) -> Option<OperatorError> {
+pub(crate) fn start_failure(spec: &JobSpec) -> Option<OperatorError> {
     match (defect_of(spec)?, generations(spec).is_shadow()) {
         (Defect::RestartsInShadow, true) => Some(OperatorError::recoverable("the source is away")),
         (Defect::FailsAtSink, false) => Some(OperatorError::fatal("the sink rejects a row")),
