@@ -245,14 +245,16 @@ class GuardedEvents(Events):
             try:
                 self.restore(script, savepoint, verdict if has_log_positions else Verdict.EITHER)
             except HistoryError as error:
-                if has_log_positions or error.category not in ("command rejected", "`run` failed", "job ended"):
+                # A restored source cannot supply a column that it has not read before.
+                reads_new_column = version != previous and "has values that the job has not read" in str(error)
+                if (has_log_positions and not reads_new_column) or error.category not in ("command rejected", "`run` failed", "job ended"):
                     raise
             else:
                 undo.pop_all()
                 return
 
         # The failed restore must have left the sinks as the cancelled job knows them.
-        self.count("restore whose log position is gone")
+        self.count("restore whose log position is gone, or that reads a further column")
         workload.script(previous)
         self.job.id = cancelled_id
         self.job.rerun()

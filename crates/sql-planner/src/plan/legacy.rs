@@ -80,5 +80,6 @@ changes! {
     ManyToManyEstimates since 4, Improvement: "join orders that use composite keys and sampled distinct counts",
     SharedReaders since 4, Improvement: "one reader for the CDC tables of a database, with checkpoints between its transactions",
     CdcNotations since 5, Improvement: "JDBC values in the notations of CDC",
+    UnmatchedConstants since 5, Improvement: "materializers that keep their state when a constant column changes",
     StrictStatements since 5, Improvement: "errors for all invalid settings, and for UDFs that a built-in function hides",
 }

@@ -7,6 +7,8 @@
 use streamkeeper_connector_api::table::ChangelogSupport;
 use streamkeeper_connectors::table::{sink_keys, sink_moves_rows};
 use streamkeeper_dataflow::snapshot::plan::CONTINUED_CHANGELOG;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::spec::Multiplicity;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::OnConflict;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
@@ -55,6 +57,14 @@ pub(crate) struct Delivery {
     pub(crate) may_retain_rows: bool,
 }
 
+/// Matches whole rows, apart from constant columns, so that a materializer keeps its state when a constant changes.
+fn identity_without_constants(plan: &Plan, key: &[usize]) -> Option<RowIdentity> {
+    let Node::Calc { projection, .. } = &plan.node else { return None };
+    let is_matched = |at: &usize| key.contains(at) || !matches!(projection[*at], ScalarExpr::Literal { .. });
+    let columns = Vec::from_iter((0..projection.len()).filter(is_matched));
+    (columns.len() < projection.len()).then_some(RowIdentity { columns, multiplicity: Multiplicity::Many })
+}
+
 impl Delivery {
     /// Decides how the changes of the query are delivered to `sink`.
     ///
@@ -99,6 +109,13 @@ impl Delivery {
             delivery.identity = retractions.identity(&sink.plan, &delivery.key);
         }
         delivery.may_retain_rows = !delivery.can_match(sink, &retractions);
+        if materializer.is_some()
+            && retractions.is_exact()
+            && config.features.includes(PlanChange::UnmatchedConstants)
+        {
+            delivery.identity =
+                delivery.identity.or_else(|| identity_without_constants(&sink.plan, &delivery.key));
+        }
         Ok(delivery)
     }
 

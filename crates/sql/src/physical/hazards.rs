@@ -121,7 +121,7 @@ impl Hazards<'_> {
             ));
         }
         if let Some(table) = exposure.redelivered
-            && delivery.identity.is_none()
+            && delivery.identity.as_ref().is_none_or(|identity| identity.multiplicity == Multiplicity::Many)
         {
             self.config.warnings.add(redelivery_warning(table));
         }

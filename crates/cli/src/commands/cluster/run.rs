@@ -69,10 +69,10 @@ pub(crate) struct RunArgs {
     job_id: Option<String>,
     /// Restore from this savepoint or checkpoint directory; from one of Flink's, only the Kafka offsets.
     /// Requires a script with one job.
-    #[arg(short = 's', long, value_name = "PATH", group = "restore")]
+    #[arg(short = 's', long, value_name = "PATH")]
     from_savepoint: Option<PathBuf>,
-    /// Backfill all keyed sinks of the restored job, even if that loses rows.
-    #[arg(long, requires = "restore", conflicts_with = "from_now")]
+    /// Backfill all keyed sinks of a restored job, or a changed materialized table, even if that loses rows.
+    #[arg(long, conflicts_with = "from_now")]
     reread: bool,
     /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
     /// is queried for failure causes.

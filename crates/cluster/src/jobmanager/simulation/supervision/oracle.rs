@@ -18,11 +18,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_coordination::Versioned;
+use streamkeeper_coordination::catalog::CatalogObject;
 use streamkeeper_coordination::jobs::{DesiredState, Job, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 
-use super::tables::details_of;
 use super::versions::{Defect, TARGET, defect_of, slots_of};
 use crate::jobmanager::backfill::phases::{Outcome, Phase};
 use crate::jobmanager::documents::desired::last_upgrade;
@@ -30,7 +31,11 @@ use crate::jobmanager::documents::{RecoveredJob, current_spec};
 use crate::jobmanager::simulation::zookeeper::ZooKeeper;
 use crate::plan_version::generations;
 use crate::planner::ReplicationSlot;
-use crate::tables::TableMarker;
+use crate::tables::{TableDetails, TableMarker};
+
+pub(super) fn details_of(object: Option<&Versioned<CatalogObject>>) -> TableDetails {
+    object.and_then(|object| TableDetails::from_object(&object.value)).unwrap_or_default()
+}
 
 /// Whether a job whose latest checkpoint is this one has caught up with its input.
 pub(super) fn is_caught_up(checkpoint: Option<u64>) -> bool {

@@ -8,7 +8,7 @@ use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::backfills::upgrade_request;
-use super::oracle::is_caught_up;
+use super::oracle::{details_of, is_caught_up};
 use super::session::{Session, compare_and_set};
 use crate::jobmanager::backfill::phases::{Shadow, Target};
 use crate::jobmanager::backfill::promotion::{abandoned_details, observe_promotion, promoted_details};
@@ -25,10 +25,6 @@ pub(super) const DATABASE: &str = "db";
 
 /// How often a task reads a cancelled job's documents before it stops waiting for the job's end.
 const MAX_END_POLLS: usize = 200;
-
-pub(super) fn details_of(object: Option<&Versioned<CatalogObject>>) -> TableDetails {
-    object.and_then(|object| TableDetails::from_object(&object.value)).unwrap_or_default()
-}
 
 fn entry<'a>(name: &TableName, object: &'a Versioned<CatalogObject>) -> TableEntry<'a> {
     let details = details_of(Some(object));
