@@ -18,10 +18,10 @@ use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::job::Reconfigurer;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 
 use crate::job_files::PackedFile;

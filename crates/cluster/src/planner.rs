@@ -7,13 +7,13 @@ use std::sync::Arc;
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 
 use crate::console::SqlConsole;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_diagnostics::secret::names_secret;
 use streamkeeper_formats::declared::OptionSpec;
 use streamkeeper_formats::file::files::local_path;

@@ -7,10 +7,10 @@
 //! 2. [`data`]: a batch of rows, the other elements on a channel, key groups and live configuration
 //! 3. [`spill`]: the memory budget, and spilling state to disk
 //! 4. [`transport`]: an exchange partitions rows among channels, also over the network
-//! 5. [`monitoring`]: metrics, hot keys and deadlock detection
+//! 5. [`monitoring`]: metrics, hot keys and deadlock detection; [`queryable`]: state that clients read while the job runs
 //! 6. [`snapshot`]: the state and the manifest that a checkpoint holds
 //! 7. [`api`]: the interfaces that operators, sources and sinks implement
-//! 8. [`backend`]: keyed state stores, and queryable state
+//! 8. [`backend`]: keyed state stores
 //! 9. [`processing`]: the input gate, the operator chain and the output, and their cancellation
 //! 10. [`task`]: the loop of one subtask
 //! 11. [`graph`]: the job graph, which creates tasks
@@ -30,6 +30,7 @@ pub mod graph;
 pub mod job;
 pub mod monitoring;
 pub mod processing;
+pub mod queryable;
 pub mod restart;
 pub mod snapshot;
 pub mod spill;

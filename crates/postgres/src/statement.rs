@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
 use streamkeeper_sql_parser::parser::{Effect, canonical_statement, parse_statement};
 use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};

@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::backend::queryable::{ShardHeader, ShardRegistration, Version, serve};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::queryable::{ShardHeader, ShardRegistration, Version, serve};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};

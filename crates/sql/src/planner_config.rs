@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, Generations};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;

@@ -326,10 +326,7 @@ impl JobManagerHandle {
         self.query_main_thread(Event::JobDocuments)
     }
 
-    pub(super) fn input_tables(
-        &self,
-        spec: &JobSpec,
-    ) -> Vec<streamkeeper_dataflow::backend::queryable::TableName> {
+    pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_dataflow::queryable::TableName> {
         self.planner.input_tables(spec)
     }
 

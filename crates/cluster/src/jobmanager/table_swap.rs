@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, Change};
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::backend::queryable::{Directory, ShardError, TableLocation, TableName};
 use streamkeeper_dataflow::base::fault;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, ShardError, TableLocation, TableName};
 use streamkeeper_diagnostics::CodedError;
 
 use super::handle::JobManagerHandle;

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 use streamkeeper_coordination::jobs::{Job, JobDetails, JobKind, JobRole, JobSpec};
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
 
 use super::documents::MATERIALIZED_KEY;

@@ -12,9 +12,9 @@ use rustls::{ClientConnection, StreamOwned};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_network::table_socket::{Stream, TableSocket};
 use streamkeeper_cluster_network::tls::{InternalTls, server_name};
-use streamkeeper_dataflow::backend::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::backend::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
-use streamkeeper_dataflow::backend::queryable::{
+use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
+use streamkeeper_dataflow::queryable::{
     ExpectedSchema, Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
 use streamkeeper_zookeeper::block_on;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject};
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableDetails, plain};
 

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_dataflow::api::source::Split;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::{SourceProgress, Split};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{self, InputFile};

@@ -15,7 +15,7 @@ use streamkeeper_connector_api::connector::{
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::api::sink::Sink;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::{is_azure, is_remote};
 use streamkeeper_formats::avro::{self, AvroCodec};

@@ -18,7 +18,7 @@ use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
 use streamkeeper_connector_api::create::options;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;

@@ -12,7 +12,6 @@ use super::operator::OperatorContext;
 use crate::base::error::OperatorResult;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
-use crate::checkpoint::backfill::SourceProgress;
 use crate::snapshot::state::SnapshotFn;
 
 /// The name of the metric that shows [`SourceReader::pending_records`].
@@ -175,6 +174,17 @@ pub trait SourceReader<B> {
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }
+}
+
+/// What a source had read at a checkpoint, in the encoding of its connector.
+#[derive(Debug, Clone)]
+pub struct SourceProgress {
+    /// The name of the source's table. `None` if the next version of the job reads no table of that name.
+    pub table: Option<String>,
+    /// The state of the source's enumerator.
+    pub enumerator: Option<Vec<u8>>,
+    /// The splits of the source's readers.
+    pub splits: Vec<Split>,
 }
 
 /// Derives the first state of a backfill's enumerator from the progress of all sources of the job that it replaces.

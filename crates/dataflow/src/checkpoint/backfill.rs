@@ -9,7 +9,7 @@ use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
 use super::plan::{manifest_entry, recorded};
 use super::storage::CheckpointStorage;
-use crate::api::source::{ENUMERATOR, Split};
+use crate::api::source::{ENUMERATOR, SourceProgress, Split};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::data::element::BarrierKind;
@@ -26,17 +26,6 @@ use crate::task::{BACKLOG, SPLITS, decode_split};
 
 /// The key in [`Manifest::names`] that lists the grafted operators.
 const GRAFTED_KEY: &str = "$grafted";
-
-/// What a source had read at a checkpoint, in the encoding of its connector.
-#[derive(Debug, Clone)]
-pub struct SourceProgress {
-    /// The name of the source's table. `None` if the next version of the job reads no table of that name.
-    pub table: Option<String>,
-    /// The state of the source's enumerator.
-    pub enumerator: Option<Vec<u8>>,
-    /// The splits of the source's readers.
-    pub splits: Vec<Split>,
-}
 
 /// Reads the progress with which each source of `graph` would resume from a checkpoint.
 ///

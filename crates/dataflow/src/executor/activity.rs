@@ -4,8 +4,8 @@
 //! first change after that withdraws the report.
 
 use super::ExecutorLoop;
-use crate::backend::queryable::versions::{JobProgress, report_progress};
 use crate::base::ids::CheckpointId;
+use crate::queryable::versions::{JobProgress, report_progress};
 
 /// Receives the checkpoint since which the local tasks are idle, or `None` when they are active again.
 pub(super) type IdleListener = Box<dyn FnMut(Option<CheckpointId>) + Send>;

@@ -170,7 +170,8 @@ impl ExecutorLoop {
         // backpressure these sources for being ahead, and could wait for them at the same time.
         let replays_watermarks = manifest.as_ref().is_some_and(has_in_flight);
 
-        let fed_sinks = FedSinks::new(&graph, manifest.as_ref());
+        let operators = graph.vertices.iter().map(|vertex| &vertex.operators[..]);
+        let fed_sinks = FedSinks::new(graph.plan_info(), operators, manifest.as_ref());
         let mut shared_monitors = HashMap::new();
         for &id in local_tasks {
             let vertex = &graph.vertices[id.vertex];

@@ -323,7 +323,7 @@ pub struct JobGraph {
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
     pub results: Option<Results>,
-    /// Whether the job keeps running after its input ends, to serve [queryable state](crate::backend::queryable).
+    /// Whether the job keeps running after its input ends, to serve [queryable state](crate::queryable).
     pub stays: bool,
     /// Whether the job's sources are paused.
     pub is_suspended: bool,

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::handover::Handover;
 use super::master_snapshot::MasterSnapshot;
+use crate::api::source::SourceProgress;
 use crate::base::error::{Error, OperatorResult};
 use crate::base::ids::{CheckpointId, VertexId, WorkerId};
 use crate::base::notice::NoticeListener;
-use crate::checkpoint::backfill::SourceProgress;
 use crate::executor::order::{Inventory, Order, TaskState, Worker};
 use crate::graph::JobGraph;
 

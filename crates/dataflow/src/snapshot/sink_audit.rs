@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::backend::queryable::TableLocation;
 use crate::base::error::OperatorResult;
+use crate::queryable::TableLocation;
 
 /// How a record of a table changes the rows of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::base::ids::VertexId;
-use crate::graph::JobGraph;
 use crate::monitoring::metrics::TaskMetrics;
 use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan};
+use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_progress::{InputTime, ProgressByGeneration, SinkProgress};
 use crate::snapshot::sink_results::SinkResult;
 
@@ -32,8 +32,13 @@ struct FedSink {
 pub(crate) struct FedSinks(HashMap<VertexId, Vec<FedSink>>);
 
 impl FedSinks {
-    pub(crate) fn new(graph: &JobGraph, manifest: Option<&Manifest>) -> Self {
-        let Some(info) = graph.plan_info() else { return Self::default() };
+    /// `vertices` has the uids of the operators of each vertex.
+    pub(crate) fn new<'a>(
+        info: Option<&PlanInfo>,
+        vertices: impl Iterator<Item = &'a [String]>,
+        manifest: Option<&Manifest>,
+    ) -> Self {
+        let Some(info) = info else { return Self::default() };
         let generations = Generations::of(&info.record);
         let mut restored = match manifest {
             Some(manifest) => restored_progress(&info.results, &generations, manifest),
@@ -41,8 +46,8 @@ impl FedSinks {
         };
 
         let mut vertex_ids = HashMap::new();
-        for (id, vertex) in graph.vertices.iter().enumerate() {
-            vertex_ids.extend(vertex.operators.iter().map(|uid| (uid, id)));
+        for (id, operators) in vertices.enumerate() {
+            vertex_ids.extend(operators.iter().map(|uid| (uid, id)));
         }
 
         let mut fed_sinks = Self::default();

@@ -22,13 +22,13 @@ use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_dataflow::api::results::Results;
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
 };
 use streamkeeper_dataflow::job::{Reconfigurer, max_parallelism};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_dataflow::spill::memory::StateMemory;

@@ -3,9 +3,9 @@
 use std::borrow::Borrow;
 
 use streamkeeper_cluster::tables::plain::{InheritedRows, NewRows};
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql::session::Session;
 

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_pg_catalog::{self as catalog, Activity, PreparedQuery, Relation, Value};
 

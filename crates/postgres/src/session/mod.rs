@@ -17,7 +17,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{Error, Type};
 use streamkeeper_sql::session::{DdlMode, Transaction as Writes};
 use streamkeeper_sql_parser::parser::{Effect, parse_statement};

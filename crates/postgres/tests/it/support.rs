@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::job::{JobHandle, launch};
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,

@@ -4,7 +4,7 @@
 
 use std::sync::{Mutex, Weak};
 
-use streamkeeper_dataflow::backend::queryable::{
+use streamkeeper_dataflow::queryable::{
     Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};

@@ -6,8 +6,8 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_dataflow::backend::queryable::Version;
-use streamkeeper_dataflow::backend::queryable::versions::Provenance;
+use streamkeeper_dataflow::queryable::Version;
+use streamkeeper_dataflow::queryable::versions::Provenance;
 
 /// How often a waiting thread checks whether the read has ended.
 const END_POLL_INTERVAL: Duration = Duration::from_millis(50);

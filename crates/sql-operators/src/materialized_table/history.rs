@@ -21,9 +21,9 @@ use arrow::array::{ArrayRef, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::backend::queryable::versions::InputVersions;
 use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::queryable::versions::InputVersions;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 
 use super::replaced_index::ReplacedRowIndex;

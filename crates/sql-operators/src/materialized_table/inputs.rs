@@ -6,9 +6,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::versions::InputVersions;
 use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::versions::InputVersions;
 
 /// The materialized tables whose changes a job reads, one entry per source.
 #[derive(Debug, Default)]

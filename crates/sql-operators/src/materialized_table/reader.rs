@@ -10,13 +10,13 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::backend::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::backend::queryable::{
+use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
+use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::{
     ExpectedSchema, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse, TableLocation, TableName,
     directory,
 };
-use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;

@@ -15,11 +15,9 @@ use std::time::{Duration, Instant};
 use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::backend::queryable::versions::{
-    InputVersions, JobProgress, Provenance, ShardDetails,
-};
-use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::queryable::versions::{InputVersions, JobProgress, Provenance, ShardDetails};
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;

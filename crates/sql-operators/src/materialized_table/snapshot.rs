@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::versions::TableVersion;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 

@@ -14,11 +14,11 @@ use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::backend::queryable::versions::{InputVersions, Provenance, TableVersion};
-use streamkeeper_dataflow::backend::queryable::{ShardChunk, ShardError, TableLocation, Version};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, TableVersion};
+use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, Version};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 

@@ -5,9 +5,9 @@
 use std::sync::{Arc, OnceLock};
 
 use streamkeeper_connector_api::sharing::ReaderObserver;
-use streamkeeper_dataflow::backend::queryable::versions::JobProgress;
-use streamkeeper_dataflow::backend::queryable::{Request, Shard, ShardError, ShardResponse, TableName};
 use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::queryable::versions::JobProgress;
+use streamkeeper_dataflow::queryable::{Request, Shard, ShardError, ShardResponse, TableName};
 
 use super::inputs::FollowedTables;
 

@@ -6,10 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::RecordBatch;
 use proptest::prelude::*;
-use streamkeeper_dataflow::backend::queryable::versions::TableVersion;
-use streamkeeper_dataflow::backend::queryable::{
-    Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served,
-};
+use streamkeeper_dataflow::queryable::versions::TableVersion;
+use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};

@@ -85,7 +85,7 @@ pub(super) fn canonical(table: &Table, base_dir: &Path) -> Table {
     let mut table =
         Table { options: table.provider.canonical_options(&table.options, base_dir), ..table.clone() };
     // Only a directory's partitions supply values. A catalog can change the others at any time.
-    if table.connector() != "filesystem" {
+    if !table.capabilities().reads_files {
         table.partition_keys.clear();
     }
     table

@@ -9,9 +9,7 @@ use streamkeeper_connector_api::contents::BatchVisitor;
 use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_connectors::resnapshot::{find_rejected_rows, scan_once, scan_stored_keys};
-use streamkeeper_dataflow::backend::queryable::{
-    ExpectedSchema, ShardChunk, ShardError, ShardQuery, TableLocation,
-};
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardChunk, ShardError, ShardQuery, TableLocation};
 use streamkeeper_dataflow::snapshot::sink_audit::{
     KeyChange, KeyVisitor, RejectedRows, SinkAudit, StoredRows,
 };

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;

@@ -81,6 +81,7 @@ const DATAFLOW: &[&str] = &[
     "spill",
     "transport",
     "monitoring",
+    "queryable",
     "snapshot",
     "api",
     "backend",

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::lock::lock;
-use streamkeeper_dataflow::backend::queryable::{ShardError, TableLocation};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_dataflow::queryable::{ShardError, TableLocation};
 use streamkeeper_dataflow::snapshot::sink_audit::{KeyChange, SinkAudit, StoredRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 

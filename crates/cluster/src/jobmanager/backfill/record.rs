@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::sink_change::SinkChange;
 
 use super::gate::Gate;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::checkpoint::backfill::{SourceProgress, source_progress};
+use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::graph::JobGraph;

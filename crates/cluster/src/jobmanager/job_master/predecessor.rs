@@ -2,7 +2,8 @@
 
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Error as CoordinationError;
-use streamkeeper_dataflow::checkpoint::backfill::{SourceProgress, stored_progress};
+use streamkeeper_dataflow::api::source::SourceProgress;
+use streamkeeper_dataflow::checkpoint::backfill::stored_progress;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 
 use crate::jobmanager::documents::restore_point;

@@ -12,9 +12,10 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
-use streamkeeper_dataflow::api::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::api::source::{
+    Assignment, Source, SourceProgress, SourceReader, Split, SplitEnumerator,
+};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::graph::{Input, JobGraph};

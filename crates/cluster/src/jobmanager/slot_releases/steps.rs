@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::jobs::{JobSpec, JobsView};
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::queryable::TableName;
 
 use crate::jobmanager::documents::desired::last_upgrade;
 use crate::planner::ReplicationSlot;

@@ -1,7 +1,7 @@
 //! Finds the rows that a job may have read from an Iceberg table, but that a new scan would lack.
 
 use streamkeeper_connector_api::table::TableDescriptor;
-use streamkeeper_dataflow::checkpoint::backfill::SourceProgress;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::backend::queryable::writes::StagedRows;
+use streamkeeper_dataflow::queryable::writes::StagedRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;

@@ -7,8 +7,8 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::backend::queryable::TableLocation;
 use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::queryable::TableLocation;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 

@@ -10,7 +10,7 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use arrow::ipc::reader::StreamReader;
 use arrow::ipc::writer::StreamWriter;
-use streamkeeper_dataflow::backend::queryable::writes::{DecidingWrite, WriteId};
+use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteId};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// The key in the stored rows' schema metadata that holds the write's other fields, as JSON.

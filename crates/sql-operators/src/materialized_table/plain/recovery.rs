@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::backend::queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
-use streamkeeper_dataflow::backend::queryable::{ShardError, directory};
+use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
+use streamkeeper_dataflow::queryable::{ShardError, directory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::backoff::Backoff;
 

@@ -1,4 +1,4 @@
-//! The shard's side of one write: see [`streamkeeper_dataflow::backend::queryable::writes`] for the protocol.
+//! The shard's side of one write: see [`streamkeeper_dataflow::queryable::writes`] for the protocol.
 //!
 //! Invariant: no outcome is reported before a checkpoint holds every write that the outcome depends on. That
 //! includes a rejection, because the conflicting row could still be rolled back.
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::backend::queryable::ShardError;
-use streamkeeper_dataflow::backend::queryable::writes::{
+use streamkeeper_dataflow::queryable::ShardError;
+use streamkeeper_dataflow::queryable::writes::{
     DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};

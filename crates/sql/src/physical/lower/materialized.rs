@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::backend::queryable::TableName;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::entry::StateSemantics;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::account::SqlOperator;

@@ -10,8 +10,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::backend::queryable::TableName;
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
 use streamkeeper_sql_planner::catalog::plain::Storage;

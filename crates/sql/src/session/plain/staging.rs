@@ -4,8 +4,8 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use streamkeeper_dataflow::backend::queryable::writes::TableHost;
-use streamkeeper_dataflow::backend::queryable::{Directory, TableName};
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_operators::materialized_table::{RenewingHost, TableTransaction};
 use streamkeeper_sql_planner::catalog::plain::Storage;

@@ -4,8 +4,8 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::catalog::{CatalogObject, Change, ObjectKind};
 use streamkeeper_coordination::jobs::JobRole;
-use streamkeeper_dataflow::backend::queryable::TableName;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::queryable::TableName;
 
 use super::backfills::{switching_error, upgrade_request};
 use super::session::Session;

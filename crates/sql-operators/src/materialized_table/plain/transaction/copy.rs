@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::backend::queryable::writes::{TableHost, WriteId};
-use streamkeeper_dataflow::backend::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
+use streamkeeper_dataflow::queryable::writes::{TableHost, WriteId};
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
 use streamkeeper_diagnostics::CodedError;
 
 use super::{Interruption, TableTransaction};

@@ -10,9 +10,7 @@
 
 use std::cell::RefCell;
 
-use streamkeeper_dataflow::backend::queryable::writes::{
-    DecidingWrite, TableHost, WriteRequest, WriteResponse,
-};
+use streamkeeper_dataflow::queryable::writes::{DecidingWrite, TableHost, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 
