@@ -9,7 +9,7 @@ use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
 use super::plan::{manifest_entry, recorded};
 use super::storage::CheckpointStorage;
-use crate::api::source::{ENUMERATOR, SourceProgress, Split};
+use crate::api::source::{ENUMERATOR, SourceProgress};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::data::element::BarrierKind;
