@@ -1,6 +1,6 @@
 //! Loads a command's configuration from `streamkeeper.yaml` and `--set`.
 
-use streamkeeper_cluster::config::is_of_processes;
+use streamkeeper_cluster::config::{check_security_keys, is_of_processes};
 use streamkeeper_dataflow::config::{Config, file};
 use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 use streamkeeper_sql::config;
@@ -25,6 +25,7 @@ pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<C
             .ok_or_else(|| Failure::usage(format!("--set {entry}: expected --set key=value")))?;
         set(&mut config, key.trim(), value.trim())?;
     }
+    check_security_keys(&config).map_err(Failure::usage)?;
     streamkeeper_files::settings::configure(config.entries());
     if let Some(path) = KerberosSettings::current().krb5_conf() {
         krb5_conf::apply(path)?;

@@ -128,6 +128,14 @@ pub enum Error {
     /// The hosts' shared secret cannot be read.
     #[error("invalid shared secret (security.hosts.secret): {0}")]
     HostsSecret(String),
+    /// A `security.*` key is not declared.
+    #[error("unknown configuration key '{key}', which would protect nothing: {remedy}")]
+    UnknownSecurityKey {
+        /// The key as it was written.
+        key: String,
+        /// The key to use instead.
+        remedy: String,
+    },
     /// A configuration key that another key requires is missing.
     #[error("{0} is true: set {1} as well")]
     MissingKey(String, String),

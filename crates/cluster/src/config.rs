@@ -25,7 +25,9 @@ use streamkeeper_zookeeper::{Access, Options};
 
 pub use self::placement::SETTINGS as PLACEMENT;
 pub(crate) use self::placement::ZONE;
-pub use self::security::{HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, hosts_secret, is_own};
+pub use self::security::{
+    HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, check_security_keys, hosts_secret, is_own,
+};
 use crate::rpc::Heartbeat;
 
 const GC_INTERVAL_KEY: &str = "streamkeeper.checkpoint-gc.interval";

@@ -202,6 +202,27 @@ pub const SETTINGS: &[Setting] = &[
     .otherwise("in the log directory"),
 ];
 
+/// Rejects unknown `security.*` keys, because a misspelled one would leave the cluster unprotected.
+///
+/// # Errors
+/// [`Error::UnknownSecurityKey`].
+pub fn check_security_keys(config: &Config) -> Result<()> {
+    let declared = Config::with_keys(super::KEYS);
+    let is_unknown =
+        |key: &&String| key.starts_with("security.") && !declared.settings().any(|setting| setting.is(key));
+    let Some(key) = config.entries().keys().find(is_unknown) else { return Ok(()) };
+
+    let remedy = match declared.nearest_key(key) {
+        // Flink 1 has one key for both kinds of TLS.
+        _ if key == "security.ssl.enabled" => {
+            "set 'security.ssl.internal.enabled' and 'security.ssl.rest.enabled' instead".to_owned()
+        }
+        Some(name) => format!("did you mean '{name}'?"),
+        None => "remove it; `streamkeeper config keys` lists the supported keys".to_owned(),
+    };
+    Err(Error::UnknownSecurityKey { key: key.clone(), remedy })
+}
+
 /// Whether a key is local to its process, and never sent with a job. Such keys include passwords.
 pub fn is_own(key: &str) -> bool {
     // Earlier releases submitted these keys with each job. They must still be sent, so that a resubmitted job
@@ -506,6 +527,21 @@ mod tests {
 
         let client_auth = ("security.ssl.rest.authentication-enabled", "true");
         assert!(error_of(&[rest, client_auth, ("security.ssl.rest.keystore", "/k")]).contains("truststore"));
+    }
+
+    #[test]
+    fn unknown_security_key_is_rejected_with_a_remedy() {
+        for (key, remedy) in [
+            ("security.rest.user", "did you mean 'security.rest.users'?"),
+            ("security.ssl.enabled", "'security.ssl.rest.enabled' instead"),
+            ("security.module.factory.classes", "remove it"),
+        ] {
+            let error = check_security_keys(&config(&[(key, "true")]).0).expect_err(key).to_string();
+            assert!(error.contains(key) && error.contains(remedy), "{error}");
+        }
+
+        let known = config(&[("security.rest.users", "u"), ("security.keytab", "k"), ("other.key", "x")]);
+        check_security_keys(&known.0).expect("declared keys and their aliases are accepted");
     }
 
     #[test]

@@ -207,11 +207,14 @@ impl Config {
         (self.inherited.contains_key(DEFAULT_CHECKPOINT_INTERVAL) && !default.is_zero()).then_some(default)
     }
 
-    fn unknown_key_warning(&self, key: &str) -> String {
+    /// The declared key that `key` is most likely a misspelling of.
+    pub fn nearest_key(&self, key: &str) -> Option<&'static str> {
         let names = self.settings().map(|setting| setting.name);
-        let suggestion = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
-        let hint =
-            suggestion.map_or_else(String::new, |suggestion| format!("; did you mean '{suggestion}'?"));
+        streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3))
+    }
+
+    fn unknown_key_warning(&self, key: &str) -> String {
+        let hint = self.nearest_key(key).map_or_else(String::new, |name| format!("; did you mean '{name}'?"));
         format!("Configuration key '{key}' is not known to Streamkeeper and has no effect{hint}")
     }
 

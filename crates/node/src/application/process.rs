@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
-use streamkeeper_cluster::config::is_of_processes;
+use streamkeeper_cluster::config::{check_security_keys, is_of_processes};
 use streamkeeper_cluster::{JobManagerHandle, JobPlan, PlanError, Planner};
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_cluster_common::journal::JobJournal;
@@ -96,6 +96,7 @@ impl PipelineExecutor for Application {
     /// suspended job continues elsewhere, or after a restart.
     fn execute(&self, job: StreamGraph) -> Result<JobStatus, Error> {
         let config = job.config.clone();
+        check_security_keys(&config).map_err(|error| Error::Configuration(error.to_string()))?;
         let spec = build_spec(&job, &self.arguments);
         let id = job_id(&spec, &config);
         let program_job = Arc::new(ProgramJob {
