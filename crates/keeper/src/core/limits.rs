@@ -101,12 +101,16 @@ impl Core {
     }
 
     /// Rejects a packet that exceeds the size limit, given its first bytes. Responds with an error if the
-    /// header can be decoded, and closes the connection otherwise.
+    /// application will see it, and closes the connection otherwise.
     pub fn oversized_packet(&mut self, id: ConnectionId, beginning: &[u8]) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match (connection.phase, RequestHeader::read(&mut Reader::new(beginning))) {
             (Phase::Closing, _) => {}
             (Phase::New, _) | (_, Err(_)) => self.close(id),
+            // A client library sends these by itself, and would continue without its watches or credentials.
+            (_, Ok(RequestHeader { op: op::SET_WATCHES | op::SET_WATCHES2 | op::AUTH | op::SASL, .. })) => {
+                self.close(id);
+            }
             (Phase::Open, Ok(header)) => self.reject(id, header, Code::BadArguments),
         }
     }

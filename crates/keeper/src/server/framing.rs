@@ -2,7 +2,11 @@
 //!
 //! A connection that is idle between packets holds no buffer. A packet over the size limit is never buffered:
 //! its header is kept for the error response, and the rest is skipped. The first packet, which is
-//! unauthenticated, has a small size limit.
+//! unauthenticated, has a small size limit, and `setWatches` has a large one.
+
+use streamkeeper_zk_client::jute::Reader;
+use streamkeeper_zk_client::proto::RequestHeader;
+use streamkeeper_zk_client::proto::numbers::op;
 
 /// The size of a request header, which holds the xid and the opcode.
 const HEADER_BYTES: usize = 8;
@@ -11,6 +15,9 @@ const IMPLAUSIBLE_LENGTH_BYTES: usize = 1 << 30;
 /// Maximum size of the first packet. A connect request has 45 bytes; until it has arrived, a connection
 /// buffers no more than this.
 pub(crate) const MAX_FIRST_PACKET_BYTES: usize = 1024;
+/// Maximum size of a `setWatches` request, unless `jute.maxbuffer` is larger. Apache's C client restores all
+/// its watches in one request.
+const MAX_SET_WATCHES_BYTES: usize = 16 << 20;
 
 /// The next item in a client's input.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,6 +74,17 @@ impl Input {
         self.partial_packet.len()
     }
 
+    /// The maximum size of the packet that starts with `header`.
+    fn size_limit(&self, header: &[u8], limit_bytes: usize) -> usize {
+        if !self.is_past_first_packet {
+            return limit_bytes.min(MAX_FIRST_PACKET_BYTES);
+        }
+        match RequestHeader::read(&mut Reader::new(header)).map(|header| header.op) {
+            Ok(op::SET_WATCHES | op::SET_WATCHES2) => limit_bytes.max(MAX_SET_WATCHES_BYTES),
+            _ => limit_bytes,
+        }
+    }
+
     /// Calls `on_item` for the complete items in `bytes`, and returns the number of bytes consumed.
     fn split_items(
         &mut self,
@@ -97,14 +115,10 @@ impl Input {
                 return bytes.len();
             }
             let rest = &bytes[offset + 4..];
-            let limit_bytes =
-                if self.is_past_first_packet { limit_bytes } else { limit_bytes.min(MAX_FIRST_PACKET_BYTES) };
-            if length > limit_bytes {
-                let header_length = HEADER_BYTES.min(length);
-                if rest.len() < header_length {
-                    return offset;
-                }
-                on_item(Item::Oversized(&rest[..header_length], length));
+            let header_length = HEADER_BYTES.min(length);
+            let Some(header) = rest.get(..header_length) else { return offset };
+            if length > self.size_limit(header, limit_bytes) {
+                on_item(Item::Oversized(header, length));
                 offset += 4 + header_length;
                 self.bytes_to_skip = length - header_length;
             } else {

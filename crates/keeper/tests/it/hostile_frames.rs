@@ -10,7 +10,7 @@ use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{AddWatchMode, Client, Create, Options, Wire};
 use streamkeeper_zk_client::jute::{Reader, Write};
 use streamkeeper_zk_client::proto::numbers::op;
-use streamkeeper_zk_client::proto::{Code, ConnectRequest, ReplyHeader};
+use streamkeeper_zk_client::proto::{Code, ConnectRequest, ReplyHeader, SetWatches};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -53,6 +53,17 @@ fn oversized_frame_is_rejected_without_closing_the_connection() {
     let header = ReplyHeader::read(&mut Reader::new(&frame)).unwrap();
     assert_eq!((header.xid, header.err), (77, Code::BadArguments as i32));
     assert!(client.exists("/", false).unwrap().is_some());
+}
+
+#[test]
+fn watches_are_restored_by_a_request_above_the_size_limit() {
+    let (_keeper, address) = start(ServerOptions { max_packet_bytes: 10_000, ..ServerOptions::default() });
+    let mut client = connect(&address);
+    let paths = (0..2_000).map(|index| format!("/service-{index}").into()).collect();
+    client.set_watches(SetWatches { exist: paths, ..SetWatches::default() }).unwrap();
+
+    connect(&address).create("/service-1999", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
+    assert_eq!(client.notification(TIMEOUT).unwrap().map(|event| event.path), Some("/service-1999".into()));
 }
 
 #[test]

@@ -196,6 +196,16 @@ fn oversized_packet_is_rejected_in_request_order() {
 }
 
 #[test]
+fn oversized_request_of_the_client_library_closes_the_connection() {
+    let mut server = Server::new(CoreOptions::default());
+    for op in [op::SET_WATCHES, op::SET_WATCHES2, op::AUTH, op::SASL] {
+        let id = server.connect();
+        server.0.oversized_packet(id, &[xid::SET_WATCHES.to_be_bytes(), op.to_be_bytes()].concat());
+        assert!(!server.is_open(id), "{}", op::name(op));
+    }
+}
+
+#[test]
 fn identities_per_connection_are_limited() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
