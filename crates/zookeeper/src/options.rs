@@ -88,6 +88,11 @@ impl Options {
         self.quorum.parse().map_err(|_| Error::Quorum { quorum: self.quorum.clone() })
     }
 
+    /// The first `max_count` servers, each as `host:port`. An invalid connect string has none.
+    pub fn addresses(&self, max_count: usize) -> Vec<String> {
+        self.servers().iter().flat_map(Servers::hosts).take(max_count).cloned().collect()
+    }
+
     /// Validates the options without connecting.
     ///
     /// # Errors
@@ -119,6 +124,11 @@ impl std::fmt::Debug for Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addresses_omit_spaces_and_the_chroot() {
+        assert_eq!(Options::new("a:1, b , c:3/root").addresses(5), ["a:1", "b:2181", "c:3"]);
+    }
 
     #[test]
     fn invalid_connect_strings_are_rejected() {

@@ -28,22 +28,10 @@ pub(super) struct ServerSample {
 
 /// Queries all servers that a session may connect to. Blocks.
 pub(super) fn sample_servers(options: &Options) -> Vec<ServerSample> {
-    let hosts = options
-        .quorum
-        .split('/')
-        .next()
-        .unwrap_or_default()
-        .split(',')
-        .map(str::trim)
-        .filter(|host| !host.is_empty());
-    hosts.take(MAX_SERVERS).map(|host| sample_server(host, options)).collect()
+    options.addresses(MAX_SERVERS).into_iter().map(|address| sample_server(address, options)).collect()
 }
 
-fn sample_server(host: &str, options: &Options) -> ServerSample {
-    let address = match host.rsplit_once(':') {
-        Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
-        _ => format!("{host}:2181"),
-    };
+fn sample_server(address: String, options: &Options) -> ServerSample {
     let send = |word| four_letter_word_by(&address, word, REQUEST_TIMEOUT, options.security.tls.as_ref());
 
     let is_serving = match send("srvr") {

@@ -41,8 +41,7 @@ pub(super) fn znode(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
 pub(super) fn ensemble(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let zookeeper = api.handle.cluster().zookeeper();
     let options = zookeeper.options();
-    let hosts = options.quorum.split('/').next().unwrap_or_default().split(',').take(MAX_SERVERS);
-    let addresses: Vec<String> = hosts.map(with_port).collect();
+    let addresses = options.addresses(MAX_SERVERS);
     let servers: Vec<Value> = addresses.iter().map(|address| server_status(address, options)).collect();
     let status = zookeeper.status();
     let session = format!("{:#x}", status.session_id);
@@ -53,13 +52,6 @@ pub(super) fn ensemble(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErr
         "replicas": replica_consistency(&addresses, options),
     })
     .into())
-}
-
-fn with_port(address: &str) -> String {
-    match address.rsplit_once(':') {
-        Some((_, port)) if port.parse::<u16>().is_ok() => address.to_owned(),
-        _ => format!("{address}:2181"),
-    }
 }
 
 /// Checks replica consistency: counts the transactions whose digests match, among those that several servers
