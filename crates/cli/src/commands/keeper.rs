@@ -37,7 +37,7 @@ pub(crate) struct KeeperArgs {
     /// The client port; 2181 without --config. Short for --set clientPort=PORT.
     #[arg(long, value_name = "PORT")]
     client_port: Option<u16>,
-    /// The address to listen on for clients; all addresses unless set. Short for --set
+    /// The address to listen on for clients; 127.0.0.1 without --config. Short for --set
     /// clientPortAddress=HOST.
     #[arg(long, value_name = "HOST")]
     listen: Option<String>,
@@ -56,7 +56,11 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     if let (Some(id), Some(directory)) = (args.my_id, &args.data_dir) {
         write_server_id(id, directory)?;
     }
-    let (config, warnings) = Config::from_sources(args.config.as_deref(), pairs).map_err(Failure::usage)?;
+    let (mut config, warnings) =
+        Config::from_sources(args.config.as_deref(), pairs).map_err(Failure::usage)?;
+    if args.config.is_none() {
+        default_to_loopback(&mut config);
+    }
     if let Some(path) = config.written.get("java.security.krb5.conf") {
         crate::krb5_conf::apply(path)?;
     }
@@ -82,6 +86,28 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     let _ = writeln!(out, "{}", banner(&keeper, &config));
     let _ = out.flush();
     keeper.wait().map_err(Failure::job)
+}
+
+/// Restricts each listener without a configured address to loopback. Only a `zoo.cfg` gets Apache's default
+/// of all addresses.
+fn default_to_loopback(config: &mut Config) {
+    let (http_metrics, https_metrics) = match &mut config.metrics {
+        Some(metrics) => (metrics.listen.as_mut(), metrics.https.as_mut().map(|(listen, _)| listen)),
+        None => (None, None),
+    };
+    let listeners = [
+        ("clientPortAddress", config.client.as_mut()),
+        ("secureClientPortAddress", config.secure_client.as_mut()),
+        ("admin.serverAddress", config.admin.as_mut().map(|admin| &mut admin.listen)),
+        ("metricsProvider.httpHost", http_metrics),
+        ("metricsProvider.httpHost", https_metrics),
+    ];
+    for (host_key, listener) in listeners {
+        let is_configured = config.written.keys().any(|key| key.trim_start_matches("zookeeper.") == host_key);
+        if !is_configured && let Some(listener) = listener {
+            listener.host = Some("127.0.0.1".to_owned());
+        }
+    }
 }
 
 /// Writes `myid` unless it exists. The id must not change, because the directory's data belongs to that
@@ -206,4 +232,28 @@ fn config_entries(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
         set(key, value.to_owned());
     }
     Ok(pairs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listeners_without_an_address_default_to_loopback() {
+        let hosts = |pairs: &[(&str, &str)]| {
+            let provider = ("metricsProvider.className", "org.apache.zookeeper.PrometheusMetricsProvider");
+            let common = [("dataDir", "data"), ("clientPort", "2181"), provider];
+            let (mut config, _) = Config::from_pairs([&common, pairs].concat()).unwrap();
+            default_to_loopback(&mut config);
+            let listeners = [
+                config.client.unwrap(),
+                config.admin.unwrap().listen,
+                config.metrics.unwrap().listen.unwrap(),
+            ];
+            listeners.map(|listener| listener.host.unwrap())
+        };
+        assert_eq!(hosts(&[]), ["127.0.0.1"; 3]);
+        let configured = [("clientPortAddress", "a"), ("zookeeper.admin.serverAddress", "0.0.0.0")];
+        assert_eq!(hosts(&configured), ["a", "0.0.0.0", "127.0.0.1"]);
+    }
 }
