@@ -98,7 +98,11 @@ impl IsolatedPlanner {
 
 impl Planner for IsolatedPlanner {
     fn resolve(&self, spec: JobSpec) -> JobSpec {
-        sealed::seal_job(self.planner.resolve(spec))
+        sealed::seal_job(self.planner.resolve(spec), self)
+    }
+
+    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
+        self.planner.is_secret_option(options, name)
     }
 
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
@@ -109,7 +113,8 @@ impl Planner for IsolatedPlanner {
     fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
         let old = sealed::open_job(old)?;
         let spec = sealed::open_job(spec)?;
-        self.run(move |planner| planner.inherit_definitions(&old, &spec))?.map(sealed::seal_job)
+        self.run(move |planner| planner.inherit_definitions(&old, &spec))?
+            .map(|spec| sealed::seal_job(spec, self))
     }
 
     fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
@@ -181,7 +186,7 @@ impl Planner for IsolatedPlanner {
         let draft = TableDraft { spec: sealed::open_job(&draft.spec)?, ..draft };
         let inputs = inputs.to_vec();
         let adapted = self.run(move |planner| planner.adapt_to_inputs(draft, &inputs))??;
-        Ok(TableDraft { spec: sealed::seal_job(adapted.spec), ..adapted })
+        Ok(TableDraft { spec: sealed::seal_job(adapted.spec, self), ..adapted })
     }
 
     fn can_read(&self, spec: &JobSpec, inputs: &[String]) -> Result<bool, PlanError> {

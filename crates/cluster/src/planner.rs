@@ -122,6 +122,11 @@ pub trait Planner: Send + Sync {
         spec
     }
 
+    /// Whether the value of the option `name` must be encrypted, in a list of these `options`.
+    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
+        streamkeeper_diagnostics::sql_options::is_secret_by_name(options, name)
+    }
+
     /// Plans a job.
     ///
     /// # Errors

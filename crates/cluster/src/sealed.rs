@@ -1,10 +1,10 @@
 //! Encrypts (seals) passwords in SQL before they are stored in ZooKeeper or in anything derived from it.
 //!
 //! A JobManager that has a key (`STREAMKEEPER_SECRET_KEY`, or one passed at startup) encrypts, in every
-//! statement that it accepts, the values of options such as `'password' = '…'`, the passwords in URL options
+//! statement that it accepts, the values of [secret options](Planner::is_secret_option), the passwords in URL options
 //! (`http://user:…@host`), and the secret entries of `pipeline.global-job-parameters`. The process that plans
 //! the job decrypts them. Documents, REST responses and savepoints therefore contain only ciphertext, which
-//! clients pass on unchanged.
+//! clients pass on unchanged. A JobManager without a key rejects such statements.
 //!
 //! Invariant: encryption is deterministic, so that a resubmitted job is recognized as the same.
 
@@ -13,13 +13,14 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use serde_json::Value;
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
-use streamkeeper_diagnostics::secret::{self, HIDDEN, hidden, is_secret, names_secret, with_secret_parts};
+use streamkeeper_diagnostics::secret::{self, CIPHERTEXT_PREFIX, HIDDEN, hidden, is_secret, names_secret};
+use streamkeeper_diagnostics::sql_options::{SecretRule, is_secret_by_name, map_secrets, map_value};
 
-/// The prefix of an encrypted password.
-const CIPHERTEXT_PREFIX: &str = "streamkeeper-sealed:";
+use crate::planner::Planner;
 
 /// This process's key. An invalid key is logged once, and treated as absent.
 fn key() -> Option<&'static Key> {
@@ -39,36 +40,91 @@ fn sealing_key() -> Option<&'static Key> {
     Key::may_seal().then_some(process_key)
 }
 
-/// Encrypts a job's passwords for storage.
-pub(crate) fn seal_job(mut spec: JobSpec) -> JobSpec {
+/// Encrypts a job's secrets for storage. [`check_job`] tells whether that was possible.
+pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
     if let Some(key) = sealing_key() {
-        map_job_secrets(&mut spec, &|value| encrypt(key, value));
+        let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+        map_job_secrets(&mut spec, &rule, &|value| encrypt(key, value));
     }
     spec
 }
 
-/// Encrypts the passwords in catalog changes for storage.
-pub(crate) fn seal_changes(changes: &mut [Change]) {
-    let Some(key) = sealing_key() else { return };
+/// Rejects a job that still has a plaintext secret after [`seal_job`].
+pub(crate) fn check_job(spec: &JobSpec, planner: &dyn Planner) -> Result<(), Error> {
+    let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+    let has_plaintext = Cell::new(false);
+    map_job_secrets(&mut spec.clone(), &rule, &|value| {
+        has_plaintext.set(has_plaintext.get() || is_plaintext(value));
+        None
+    });
+    if has_plaintext.get() { Err(Error::invalid_job(spec.name.clone(), plaintext_reason())) } else { Ok(()) }
+}
+
+/// Encrypts the secrets in catalog changes for storage, and rejects the changes if that is impossible.
+pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Result<(), Error> {
+    let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+    let has_plaintext = Cell::new(false);
+    let seal = |value: &str| {
+        let sealed = sealing_key().and_then(|key| encrypt(key, value));
+        has_plaintext.set(has_plaintext.get() || sealed.is_none() && is_plaintext(value));
+        sealed
+    };
+
     for change in changes {
-        if let Change::Object { content: Some(object), .. } = change {
-            object.statement = map_secrets(&object.statement, &|value| encrypt(key, value));
+        let object = match change {
+            Change::Object { database, object, content: Some(content), .. } => {
+                content.statement = map_secrets(&content.statement, &rule, &seal);
+                format!("{database}.{object}")
+            }
+            Change::Database { database, content: Some(content), .. } => {
+                for (name, value) in &mut content.options {
+                    *value = map_value(name, names_secret(name), value, &seal);
+                }
+                database.clone()
+            }
+            _ => continue,
+        };
+        if has_plaintext.get() {
+            return Err(Error::InvalidObject { object, reason: plaintext_reason().into() });
         }
     }
+    Ok(())
+}
+
+/// Why a secret could not be encrypted.
+fn plaintext_reason() -> String {
+    match sealing_key() {
+        Some(_) => {
+            "one of its secrets is too large to encrypt: put it into a file that an option names".to_owned()
+        }
+        None => format!(
+            "it has a password or another secret, and the JobManager has no key to encrypt it: give all JobManagers \
+             and TaskManagers the same {KEY_ENV} (`openssl rand -hex 32`) or security.hosts.secret"
+        ),
+    }
+}
+
+fn is_plaintext(secret: &str) -> bool {
+    !secret.is_empty() && !is_sealed(secret)
+}
+
+/// The [`SecretRule`] for decryption, which does not depend on the declarations of the release that encrypted.
+fn is_encrypted(options: &BTreeMap<String, String>, name: &str) -> bool {
+    names_secret(name) || options.get(name).is_some_and(|value| is_sealed(value))
 }
 
 /// Encrypts the passwords in a table's options for storage.
 pub(crate) fn seal_options(options: &mut BTreeMap<String, String>) {
     let Some(key) = sealing_key() else { return };
     for (name, value) in options {
-        *value = map_option_secrets(name, names_secret(name), value, &|value| encrypt(key, value));
+        *value = map_value(name, names_secret(name), value, &|value| encrypt(key, value));
     }
 }
 
 /// Decrypts the passwords in a table's options, if this process has their key.
 pub(crate) fn open_options(options: &mut BTreeMap<String, String>) {
     for (name, value) in options {
-        *value = map_option_secrets(name, names_secret(name), value, &|value| decrypt(key(), value));
+        *value = map_value(name, names_secret(name), value, &|value| decrypt(key(), value));
     }
 }
 
@@ -103,9 +159,9 @@ pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
 /// When this process cannot decrypt a value that another one has encrypted.
 pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     let mut opened = spec.clone();
-    map_job_secrets(&mut opened, &|value| decrypt(key(), value));
-    let is_encrypted = |text: &String| text.contains(CIPHERTEXT_PREFIX);
-    match opened.statements.iter().chain(opened.configuration.values()).any(is_encrypted) {
+    map_job_secrets(&mut opened, &is_encrypted, &|value| decrypt(key(), value));
+    let has_ciphertext = |text: &String| text.contains(CIPHERTEXT_PREFIX);
+    match opened.statements.iter().chain(opened.configuration.values()).any(has_ciphertext) {
         true => Err(format!(
             "cannot decrypt passwords that another process encrypted: give this process the same \
              {KEY_ENV}"
@@ -130,7 +186,7 @@ pub(crate) fn open_catalog(catalog: &Catalog) -> Catalog {
     let changes: Vec<Change> = sealed
         .map(|(database, name, object)| {
             let mut content = object.value.clone();
-            content.statement = map_secrets(&content.statement, &|value| decrypt(key(), value));
+            content.statement = opened(&content.statement);
             let database = database.to_owned();
             let object_name = name.to_owned();
             let version = Some(object.version);
@@ -177,7 +233,9 @@ pub(crate) fn redact_document(text: String) -> String {
 
 /// Redacts a SQL script for display. Encrypted values remain, so that the script can be resubmitted.
 pub fn shown_script(script: &str) -> String {
-    map_secrets(script, &|value| (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned()))
+    map_secrets(script, &is_secret_by_name, &|value| {
+        (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned())
+    })
 }
 
 /// Decrypts a statement's passwords, if this process has their key.
@@ -185,12 +243,14 @@ pub fn opened(statement: &str) -> String {
     if !statement.contains(CIPHERTEXT_PREFIX) {
         return statement.to_owned();
     }
-    map_secrets(statement, &|value| decrypt(key(), value))
+    map_secrets(statement, &is_encrypted, &|value| decrypt(key(), value))
 }
 
 /// Completes a script from [`shown_script`]. A secret that this process cannot decrypt comes from `supply`.
 pub fn with_supplied_secrets(script: &str, supply: &dyn Fn() -> String) -> String {
-    map_secrets(&opened(script), &|value| (value == HIDDEN || is_sealed(value)).then(supply))
+    map_secrets(&opened(script), &is_secret_by_name, &|value| {
+        (value == HIDDEN || is_sealed(value)).then(supply)
+    })
 }
 
 /// Whether a value is still encrypted.
@@ -201,8 +261,8 @@ pub fn is_sealed(value: &str) -> bool {
 /// Whether a statement contains a plaintext password.
 pub fn has_plain_passwords(statement: &str) -> bool {
     let is_plain = Cell::new(false);
-    map_secrets(statement, &|value| {
-        is_plain.set(is_plain.get() || !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX));
+    map_secrets(statement, &is_secret_by_name, &|value| {
+        is_plain.set(is_plain.get() || is_plaintext(value));
         None
     });
     is_plain.get()
@@ -229,16 +289,16 @@ fn redact_json(value: &mut Value) -> bool {
     }
 }
 
-fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) {
+fn map_job_secrets(spec: &mut JobSpec, rule: SecretRule<'_>, change: &dyn Fn(&str) -> Option<String>) {
     // Only SQL statements are scanned for secrets. For a compiled program, `statements` holds its arguments.
     if spec.kind != JobKind::Sql {
         return;
     }
     for statement in &mut spec.statements {
-        *statement = map_secrets(statement, change);
+        *statement = map_secrets(statement, rule, change);
     }
     for (key, value) in &mut spec.configuration {
-        *value = map_option_secrets(key, is_secret(key), value, change);
+        *value = map_value(key, is_secret(key), value, change);
     }
     if let JobRole::Pipeline { definition, .. } = &mut spec.details.role {
         map_json_secrets("", definition, change);
@@ -248,7 +308,7 @@ fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) 
 /// Applies `change` to the secrets in a JSON value, whose fields are named like table options.
 fn map_json_secrets(name: &str, value: &mut Value, change: &dyn Fn(&str) -> Option<String>) {
     match value {
-        Value::String(text) => *text = map_option_secrets(name, names_secret(name), text, change),
+        Value::String(text) => *text = map_value(name, names_secret(name), text, change),
         Value::Array(items) => items.iter_mut().for_each(|item| map_json_secrets(name, item, change)),
         Value::Object(fields) => {
             fields.iter_mut().for_each(|(name, field)| map_json_secrets(name, field, change))
@@ -257,27 +317,12 @@ fn map_json_secrets(name: &str, value: &mut Value, change: &dyn Fn(&str) -> Opti
     }
 }
 
-/// Applies `change` to an option's whole value if it is a secret, or else to its secret parts.
-fn map_option_secrets(
-    key: &str,
-    is_secret: bool,
-    value: &str,
-    change: &dyn Fn(&str) -> Option<String>,
-) -> String {
-    if is_secret {
-        change(value).unwrap_or_else(|| value.to_owned())
-    } else {
-        with_secret_parts(key, value, change)
-    }
-}
-
 /// Encrypts a value. Returns `None` if the value is empty, already encrypted, or too large.
 fn encrypt(key: &Key, value: &str) -> Option<String> {
-    if value.is_empty() || value.starts_with(CIPHERTEXT_PREFIX) {
+    if !is_plaintext(value) {
         return None;
     }
 
-    // A value that exceeds the size limit of secrets stays unencrypted.
     let sealed = key.seal_alike(&Plain::new(value)).ok()?;
     Some(format!("{CIPHERTEXT_PREFIX}{sealed}"))
 }
@@ -285,61 +330,6 @@ fn encrypt(key: &Key, value: &str) -> Option<String> {
 fn decrypt(key: Option<&Key>, value: &str) -> Option<String> {
     let plain = key?.open(value.strip_prefix(CIPHERTEXT_PREFIX)?).ok()?;
     Some(plain.expose().to_owned())
-}
-
-/// Applies `change` to a statement's secrets: the values of options such as `'password'`, and the passwords
-/// in URL options.
-fn map_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(statement.len());
-    let mut rest = statement;
-    // State for matching `'key' = 'value'`: the preceding string literal, and whether `=` has followed it.
-    // Any other token resets both.
-    let mut last_literal = None::<String>;
-    let mut has_equals = false;
-    while let Some(first) = rest.chars().next() {
-        let length = token_length(rest);
-        let (text, after) = rest.split_at(length);
-        rest = after;
-        if first == '\'' {
-            let value = text[1..].strip_suffix('\'').unwrap_or_default().replace("''", "'");
-            let option_key = if has_equals { last_literal } else { None };
-            match option_key.map(|key| map_option_secrets(&key, names_secret(&key), &value, change)) {
-                Some(new) if new != value => out.push_str(&format!("'{}'", new.replace('\'', "''"))),
-                _ => out.push_str(text),
-            }
-            (last_literal, has_equals) = ((!has_equals).then_some(value), false);
-            continue;
-        }
-
-        if first == '=' {
-            has_equals = last_literal.is_some();
-        } else if !first.is_whitespace() {
-            (last_literal, has_equals) = (None, false);
-        }
-        out.push_str(text);
-    }
-    out
-}
-
-/// The length of the first token: a string literal, a quoted name, a comment, or one character.
-fn token_length(text: &str) -> usize {
-    let end_of =
-        |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
-    match text.as_bytes() {
-        [b'\'', ..] => {
-            let mut end = end_of("'", 1);
-            while text[end..].starts_with('\'') {
-                end = end_of("'", end + 1);
-            }
-            end
-        }
-        [b'`', ..] => end_of("`", 1),
-        [b'-', b'-', ..] => end_of("\n", 2),
-        // Consume only the opening of a hint, so that its options are scanned for secrets.
-        [b'/', b'*', b'+', ..] => 3,
-        [b'/', b'*', ..] => end_of("*/", 2),
-        _ => text.chars().next().map_or(0, char::len_utf8),
-    }
 }
 
 #[cfg(test)]
@@ -352,7 +342,7 @@ mod tests {
         let statement = "CREATE TABLE t (a STRING) -- 'password' = 'x'\nWITH ('connector' = 'jdbc', /* 'password' = 'x' */ 'password'='it''s' , \
                          'Properties.sasl.JAAS.config' = 'user \"ü\"', 'url' = 'password') /*+ OPTIONS('token' = 'b') */ SELECT `'password' = 'x'`";
 
-        let sealed = map_secrets(statement, &|value| encrypt(&key, value));
+        let sealed = map_secrets(statement, &is_secret_by_name, &|value| encrypt(&key, value));
         for secret in ["it''s", "ü", "'b'"] {
             assert!(!sealed.contains(secret), "{sealed}");
         }
@@ -362,17 +352,17 @@ mod tests {
         );
 
         assert_eq!(
-            map_secrets(statement, &|value| encrypt(&key, value)),
+            map_secrets(statement, &is_secret_by_name, &|value| encrypt(&key, value)),
             sealed,
             "encryption should be deterministic"
         );
         assert_eq!(
-            map_secrets(&sealed, &|value| encrypt(&key, value)),
+            map_secrets(&sealed, &is_secret_by_name, &|value| encrypt(&key, value)),
             sealed,
             "a ciphertext should not be encrypted again"
         );
-        assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
-        assert_eq!(map_secrets(&sealed, &|value| decrypt(None, value)), sealed);
+        assert_eq!(map_secrets(&sealed, &is_secret_by_name, &|value| decrypt(Some(&key), value)), statement);
+        assert_eq!(map_secrets(&sealed, &is_secret_by_name, &|value| decrypt(None, value)), sealed);
 
         assert!(
             has_plain_passwords(statement)
@@ -386,7 +376,7 @@ mod tests {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&a=b', 'path' = 'x')";
 
-        let sealed = map_secrets(statement, &|value| encrypt(&key, value));
+        let sealed = map_secrets(statement, &is_secret_by_name, &|value| encrypt(&key, value));
         assert!(
             !sealed.contains("hunter2")
                 && sealed.contains("@h/d?user=al&password=")
@@ -394,11 +384,11 @@ mod tests {
             "{sealed}"
         );
         assert_eq!(
-            map_secrets(&sealed, &|value| encrypt(&key, value)),
+            map_secrets(&sealed, &is_secret_by_name, &|value| encrypt(&key, value)),
             sealed,
             "a ciphertext should not be encrypted again"
         );
-        assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
+        assert_eq!(map_secrets(&sealed, &is_secret_by_name, &|value| decrypt(Some(&key), value)), statement);
 
         let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";
         assert!(
@@ -411,7 +401,7 @@ mod tests {
             configuration: [("s3.endpoint".into(), "http://al:hunter2@h".into())].into(),
             ..JobSpec::default()
         };
-        map_job_secrets(&mut spec, &|value| encrypt(&key, value));
+        map_job_secrets(&mut spec, &is_secret_by_name, &|value| encrypt(&key, value));
         assert!(
             spec.configuration["s3.endpoint"].starts_with(&format!("http://al:{CIPHERTEXT_PREFIX}")),
             "{spec:?}"
@@ -438,13 +428,6 @@ mod tests {
         );
         for text in [r#"{ "n": 1.50 }"#, "it's no JSON, 'password' = 'x'"] {
             assert_eq!(super::redact_document(text.to_owned()), text);
-        }
-    }
-
-    #[test]
-    fn unterminated_tokens_are_left_unchanged() {
-        for text in ["'", "'password' = '", "/*", "--", "`", "'password' = 'a''", "'password' =", "é'"] {
-            assert_eq!(map_secrets(text, &|_| None), text);
         }
     }
 }

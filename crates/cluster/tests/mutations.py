@@ -64,7 +64,7 @@ MUTATIONS = [
     ("what is not listed is open", "rest/routes.rs", ".unwrap_or(ADMINISTER)", ".unwrap_or(SEE)"),
     ("an expired token counts", "../../cluster-access/src/tokens.rs", "expires_at.saturating_add(MAX_CLOCK_SKEW_SECONDS) <= now", "expires_at.saturating_add(MAX_CLOCK_SKEW_SECONDS) <= now && now == 0"),
     ("a guess is taken for a login", "../../cluster-access/src/login.rs", "Some(role) if is_valid =>", "Some(role) if is_valid || password.len() > 3 =>"),
-    ("passwords are not sealed", "sealed.rs", "if has_equals {", "if has_equals && value.is_empty() {"),
+    ("passwords are not sealed", "sealed.rs", "if !is_plaintext(value) {", "if !is_plaintext(value) || value.len() > 1 {"),
     ("a body may be of any length", "rest/routes.rs", "DefaultBodyLimit::max(MAX_BODY_BYTES)", "DefaultBodyLimit::max(MAX_BODY_BYTES * 64)"),
     ("idle connections are kept", "../../net/src/http.rs", "Poll::Pending if idle.as_mut().poll(context).is_ready() => {", "Poll::Pending if idle.as_mut().poll(context).is_ready() && timeout.is_zero() => {"),
     ("a field has another name", "rest/vertices.rs", '"taskmanager-id": if subtask.worker', '"taskmanager_id": if subtask.worker'),

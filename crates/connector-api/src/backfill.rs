@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::source::SourceProgress;
-use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret::is_credential;
 use streamkeeper_formats::declared::OptionSpec;
 use streamkeeper_formats::file::files::local_path;
 use streamkeeper_formats::format::all_formats;
@@ -115,7 +115,7 @@ impl ResolvedConnector {
         }
 
         let mut patterns = COMMON_OPERATIONAL_OPTIONS.iter().chain(self.capabilities.operational_options);
-        names_secret(name)
+        is_credential(name)
             || patterns.any(|pattern| WildMatch::new(pattern).matches(name))
             || self.declaration(name).is_some_and(|option| !option.has_effect())
     }

@@ -13,7 +13,7 @@
 //!
 //! - [`table`]: the planner's entry point. Creates a source, a sink or a lookup source from a table definition
 //! - [`probe`]: asks a server about a table when a job starts
-//! - [`registry`]: the list of connectors; [`catalog`]: external catalogs
+//! - [`registry`]: the list of connectors; [`catalog`]: external catalogs; [`secrets`]: which options are secret
 //! - [`FileSource`], [`zookeeper`], `kafka`: typed sources and sinks for the DataStream API
 //!
 //! The interface of connectors is in [`streamkeeper_connector_api`], data types are in [`streamkeeper_types`],
@@ -43,6 +43,7 @@ mod rate_limit;
 pub mod registry;
 pub mod resnapshot;
 pub mod resolution;
+pub mod secrets;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
 mod split_queue;

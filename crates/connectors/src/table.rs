@@ -12,8 +12,6 @@ use streamkeeper_connector_api::statistics::TableStatistics;
 use streamkeeper_connector_api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor,
 };
-use streamkeeper_diagnostics::secret;
-use streamkeeper_formats::declared::Kind;
 use streamkeeper_formats::options::TableUsage;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::ConnectorError;
@@ -42,13 +40,6 @@ pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
 /// The keys that [`metadata_type`] knows, for messages. `None` if the connector has no metadata.
 pub fn metadata_keys(connector: &str) -> Option<&'static str> {
     find(connector)?.metadata.map(|metadata| metadata.keys)
-}
-
-/// Whether an option's value must be redacted, because it is declared secret or its name suggests so.
-pub fn is_secret(connector: &str, option: &str) -> bool {
-    let declared =
-        find(connector).into_iter().flat_map(|connector| connector.options.iter().copied().flatten());
-    secret::is_secret(option) || declared.into_iter().any(|spec| spec.kind == Kind::Secret && spec.is(option))
 }
 
 /// Sets the default quorum of a `zookeeper` table that has no quorum. The table does not inherit the

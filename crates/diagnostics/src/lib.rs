@@ -2,10 +2,11 @@
 //!
 //! - [`CodedError`]: an error message with its code
 //! - [`sql_state`]: classifies an error by its SQLSTATE code
-//! - [`secret`]: redacts secrets from quoted text
+//! - [`secret`]: redacts secrets from quoted text; [`sql_options`]: replaces those in the option lists of SQL
 
 mod coded_error;
 pub mod secret;
+pub mod sql_options;
 pub mod sql_state;
 
 pub use coded_error::CodedError;

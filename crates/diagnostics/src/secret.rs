@@ -11,8 +11,11 @@ use std::sync::{PoisonError, RwLock};
 /// The replacement for a redacted value, as in Flink.
 pub const HIDDEN: &str = "******";
 
-/// A key that contains one of these substrings has a secret value.
-const KEY_PARTS: &[&str] = &[
+/// The prefix of a secret that a cluster has encrypted.
+pub const CIPHERTEXT_PREFIX: &str = "streamkeeper-sealed:";
+
+/// A key that contains one of these substrings is a [credential](is_credential). Never change this list.
+const CREDENTIAL_PARTS: &[&str] = &[
     "password",
     "secret",
     "fs.azure.account.key",
@@ -26,13 +29,29 @@ const KEY_PARTS: &[&str] = &[
     "credential",
     "header.authorization",
 ];
+/// A key that contains one of these substrings has a secret value too.
+const SECRET_PARTS: &[&str] = &[
+    "passwd",
+    "passphrase",
+    "api_key",
+    "api.key",
+    "account-key",
+    "private-key",
+    "private_key",
+    "private.key",
+    "privatekey",
+    "keystore.key",
+    "sse.key",
+    "header.",
+    "headers.",
+];
 /// Additional suffixes of secret option names: ZooKeeper's credentials are named after their schemes.
 const OPTION_SUFFIXES: &[&str] = &["digest", "zookeeper.sasl"];
 /// Additional suffixes that mark a URL query parameter as secret.
 const URL_SUFFIXES: &[&str] = &["signature"];
 const URL_NAMES: &[&str] = &["sig", "pwd", "key"];
 /// Additional substrings that mark an entry of a parameter list as secret.
-const PARAMETER_PARTS: &[&str] = &["passwd", "passphrase", "pwd"];
+const PARAMETER_PARTS: &[&str] = &["pwd"];
 const PARAMETER_SUFFIXES: &[&str] = &["key"];
 const PARAMETER_LAST_WORDS: &[&str] = &["auth", "authorization", "pass", "pw"];
 
@@ -157,6 +176,7 @@ pub fn hidden(text: &str) -> Cow<'_, str> {
 /// `'password' =`, `password=`, `"password":` and the like, or are in URLs. Redacted values are skipped.
 pub fn secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = secret_value_ranges(text);
+    found.extend(crate::sql_options::declared_secret_ranges(text));
     let mut begin = 0;
     for word in text.split_inclusive(char::is_whitespace) {
         if word.contains("://") || word.contains('?') {
@@ -256,11 +276,19 @@ pub fn declare(option: &str) {
 /// Whether the value of a table or job option is a secret. ZooKeeper credentials are named after their
 /// schemes.
 pub fn names_secret(option: &str) -> bool {
+    is_secret(option) || is_credential(option)
+}
+
+/// Whether an option is known to grant access without selecting rows, so that a job keeps its state when the value
+/// changes. Stored fingerprints depend on this set. It omits most secrets that [`names_secret`] finds.
+pub fn is_credential(option: &str) -> bool {
     let is_declared = || {
         let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
         !declared.is_empty() && declared.contains(&option.to_ascii_lowercase())
     };
-    is_secret(option) || OPTION_SUFFIXES.iter().any(|end| option.ends_with(end)) || is_declared()
+    contains_any(option, CREDENTIAL_PARTS)
+        || OPTION_SUFFIXES.iter().any(|end| option.ends_with(end))
+        || is_declared()
 }
 
 /// Returns the ranges of the URL passwords in a text, in order.
@@ -301,17 +329,22 @@ fn is_secret_parameter(name: &str) -> bool {
     is_secret(&name) || URL_SUFFIXES.iter().any(|end| name.ends_with(end)) || URL_NAMES.contains(&&*name)
 }
 
-/// Whether a configuration key's name marks its value as a secret, as in Flink.
+/// Whether a configuration key's name marks its value as a secret.
 pub fn is_secret(key: &str) -> bool {
+    contains_any(key, CREDENTIAL_PARTS) || contains_any(key, SECRET_PARTS)
+}
+
+fn contains_any(key: &str, parts: &[&str]) -> bool {
     let key = key.to_ascii_lowercase();
-    KEY_PARTS.iter().any(|part| key.contains(part))
+    parts.iter().any(|part| key.contains(part))
 }
 
 /// All names that mark secrets, for the web UI, which redacts scripts before the browser stores them.
 pub fn secret_names() -> serde_json::Value {
     let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
+    let key_parts = [CREDENTIAL_PARTS, SECRET_PARTS].concat();
     serde_json::json!({
-        "key_parts": KEY_PARTS,
+        "key_parts": key_parts,
         "option_suffixes": OPTION_SUFFIXES,
         "declared_options": *declared,
         "url_suffixes": URL_SUFFIXES,
@@ -331,6 +364,7 @@ mod tests {
         assert!(is_secret("security.ssl.rest.key-password") && is_secret("s3.Secret-Key"));
         assert!(is_secret("properties.sasl.jaas.config") && is_secret("s3.session.token"));
         assert!(names_secret("zookeeper.sasl") && names_secret("zookeeper.digest"));
+        assert!(is_secret("header.X-Tenant") && !is_credential("header.X-Tenant"));
         assert!(!is_secret("parallelism.default") && !is_secret("s3.endpoint") && !is_secret("url"));
     }
 
@@ -349,7 +383,7 @@ mod tests {
                 "'zookeeper.digest'='**' and then 'password' = '**",
             ),
             ("it's SET s3.secret-key=abc;", "it's SET s3.secret-key=**;"),
-            (r#"{"api_key":"a","token":"x\"y","b":1}"#, r#"{"api_key":"a","token":"**","b":1}"#),
+            (r#"{"api_key":"a","token":"x\"y","b":1}"#, r#"{"api_key":"**","token":"**","b":1}"#),
             (
                 "no answer of http://al:pw@h?sig=pw: 'url' = 'jdbc:x://b:pw@h/d?user=b&password=pw', 'c'",
                 "no answer of http://al:**@h?sig=** 'url' = 'jdbc:x://b:**@h/d?user=b&password=**', 'c'",

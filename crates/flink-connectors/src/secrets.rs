@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use streamkeeper_connectors::table::is_secret;
+use streamkeeper_connectors::secrets::is_secret;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, with_passwords};
 
 use crate::worker::locked;
@@ -18,7 +18,6 @@ pub(crate) struct Secrets(Mutex<BTreeSet<String>>);
 
 impl Secrets {
     pub(crate) fn add(&self, options: &BTreeMap<String, String>) {
-        let connector = options.get("connector").map_or("", String::as_str);
         let add = |secret: &str| {
             if secret.len() >= MIN_SECRET_BYTES {
                 locked(&self.0).insert(secret.to_owned());
@@ -27,7 +26,7 @@ impl Secrets {
         };
         for (key, value) in options {
             // Logs are redacted line by line, so each line of a secret is added separately.
-            if is_secret(connector, key) {
+            if is_secret(options, key) {
                 value.lines().for_each(|line| drop(add(line.trim())));
             }
             with_passwords(value, &add);

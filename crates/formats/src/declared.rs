@@ -19,7 +19,7 @@ pub struct OptionSpec {
 /// The kind of value that an option accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Free-form text, as described in the option's help.
+    /// Free-form text, as described in the option's help. It is public, unless the name ends with a wildcard.
     Text,
     /// Sensitive text that must not be shown.
     Secret,

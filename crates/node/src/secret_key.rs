@@ -78,7 +78,7 @@ pub(crate) fn init_from_config(config: &Config) -> Result<Option<ProcessWarning>
     }
     Ok((!is_in_environment()).then(|| {
         WarningKind::NoSecretKey.warning(format!(
-            "There is no key for passwords in SQL: they are stored in plain text in ZooKeeper and in savepoints. Set \
+            "There is no key for passwords in SQL: tables and jobs with secrets are rejected. Set \
              {KEY_FILE_ENV} to a file with the same key for all JobManagers and TaskManagers, or set \
              {HOSTS_SECRET} (docs/security.md, Passwords in SQL)."
         ))

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import shlex
 import subprocess
 import tempfile
@@ -72,8 +73,10 @@ class Cluster:
                          "execution.checkpointing.dir": self.checkpoint_directory, "execution.checkpointing.savepoint-dir": directory / "savepoints"}
 
         command = [self.context.binary, role, *arguments, *(f"--set={key}={value}" for key, value in settings.items())]
+        # Only `standalone` generates a key for passwords.
+        environment = None if role == "standalone" else {"STREAMKEEPER_SECRET_KEY": "ab" * 32, **os.environ}
         with self.log.open("a") as log:
-            self.processes[role] = subprocess.Popen(command, cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.processes[role] = subprocess.Popen(command, cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
         self.is_starting = True
 
     def close(self) -> None:

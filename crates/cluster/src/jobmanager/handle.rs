@@ -157,6 +157,7 @@ impl JobManagerHandle {
     ) -> Result<(SubmitOutcome, Vec<String>)> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
+        sealed::check_job(&spec, self.planner())?;
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, None)?;

@@ -23,6 +23,7 @@ use super::documents::current_spec;
 use super::documents::desired::UpgradeRequest;
 use super::handle::JobManagerHandle;
 use super::tables::{has_rows, table_error};
+use crate::planner::Planner;
 use crate::planner::TableDraft;
 use crate::sealed;
 use crate::tables::rebuilds::TableGraph;
@@ -189,12 +190,12 @@ fn change_of<'a>(changes: &'a [Change], table: &TableName) -> Option<(usize, Opt
 }
 
 /// The requests for the jobs of materialized tables.
-fn requests_in(changes: &[Change]) -> BTreeMap<TableName, RefreshRequest> {
+fn requests_in(changes: &[Change], planner: &dyn Planner) -> BTreeMap<TableName, RefreshRequest> {
     let request_in = |change: &Change| {
         let Change::Object { database, object, content: Some(content), .. } = change else { return None };
         let mut request =
             RefreshRequest::of(content).filter(|request| request.wish != RefreshAction::Keep)?;
-        request.spec = sealed::seal_job(request.spec);
+        request.spec = sealed::seal_job(request.spec, planner);
         is_materialized(content)
             .then(|| (TableName { database: database.clone(), name: object.clone() }, request))
     };
@@ -229,7 +230,7 @@ fn refusal(table: &TableName, state: SqlState, message: String) -> Error {
 impl JobManagerHandle {
     /// Decides on the requests among `changes`. Adds the changes of dependents, and removes those without effect.
     pub(super) fn decide_table_starts(&self, changes: &mut Vec<Change>) -> Result<TableStarts> {
-        let mut requests = requests_in(changes);
+        let mut requests = requests_in(changes, self.planner());
         if requests.is_empty() {
             return Ok(TableStarts::default());
         }

@@ -95,7 +95,7 @@ impl JobManagerHandle {
     ) -> Result<Vec<String>> {
         let mut changes = changes.to_vec();
         let mut jobs = AffectedJobs::default();
-        sealed::seal_changes(&mut changes);
+        sealed::seal_changes(&mut changes, self.planner())?;
 
         let statement_guard = self.statement_lock.read().unwrap_or_else(PoisonError::into_inner);
         let mut starts = self.decide_table_starts(&mut changes)?;

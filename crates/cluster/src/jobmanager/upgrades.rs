@@ -189,6 +189,7 @@ impl JobManagerHandle {
     ) -> Result<JobSpec> {
         let pinned_plan = plan_version::pinned(&next);
         let mut next = self.planner.resolve(key_groups::inherit(next, current));
+        crate::sealed::check_job(&next, self.planner())?;
         let Some(current) = current else { return Ok(next) };
         if let Some(resumed) = &current.details.resumes {
             next.details.resumes = Some(resumed.clone());

@@ -1,6 +1,6 @@
 //! Parses the options of `'connector' = 'kafka'` and creates the source or sink.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_files::aws::AwsRole;
 use streamkeeper_files::logins::{process_credentials, role_credentials};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
@@ -228,7 +229,7 @@ const UPSERT_OPTIONS: &[OptionSpec] =
 fn client_settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Settings, ConnectorError> {
     options.required("properties.bootstrap.servers")?;
     let properties = options.within("properties.");
-    let settings = Settings::from_properties(&properties.rest())
+    let settings = Settings::from_properties(&without_encrypted_login(properties.rest()))
         .map_err(|error| ConnectorError::invalid(format!("table `{}`: {error}", table.name)))?;
     settings.without_effect.iter().for_each(|name| properties.warn_ignored(name));
     if settings.skips_hostname_verification() {
@@ -239,6 +240,18 @@ fn client_settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Set
         ));
     }
     Ok(with_process_hooks(settings))
+}
+
+/// Replaces an encrypted JAAS configuration, which cannot be validated, with a placeholder. Only the plans of a
+/// cluster's clients have one: its own processes plan with the decrypted value.
+fn without_encrypted_login(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    const JAAS_CONFIG: &str = "sasl.jaas.config";
+    if properties.get(JAAS_CONFIG).is_some_and(|jaas| jaas.starts_with(CIPHERTEXT_PREFIX)) {
+        properties.retain(|name, _| !name.starts_with("sasl."));
+        let placeholder = r#"PlainLoginModule required username="encrypted" password="encrypted";"#;
+        properties.insert(JAAS_CONFIG.to_owned(), placeholder.to_owned());
+    }
+    properties
 }
 
 /// Lets a client be cancelled with its task, and sign requests with the process's credentials.

@@ -204,6 +204,10 @@ fn config_scope<'a>(spec: &JobSpec, name: &'a str) -> &'a str {
 }
 
 impl Planner for SqlPlanner {
+    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
+        streamkeeper_connectors::secrets::is_secret(options, name)
+    }
+
     fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
         let (session, _) = Self::plan_in_new_session(&self.with_current_quorum(old))?;
         let mut definitions = session.dead_letter_definitions();

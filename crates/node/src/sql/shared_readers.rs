@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use streamkeeper_cluster::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_connectors::change_logs::{describe_login, take_reader_options};
-use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret::is_credential;
 use streamkeeper_sql_parser::parser::quote;
 
 fn identifier(name: &str) -> String {
@@ -17,7 +17,7 @@ pub(super) fn request(key: &str, tables: &[TableDescriptor]) -> SubscriptionRequ
     let mut credentials = tables[0].options.clone();
     let description = describe_login(&credentials);
     let options = take_reader_options(&mut credentials);
-    credentials.retain(|name, _| names_secret(name));
+    credentials.retain(|name, _| is_credential(name));
 
     SubscriptionRequest {
         connection: Connection { key: key.to_owned(), credentials, options, description },
@@ -28,7 +28,7 @@ pub(super) fn request(key: &str, tables: &[TableDescriptor]) -> SubscriptionRequ
 fn copy_definition(table: &TableDescriptor) -> CopyDefinition {
     let mut options = table.options.clone();
     take_reader_options(&mut options);
-    options.retain(|name, _| !names_secret(name));
+    options.retain(|name, _| !is_credential(name));
 
     let columns =
         table.columns.iter().map(|column| format!("{} {}", identifier(&column.name), column.data_type));

@@ -42,6 +42,8 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
+use streamkeeper_diagnostics::sql_options::redacted;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind};
@@ -132,6 +134,12 @@ pub enum CatalogObject {
     Table(CatalogTable),
     /// A view.
     View(CatalogView),
+}
+
+/// Whether `object` is a table whose option `name` is encrypted as a whole.
+fn has_encrypted(object: &CatalogObject, name: &str) -> bool {
+    let CatalogObject::Table(table) = object else { return false };
+    table.option(name).is_some_and(|value| value.starts_with(CIPHERTEXT_PREFIX))
 }
 
 /// The outcome of a CREATE statement.
@@ -436,10 +444,20 @@ impl Catalog {
                 };
                 let text = |object: &CatalogObject| object.show_create(&path, temporary);
                 let is_same = existing.is_some_and(|existing| text(existing) == text(&object));
-                match is_same {
-                    true => return Ok(CreateOutcome::Before),
-                    false if if_not_exists => return Ok(CreateOutcome::BeforeAsAnother(path)),
-                    false => {}
+                let may_be_same = existing.is_some_and(|existing| {
+                    let masked = |object| redacted(&text(object), &|_, name| has_encrypted(existing, name));
+                    text(existing).contains(CIPHERTEXT_PREFIX) && masked(existing) == masked(&object)
+                });
+                if is_same || may_be_same && if_not_exists {
+                    return Ok(CreateOutcome::Before);
+                }
+                if if_not_exists {
+                    return Ok(CreateOutcome::BeforeAsAnother(path));
+                }
+                // Encrypted secrets cannot be compared here, so store those of the script.
+                if may_be_same && let Some(database) = self.database_mut(&path.parent()) {
+                    database.objects.insert(path.object, LazyEntry::new(object));
+                    return Ok(CreateOutcome::Before);
                 }
             }
             let message = SqlState::DuplicateTable

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use streamkeeper_dataflow::snapshot::table_names::TableNames;
-use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret::is_credential;
 use streamkeeper_sql_planner::plan::Table;
 use streamkeeper_sql_planner::plan::digest::{fields_text, fingerprint};
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
@@ -39,7 +39,7 @@ pub(crate) fn follow_renames(inserts: &mut [SinkPlan], previous: &TableNames, ba
 
 fn definition(table: &Table, base_dir: &Path) -> String {
     let mut options = table.provider.canonical_options(&table.options, base_dir);
-    options.retain(|name, _| !names_secret(name));
+    options.retain(|name, _| !is_credential(name));
     // The name in the external system may default to the SQL table's database and name.
     let external_name = table.external_name().map(|name| (&table.path[1], name));
     format!("{options:?} {} {:?} {external_name:?}", fields_text(&table.physical), table.primary_key)

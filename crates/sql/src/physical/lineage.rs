@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use streamkeeper_connector_api::backfill::decodes_by_position;
-use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret::is_credential;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::call_site::split_label;
 use streamkeeper_sql_expr::expr::error_values::recorded_names;
@@ -216,7 +216,7 @@ fn positional_text(node: &Node) -> String {
         }
         Node::Predict { how, .. } => {
             let mut options = BTreeSet::from_iter(how.model.definition.options.iter().cloned());
-            options.retain(|(name, _)| !names_secret(name) && name != "endpoint");
+            options.retain(|(name, _)| !is_credential(name) && name != "endpoint");
             return format!("{} {options:?}", node_text(&node));
         }
         _ => {}

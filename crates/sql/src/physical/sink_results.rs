@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
-use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret::is_credential;
 use streamkeeper_sql_operators::write_ahead::UndoScope;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::{fingerprint, list};
@@ -126,7 +126,7 @@ pub(super) fn undo_target(sink: &SinkPlan) -> String {
         let mut options = table.options.clone();
         let target_options = table.capabilities().target_options;
         // A connector that cannot be written does not declare the options that name its server.
-        options.retain(|name, _| target_options.is_empty() && !names_secret(name));
+        options.retain(|name, _| target_options.is_empty() && !is_credential(name));
         format!("{:?} {options:?}", table.target())
     };
     let inputs = Vec::from_iter(tables(&sink.plan).into_iter().map(address));

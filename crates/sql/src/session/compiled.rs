@@ -3,11 +3,16 @@
 //!
 //! Flink serializes the operators, so that later versions run them unchanged. Streamkeeper rebuilds the same
 //! operators from the statement, the definitions of its tables, and the plan version.
+//!
+//! Invariant: a plan file holds no secrets. EXECUTE PLAN takes them from the definitions of its session.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_connectors::secrets::is_secret;
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
+use streamkeeper_diagnostics::secret::HIDDEN;
+use streamkeeper_diagnostics::sql_options::{map_secrets, redacted};
 use streamkeeper_files::private;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
@@ -36,6 +41,10 @@ fn validation_error(message: String) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
+fn has_redacted_secret(definition: &str) -> bool {
+    map_secrets(definition, &is_secret, &|value| (value == HIDDEN).then(String::new)) != definition
+}
+
 impl Session {
     /// Writes the plan of an INSERT or a statement set.
     pub(super) fn compile_plan(
@@ -58,13 +67,19 @@ impl Session {
         if !matches!(statement, Statement::Insert(_) | Statement::StatementSet(_)) {
             return Err(unsupported(statement));
         }
+        let statement_text = statement.to_string();
+        if redacted(&statement_text, &is_secret) != statement_text {
+            return Err(validation_error(format!(
+                "cannot write the plan file '{path}', because a hint has a secret: move it into the table's definition"
+            )));
+        }
         let StatementResult::Job(job) = self.execute_on_current_thread(statement)? else {
             return Err(unsupported(statement));
         };
         let plan = CompiledPlan {
             version: PLAN_FILE_VERSION,
-            definitions: job.definitions,
-            statement: statement.to_string(),
+            definitions: job.definitions.iter().map(|definition| redacted(definition, &is_secret)).collect(),
+            statement: statement_text,
             plan: job.graph.plan_info().map(|info| info.record.clone()),
         };
 
@@ -82,7 +97,7 @@ impl Session {
         }
     }
 
-    /// Plans the job of a plan file, independently of the session's catalog.
+    /// Plans the job of a plan file, independently of the session's catalog except for its secrets.
     pub(super) fn execute_plan(&mut self, path: &str) -> Result<StatementResult> {
         let file = self.plan_file(path);
         let read = std::fs::metadata(&file).and_then(|metadata| match metadata.len() {
@@ -90,7 +105,7 @@ impl Session {
             length => Err(std::io::Error::other(format!("its size of {length} bytes exceeds the limit"))),
         });
         let text = read.map_err(|e| validation_error(format!("cannot read the plan file '{path}': {e}")))?;
-        let plan: CompiledPlan = serde_json::from_str(&text).map_err(|e| {
+        let mut plan: CompiledPlan = serde_json::from_str(&text).map_err(|e| {
             validation_error(format!(
                 "'{path}' is not a plan file written by Streamkeeper's COMPILE PLAN: {e}. Flink's plan \
              files are not supported: compile the statement with Streamkeeper"
@@ -103,6 +118,7 @@ impl Session {
             )));
         }
 
+        self.restore_secrets(&mut plan, path)?;
         let mut session = Self::new(self.config.clone());
         session.plan_choice = self.plan_choice.for_compiled(plan.plan)?;
         session.set_base_directory(self.base_dir.clone());
@@ -117,6 +133,34 @@ impl Session {
         }
         self.warnings.append(&mut session.take_warnings());
         result.ok_or_else(|| validation_error(format!("plan file '{path}' contains no statement")))
+    }
+
+    /// Replaces each definition that has redacted secrets with the equal definition of this session.
+    fn restore_secrets(&mut self, plan: &mut CompiledPlan, path: &str) -> Result<()> {
+        if !plan.definitions.iter().any(|definition| has_redacted_secret(definition)) {
+            return Ok(());
+        }
+        let missing_error = |cause: &str| {
+            validation_error(format!(
+                "the plan file '{path}' does not store secrets: before EXECUTE PLAN, create its tables and views as they \
+                 were compiled, with their secrets. {cause}"
+            ))
+        };
+
+        let mut own_definitions = Vec::new();
+        for statement in parse_script(&plan.statement).map_err(|error| missing_error(&error.message))? {
+            let planned = self.execute_on_current_thread(&statement.node);
+            if let StatementResult::Job(job) = planned.map_err(|error| missing_error(&error.message))? {
+                own_definitions.extend(job.definitions);
+            }
+        }
+
+        for definition in plan.definitions.iter_mut().filter(|definition| has_redacted_secret(definition)) {
+            let own = own_definitions.iter().find(|own| redacted(own, &is_secret) == *definition);
+            definition
+                .clone_from(own.ok_or_else(|| missing_error(&format!("The session lacks: {definition}")))?);
+        }
+        Ok(())
     }
 
     fn plan_file(&self, path: &str) -> PathBuf {

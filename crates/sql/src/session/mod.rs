@@ -65,6 +65,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::sql_options::redact_in_messages;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
@@ -190,6 +191,7 @@ type Result<T> = std::result::Result<T, SqlError>;
 impl Session {
     /// A session with an empty catalog.
     pub fn new(config: Config) -> Self {
+        redact_in_messages(streamkeeper_connectors::secrets::is_secret);
         let initial_config = config.clone();
         Self {
             config,

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::table as connectors;
+use streamkeeper_connectors::secrets::is_secret;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, shown};
+use streamkeeper_diagnostics::sql_options::redacted;
 use streamkeeper_sql_expr::models::{Model, Models};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Show, ShowKind, ShowLike, Statement};
@@ -140,7 +141,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
                     Ok(StatementResult::Text(without_secrets(table).show_create(&path, temporary)))
                 }
                 (CatalogObject::View(view), ShowKind::CreateView) => {
-                    Ok(StatementResult::Text(view.show_create(&path, temporary)))
+                    Ok(StatementResult::Text(redacted(&view.show_create(&path, temporary), &is_secret)))
                 }
                 (object, _) => Err(SqlError::validation(
                     format!(
@@ -172,9 +173,9 @@ pub(super) fn matching_columns(show: &Show, mut described: StatementResult) -> S
 fn without_secrets(table: &CatalogTable) -> CatalogTable {
     let mut table = table.clone();
     table.remove_catalog_options();
-    let connector = table.option("connector").unwrap_or_default().to_owned();
+    let options = table.options.iter().cloned().collect();
     for (name, value) in &mut table.options {
-        *value = if connectors::is_secret(&connector, name) { HIDDEN.to_owned() } else { shown(name, value) };
+        *value = if is_secret(&options, name) { HIDDEN.to_owned() } else { shown(name, value) };
     }
     table
 }

@@ -67,6 +67,7 @@ const CONNECTORS: &[&str] = &[
     "zookeeper",
     // The list of connectors, and its public entry points.
     "registry",
+    "secrets",
     "catalog",
     "change_logs",
     "table",

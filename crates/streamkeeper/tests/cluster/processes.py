@@ -52,7 +52,8 @@ class Cluster:
         role = "jobmanager" if name in self.rest else "taskmanager"
         log = open(f"{self.directory}/logs/{name}.log", "a")
         self.running[name] = subprocess.Popen(
-            [*self.within(name), self.binary, role, *self.keys_of(name)], stdout=log, stderr=log, cwd=os.getcwd())
+            [*self.within(name), self.binary, role, *self.keys_of(name)], stdout=log, stderr=log, cwd=os.getcwd(),
+            env={"STREAMKEEPER_SECRET_KEY": "ab" * 32, **os.environ})
 
     def within(self, name):
         """What is put before the command of a process: nothing, as all are on this host."""

@@ -1,0 +1,166 @@
+//! Finds and replaces the secrets in the option lists of a SQL text, such as `WITH ('password' = '…')`. The text
+//! need not be valid SQL, and everything else in it stays as it is.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::OnceLock;
+
+use crate::secret::{HIDDEN, names_secret, with_secret_parts};
+
+/// Decides whether an option's whole value is a secret, given all options of its list and its name.
+pub type SecretRule<'a> = &'a dyn Fn(&BTreeMap<String, String>, &str) -> bool;
+
+/// The [`SecretRule`] that needs no declarations: only names mark secrets.
+pub fn is_secret_by_name(_: &BTreeMap<String, String>, name: &str) -> bool {
+    names_secret(name)
+}
+
+type DeclaredRule = fn(&BTreeMap<String, String>, &str) -> bool;
+
+static DECLARED_RULE: OnceLock<DeclaredRule> = OnceLock::new();
+
+/// Makes this process's messages and logs redact the table options that `rule` selects, whatever their names.
+pub fn redact_in_messages(rule: DeclaredRule) {
+    DECLARED_RULE.get_or_init(|| rule);
+}
+
+/// The positions of the values that the rule of [`redact_in_messages`] selects, without their quotes.
+pub(crate) fn declared_secret_ranges(text: &str) -> Vec<Range<usize>> {
+    let Some(is_secret) = DECLARED_RULE.get().filter(|_| text.contains("'connector'")) else {
+        return Vec::new();
+    };
+    let mut found = Vec::new();
+    for list in option_lists(text) {
+        let options = to_map(&list);
+        let secrets =
+            list.iter().filter(|option| !option.value.is_empty() && is_secret(&options, &option.name));
+        found.extend(secrets.map(|option| option.range.start + 1..option.range.end - 1));
+    }
+    found
+}
+
+fn to_map(list: &[OptionLiteral]) -> BTreeMap<String, String> {
+    list.iter().map(|option| (option.name.clone(), option.value.clone())).collect()
+}
+
+/// One `'name' = 'value'` of a SQL text.
+struct OptionLiteral {
+    name: String,
+    value: String,
+    /// The position of the value, including its quotes.
+    range: Range<usize>,
+}
+
+/// Replaces each secret with the result of `change`, unless that is `None`. Secrets are the values that
+/// `is_secret` selects, and the [secret parts](with_secret_parts) of other values.
+pub fn map_secrets(sql: &str, is_secret: SecretRule<'_>, change: &dyn Fn(&str) -> Option<String>) -> String {
+    let mut out = String::with_capacity(sql.len());
+    let mut copied_end = 0;
+    for list in option_lists(sql) {
+        let options = to_map(&list);
+        for OptionLiteral { name, value, range } in list {
+            let new = map_value(&name, is_secret(&options, &name), &value, change);
+            if new != value {
+                out.push_str(&sql[copied_end..range.start]);
+                out.push_str(&format!("'{}'", new.replace('\'', "''")));
+                copied_end = range.end;
+            }
+        }
+    }
+    out + &sql[copied_end..]
+}
+
+/// Applies `change` to an option's whole value if it is a secret, or else to its secret parts.
+pub fn map_value(
+    name: &str,
+    is_secret: bool,
+    value: &str,
+    change: &dyn Fn(&str) -> Option<String>,
+) -> String {
+    if is_secret {
+        change(value).unwrap_or_else(|| value.to_owned())
+    } else {
+        with_secret_parts(name, value, change)
+    }
+}
+
+/// Replaces each secret with [`HIDDEN`].
+pub fn redacted(sql: &str, is_secret: SecretRule<'_>) -> String {
+    map_secrets(sql, is_secret, &|value| (!value.is_empty()).then(|| HIDDEN.to_owned()))
+}
+
+/// The runs of comma-separated options in a text.
+fn option_lists(sql: &str) -> Vec<Vec<OptionLiteral>> {
+    let mut lists = Vec::new();
+    let mut list = Vec::new();
+    // State for matching `'name' = 'value'`: the preceding string literal, and whether `=` has followed it.
+    let mut last_literal = None::<String>;
+    let mut has_equals = false;
+    let mut end = 0;
+    while end < sql.len() {
+        let range = end..end + token_length(&sql[end..]);
+        let token = &sql[range.clone()];
+        end = range.end;
+
+        let is_comment = token.starts_with("--") || token.starts_with("/*") && token != "/*+";
+        if is_comment || token.starts_with(char::is_whitespace) {
+            continue;
+        }
+        if let Some(quoted) = token.strip_prefix('\'') {
+            let value = quoted.strip_suffix('\'').unwrap_or_default().replace("''", "'");
+            match last_literal.take().filter(|_| has_equals) {
+                Some(name) => list.push(OptionLiteral { name, value, range }),
+                None => last_literal = Some(value),
+            }
+        } else if token != "=" {
+            last_literal = None;
+            if token != "," && !list.is_empty() {
+                lists.push(std::mem::take(&mut list));
+            }
+        }
+        has_equals = token == "=";
+    }
+    lists.push(list);
+    lists
+}
+
+/// The length of the first token: a string literal, a quoted name, a comment, or one character.
+fn token_length(text: &str) -> usize {
+    let end_of =
+        |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
+    match text.as_bytes() {
+        [b'\'', ..] => {
+            let mut end = end_of("'", 1);
+            while text[end..].starts_with('\'') {
+                end = end_of("'", end + 1);
+            }
+            end
+        }
+        [b'`', ..] => end_of("`", 1),
+        [b'-', b'-', ..] => end_of("\n", 2),
+        // Consume only the opening of a hint, so that its options are scanned for secrets.
+        [b'/', b'*', b'+', ..] => 3,
+        [b'/', b'*', ..] => end_of("*/", 2),
+        _ => text.chars().next().map_or(0, char::len_utf8),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_sees_only_the_options_of_the_same_list() {
+        let is_secret =
+            |options: &BTreeMap<String, String>, name: &str| name == "a" && options.contains_key("b");
+        let sql = "WITH ('a' /* c */ = 'it''s', -- d\n 'b' = '1') /*+ OPTIONS('a' = '2') */ WHERE 'a' = '3' OR 'b' = ''";
+        assert_eq!(redacted(sql, &is_secret), sql.replace("it''s", HIDDEN));
+    }
+
+    #[test]
+    fn unterminated_tokens_are_left_unchanged() {
+        for text in ["'", "'password' = '", "/*", "--", "`", "'password' = 'a''", "'password' =", "é'"] {
+            assert_eq!(map_secrets(text, &is_secret_by_name, &|_| None), text);
+        }
+    }
+}

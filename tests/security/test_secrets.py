@@ -1,0 +1,142 @@
+"""A marker in every secret option reaches no output, response, znode, log, checkpoint or compiled plan."""
+
+import json
+import re
+import subprocess
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.paths import ROOT
+from server import free_port
+
+MARKER = "planted"
+# Secrets that no declaration names.
+UNDECLARED = ["pasword", "header.X-Tenant", "properties.ssl.keystore.key", "properties.vendor.pin", "jdbc.properties.pin"]
+NUMBERS = "CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '20');"
+
+
+def table(name, options):
+    return f"CREATE TABLE `{name}` (n INT) WITH ({', '.join(f'{key!r} = {value!r}' for key, value in options.items())});"
+
+
+class Cluster:
+    """A `standalone`, and everything that it and its clients have printed."""
+
+    def __init__(self, binary, directory, cleanup):
+        self.binary, self.directory = binary, Path(directory)
+        self.rest, self.keeper = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+        self.outputs = {}
+        self.cleanup = cleanup
+
+    def spawn(self, *arguments):
+        with (self.directory / f"{arguments[0]}.log").open("w") as log:
+            process = subprocess.Popen([self.binary, *arguments], cwd=self.directory, stdout=log, stderr=log)
+        self.cleanup.callback(process.wait)
+        self.cleanup.callback(process.kill)
+
+    def start(self, role, *arguments):
+        self.spawn(role, f"--set=rest.port={self.rest.split(':')[1]}", "--set=jobmanager.rpc.port=0", *arguments)
+        until("the leader is ready", lambda: "default_database" in self.run("run", "-m", self.rest, "-e", "SHOW DATABASES", check=False))
+
+    def run(self, *arguments, check=True):
+        done = subprocess.run([self.binary, *arguments], cwd=self.directory, capture_output=True, text=True, timeout=120, check=False)
+        assert not check or done.returncode == 0, done.stderr
+        self.outputs[f"{len(self.outputs)}: {arguments[0]}"] = done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def sql(self, script, *options, check=True):
+        return self.run("run", "-m", self.rest, *options, "-e", script, check=check)
+
+    def get(self, path):
+        try:
+            with urllib.request.urlopen(f"http://{self.rest}{path}", timeout=60) as response:
+                self.outputs[path] = response.read().decode()
+        except urllib.error.HTTPError as error:
+            self.outputs[path] = error.read().decode()
+        return self.outputs[path]
+
+    def leaks(self):
+        files = {str(path): path.read_bytes().decode("latin-1") for path in self.directory.rglob("*") if path.is_file()}
+        return {place: found for place, text in (self.outputs | files).items() if (found := re.findall(f".{{0,60}}{MARKER}", text))}
+
+
+@pytest.fixture
+def cluster(binary, directory, cleanup):
+    return Cluster(binary, directory, cleanup)
+
+
+def test_marker_in_every_secret_option_is_never_revealed(cluster):
+    cluster.start("standalone", "--data-dir=data", f"--zookeeper-port={cluster.keeper.split(':')[1]}",
+                  "--set=taskmanager.numberOfTaskSlots=4", "--set=execution.checkpointing.interval=200 ms")
+    described = json.loads(cluster.get("/v1/streamkeeper/connectors"))
+    of_formats = [f"{each['name']}.{option['name']}" for each in described["formats"] for option in each["options"] if option["is_secret"]]
+    secrets = {each["name"]: [option["name"] for option in each["options"] if option["is_secret"]] for each in described["connectors"]}
+    assert "s3.sse.key" in secrets["iceberg"] and of_formats
+    tables = [table(name, {"connector": name} | dict.fromkeys([*own, *of_formats, *UNDECLARED], MARKER)) for name, own in secrets.items()]
+    cluster.sql("".join(tables) + f"CREATE DATABASE d WITH ('password' = '{MARKER}');"
+                f"CREATE VIEW v AS SELECT * FROM jdbc /*+ OPTIONS('password' = '{MARKER}') */")
+    shows = "".join(f"SHOW CREATE TABLE `{name}`;" for name in secrets)
+    assert cluster.sql(shows + "SHOW CREATE VIEW v").count("CREATE TABLE") == len(secrets)
+    assert cluster.run("sql", "-e", "".join(tables) + shows).count("CREATE TABLE") == len(secrets)
+
+    # A job whose connectors accept their secrets, so that it takes checkpoints.
+    lake = {"connector": "iceberg", "catalog-type": "hadoop", "warehouse": f"{cluster.directory}/lake", "s3.sse.type": "kms"}
+    lake |= dict.fromkeys([*secrets["iceberg"], "header.X-Tenant"], MARKER)
+    znodes = {"connector": "zookeeper", "zookeeper.quorum": cluster.keeper, "path": "/rows", "mode": "children", "format": "json",
+              "zookeeper.digest": f"a:{MARKER}"}
+    sinks = table("lake", lake) + table("znodes", znodes).replace("(n INT)", "(k STRING PRIMARY KEY NOT ENFORCED, n INT)")
+    inserts = "STATEMENT SET BEGIN INSERT INTO lake SELECT n FROM numbers; INSERT INTO znodes SELECT CAST(n AS STRING), n FROM numbers; END;"
+    cluster.sql(sinks)
+    job = json.loads(cluster.sql(f"{NUMBERS} EXECUTE {inserts}", "--detached", "--json").splitlines()[0])["jobid"]
+    until("a checkpoint completes", lambda: json.loads(cluster.get(f"/jobs/{job}/checkpoints")).get("counts", {}).get("completed"))
+    cluster.run("savepoint", job, "-m", cluster.rest)
+    cluster.run("info", job, "-m", cluster.rest)
+
+    routes = re.findall(r'\(GET, \w+, "([^"]+)"', (ROOT / "crates/cluster/src/rest/routes.rs").read_text())
+    paths = [path for route in routes if "{" not in (path := route.replace("{jobid}", job)) and not path.endswith("thread-dump")]
+    assert len(paths) > 30
+    for path in [*paths, "/v1/streamkeeper/zookeeper?path=/catalog/default_database/iceberg"]:
+        cluster.get(path)
+    cluster.run("stop", job, "-m", cluster.rest)
+
+    # The same job without a cluster, from a compiled plan.
+    script = NUMBERS.replace("'rows-per-second'", "'number-of-rows'") + sinks.replace("/rows", "/local")
+    cluster.run("sql", "-e", f"{script} COMPILE PLAN 'plan.json' FOR {inserts} EXPLAIN {inserts}")
+    assert "does not store secrets" in cluster.run("sql", "-e", "EXECUTE PLAN 'plan.json'", check=False)
+    retained = ["dir=local", "interval=100 ms", "externalized-checkpoint-retention=RETAIN_ON_CANCELLATION"]
+    cluster.run("sql", *(f"--set=execution.checkpointing.{key}" for key in retained), "-e", f"{script} EXECUTE PLAN 'plan.json'")
+    assert cluster.run("zk", "-server", cluster.keeper, "stat", "/local").count("numChildren = 20") == 1
+
+    assert cluster.leaks() == {}
+
+
+def test_table_with_encrypted_secrets_can_be_repeated_and_planned(cluster):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0")
+    options = {"connector": "kafka", "topic": "t", "format": "json", "properties.bootstrap.servers": f"127.0.0.1:{free_port()}",
+               "properties.security.protocol": "SASL_SSL", "properties.sasl.mechanism": "SCRAM-SHA-256", "properties.vendor.pin": MARKER,
+               "properties.ssl.keystore.key": MARKER, "properties.ssl.keystore.certificate.chain": "chain",
+               "properties.sasl.jaas.config": f'Module required username="a" password="{MARKER}";'}
+
+    def stored(options):
+        cluster.sql(table("k", options))
+        return re.findall("sealed:[0-9a-f]+", cluster.get("/v1/streamkeeper/catalog"))
+
+    first = stored(options)
+    assert len(first) == 3 and stored(options) == first
+    assert len(set(stored(options | {"properties.vendor.pin": "rotated"})) - set(first)) == 1
+    assert "already exists" in cluster.sql(table("k", options | {"topic": "other"}), check=False)
+    assert "Sink" in cluster.sql("EXPLAIN INSERT INTO k VALUES (1)")
+    assert cluster.leaks() == {}
+
+
+def test_job_manager_without_a_key_rejects_secrets(cluster):
+    cluster.spawn("keeper", "--data-dir=keeper", f"--client-port={cluster.keeper.split(':')[1]}")
+    cluster.start("jobmanager", f"--set=high-availability.zookeeper.quorum={cluster.keeper}", "--set=execution.checkpointing.dir=checkpoints")
+    sink = table("t", {"connector": "jdbc", "url": f"jdbc:postgresql://127.0.0.1:{free_port()}/d", "table-name": "t", "password": MARKER})
+    for script in [sink, sink.replace("CREATE", "CREATE TEMPORARY") + "INSERT INTO t VALUES (1)"]:
+        assert "no key to encrypt it" in cluster.sql(script, "--detached", check=False)
+    assert cluster.leaks() == {}
