@@ -158,6 +158,8 @@ class Cluster:
 
     def start(self, pod: Pod) -> None:
         with (pod.directory / "log").open("a") as log:
+            for container in pod.spec.get("initContainers", []):
+                subprocess.run(self.pod_command(pod, ["streamkeeper", *container["args"]]), stdout=log, stderr=log, check=True)
             pod.process = subprocess.Popen(self.pod_command(pod, ["streamkeeper", *pod.container["args"]]), stdout=log, stderr=log)
 
     def is_ready(self, pod: Pod) -> bool:
@@ -225,6 +227,9 @@ def kill_each_pod(cluster: Cluster) -> None:
     for pod in pods:
         cluster.start(pod)
     print(f"{len(pods)} pods are ready after {cluster.until_ready(pods):.0f} s", flush=True)
+    if not cluster.login:
+        admin = cluster.pod_command(cluster.pods["jobmanager-0"], ["streamkeeper", "user", "admin"])
+        cluster.login = {"STREAMKEEPER_LOGIN": subprocess.check_output(admin, text=True).strip()}
     job = json.loads(cluster.client("run", "-m", "streamkeeper:8081", "--detached", "--json", "-e", JOB))["jobid"]
     for pod in pods:
         time.sleep(3)

@@ -21,6 +21,10 @@ getent passwd streamkeeper >/dev/null ||
     useradd --system --user-group --no-create-home --home-dir /var/lib/streamkeeper --shell /usr/sbin/nologin streamkeeper
 
 %post
+if [ ! -e /etc/streamkeeper/hosts-secret ]; then
+    /usr/bin/streamkeeper user generate-secret /etc/streamkeeper/hosts-secret
+    chown streamkeeper:streamkeeper /etc/streamkeeper/hosts-secret
+fi
 if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 
 %preun

@@ -14,7 +14,11 @@ taskmanager.drain.timeout: 60 s
 env.log.dir: /var/log/streamkeeper
 io.tmp.dirs: /var/lib/streamkeeper
 
-# The services listen only on loopback until these keys are set. Enable authentication and TLS first.
+# Protects the ports and the znodes, and encrypts passwords in SQL. The package generates it; in a multi-host cluster, copy
+# one host's file to the others. `sudo streamkeeper user admin` prints the login.
+security.hosts.secret: file:/etc/streamkeeper/hosts-secret
+
+# The services listen only on loopback until these keys are set. Enable TLS for the REST API first.
 # jobmanager.bind-host: 0.0.0.0
 # taskmanager.bind-host: 0.0.0.0
 # rest.bind-address: 0.0.0.0

@@ -149,7 +149,7 @@ def test_rolling_restart_of_three_hosts(binary, directory, cleanup, leader):
     running = {}
 
     def start(name: str) -> None:
-        keys = [f"execution.checkpointing.dir={directory}/checkpoints", "taskmanager.numberOfTaskSlots=6"]
+        keys = [f"execution.checkpointing.dir={directory}/checkpoints", "taskmanager.numberOfTaskSlots=6", "security.trusted-network=true"]
         arguments = ["standalone", "--data-dir", f"{directory}/{name}", "--hosts", ",".join(map(network.address, rest))]
         with open(f"{directory}/{name}.log", "a") as log:
             settings = [part for key in keys for part in ("--set", key)]

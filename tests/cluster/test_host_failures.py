@@ -39,6 +39,7 @@ class HostCluster:
             f"execution.checkpointing.dir={self.directory}/checkpoints",
             f"taskmanager.numberOfTaskSlots={self.slots}",
             "high-availability.zookeeper.client.session-timeout=4 s",
+            "security.trusted-network=true",
             "heartbeat.interval=500 ms",
             "heartbeat.timeout=3 s",
             "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout=1 h",

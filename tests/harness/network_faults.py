@@ -68,7 +68,7 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
         addresses = ("jobmanager.rpc.address", "jobmanager.bind-host", "rest.address", "rest.bind-address")
         keys = [key for key in super().keys_of(name)[1::2] if not key.startswith("high-availability")]
         keys += [f"{key}={self.host(name)}" for key in (addresses if name in self.rest else ("taskmanager.host", "taskmanager.bind-host"))]
-        keys.append(f"taskmanager.data.port={DATA_PORT}")
+        keys += [f"taskmanager.data.port={DATA_PORT}", "security.trusted-network=true"]
         keys.append("high-availability.zookeeper.quorum=" + ",".join(f"{self.host(keeper)}:{CLIENT_PORT}" for keeper in self.keepers))
         return [part for key in keys for part in ("--set", key)]
 

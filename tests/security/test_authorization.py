@@ -118,7 +118,7 @@ def commands(binary):
         # The top level lists its commands under several headings, between the usage and the options.
         section = r"\nCommands:\n(.*?)\n\n" if words else r"\nUsage: (.*?)\nOptions:\n"
         listed = "".join(re.findall(section, done.stdout, re.DOTALL))
-        return done.stdout, [name for name in re.findall(r"^  ([a-z]+)\b", listed, re.MULTILINE) if name != "help"]
+        return done.stdout, [name for name in re.findall(r"^  ([a-z][a-z-]*)\b", listed, re.MULTILINE) if name != "help"]
     for name in told()[1]:
         text, below = told(name)
         if "--jobmanager <" in text and "<COMMAND>" not in re.search("^Usage: .*", text, re.MULTILINE)[0]:

@@ -1,7 +1,7 @@
 """`security.hosts.secret` keeps other hosts out of a cluster.
 
 Three hosts, each a network namespace, share a secret. A fourth can neither join the ensemble nor read its znodes until it has
-the secret. The secret can be rotated and removed. Hosts without one log a warning.
+the secret. The secret can be rotated and removed. Hosts without one generate it.
 """
 
 import os
@@ -24,6 +24,9 @@ TABLE = """CREATE TABLE IF NOT EXISTS kept (n INT) WITH
     ('connector' = 'jdbc', 'url' = 'jdbc:postgresql://127.0.0.1/x', 'table-name' = 't', 'password' = 'planted')"""
 
 INSERT = "CREATE TEMPORARY TABLE hole (n INT) WITH ('connector' = 'blackhole'); INSERT INTO hole SELECT n FROM kept"
+NUMBERS = """CREATE TEMPORARY TABLE numbers (n INT) WITH
+    ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '1000');
+    SELECT SUM(total) FROM (SELECT SUM(n) AS total FROM numbers GROUP BY n % 50)"""
 
 
 class HostCluster:
@@ -41,6 +44,9 @@ class HostCluster:
         for name in ("secret", "other"):
             self.write(name, f"a secret of all hosts: {name}\n")
 
+    def environment_of(self, name: str) -> dict[str, str]:
+        return self.environment | {"XDG_STATE_HOME": f"{self.directory}/state-{name}"}
+
     def write(self, name: str, text: str) -> None:
         with open(f"{self.directory}/{name}", "w") as file:
             file.write(text)
@@ -57,7 +63,7 @@ class HostCluster:
         command += [part for key in [*own, *keys] for part in ("--set", key)]
         with open(f"{self.directory}/{name}.log", "w") as log:
             self.running[name] = subprocess.Popen([*self.net.within(name), *command], stdout=log, stderr=log, cwd=self.directory,
-                                                  env=self.environment)
+                                                  env=self.environment_of(name))
 
     def stop(self, *names: str) -> None:
         for name in names or list(self.running):
@@ -68,7 +74,7 @@ class HostCluster:
     def run(self, name: str, *words: str, given: str | None = None) -> str:
         """What a command on a host says."""
         done = subprocess.run([*self.net.within(name), self.binary, *words], check=False, input=given, capture_output=True, text=True,
-                              cwd=self.directory, timeout=60, env=self.environment)
+                              cwd=self.directory, timeout=60, env=self.environment_of(name))
         return done.stdout + done.stderr
 
     def shell(self, name: str, server: str, *lines: str) -> str:
@@ -88,8 +94,7 @@ class HostCluster:
         return "kept" in self.run(name, "run", "-m", f"{self.net.address(name)}:8081", "-e", "SHOW TABLES")
 
 
-def test_hosts_without_a_secret_warn(binary, directory, cleanup):
-    """Hosts that have no secret go on as they did: each can use what another one has taken in."""
+def test_hosts_generate_a_secret_that_local_commands_find(binary, directory, cleanup):
     cluster = HostCluster(binary, directory)
     cleanup.callback(cluster.net.close)
     cleanup.callback(cluster.stop)
@@ -99,12 +104,25 @@ def test_hosts_without_a_secret_warn(binary, directory, cleanup):
     cluster.until("a cluster with a table", lambda: "error" not in cluster.run("a", "run", *where["a"], "-e", TABLE))
     for name in "abc":
         cluster.until(f"host {name}", lambda name=name: cluster.leads(name))
-        told = cluster.run(name, "run", *where[name], "--detached", "-e", INSERT)
-        expect_that(f"host {name} cannot use a table that another one has made: {told}", re.search("[0-9a-f]{32}", told) is not None)
-        expect_that(f"host {name} says nothing", {"security.hosts.secret", "no key for passwords"} <= set(re.findall(
-            "security.hosts.secret|no key for passwords", cluster.read(f"{name}.log"))))
-    cluster.stop()
-    print("hosts without a secret work as before, and say what is missing")
+
+    # Each host has one slot, so the rows cross the hosts' mutual TLS.
+    query = "SET 'parallelism.default' = '3'; SET 'execution.runtime-mode' = 'batch'; " + NUMBERS
+    assert "500500" in cluster.run("b", "sql", *where["c"], "-e", query)
+    assert re.search("(?m)^ok +znodes", cluster.run("a", "doctor", "--security", *where["a"]))
+
+    # Host d runs no process of the cluster.
+    assert "user admin" in cluster.run("d", "list", *where["a"])
+    assert "Insufficient permission" in cluster.shell("d", "a", f"ls {BASE}")
+    cluster.write("login", cluster.run("b", "user", "admin", *where["b"]))
+    assert "kept" in cluster.run("d", "run", *where["a"], "--set", "security.rest.login=file:login", "-e", "SHOW TABLES")
+
+
+@pytest.mark.parametrize(("role", "key"), [("jobmanager", "rest.bind-address"), ("jobmanager", "jobmanager.bind-host"),
+                                           ("taskmanager", "taskmanager.bind-host")])
+def test_separate_process_does_not_listen_beyond_loopback_without_credentials(binary, directory, role, key):
+    command = [binary, role, "--set", "high-availability.zookeeper.quorum=127.0.0.1:2181", "--set", f"{key}=0.0.0.0"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=directory, timeout=60, check=False)
+    assert done.returncode == 2 and key in done.stderr and "generate-secret" in done.stderr, done.stderr
 
 
 def test_secret_admits_hosts_and_can_be_rotated(binary, directory, cleanup):
@@ -112,7 +130,7 @@ def test_secret_admits_hosts_and_can_be_rotated(binary, directory, cleanup):
     cleanup.callback(cluster.net.close)
     cleanup.callback(cluster.stop)
     tls = ["enabled=true", "cert=own.pem", "key=own.key", "ca=own.pem"]
-    keys = ["security.hosts.secret=file:secret", *(f"security.ssl.internal.{key}" for key in tls)]
+    keys = ["security.hosts.secret=file:secret", *(f"security.ssl.internal.{key}" for key in tls), "security.trusted-network=true"]
     for name in "abc":
         cluster.start(name, "abc", *keys)
     where = ["-m", f"{cluster.net.address('a')}:8081"]

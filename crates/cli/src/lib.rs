@@ -4,6 +4,7 @@
 //! - `shell`: the interactive SQL shell; `doctor`: cluster diagnostics; `flink`: scripts on a Flink cluster
 //! - `script`: reads SQL scripts; `local_job`: starts their jobs in this process
 //! - `pipeline`: reads pipeline files; `mirror_control`: connects `verify` to a local mirror
+//! - `local_secrets`: finds the generated secrets of this machine's clusters
 //! - [`output`]: tables, charts and progress
 //! - [`configuration`], [`rest_client`], [`zookeeper_probe`]: shared with the benchmarks
 
@@ -17,6 +18,7 @@ mod flink;
 mod help;
 mod krb5_conf;
 mod local_job;
+mod local_secrets;
 #[cfg(all(test, target_os = "linux"))]
 mod memcmp;
 mod mirror_control;

@@ -28,7 +28,7 @@ const HEADERS_ENV: &str = "FLINK_REST_CLIENT_HEADERS";
 
 /// The hint that tells the user how to supply credentials when a server requires authentication.
 pub(crate) const LOGIN_HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
- security.rest.login: file:PATH";
+ security.rest.login: file:PATH. If the cluster has no users, `streamkeeper user admin` on its host prints the login";
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -190,7 +190,14 @@ fn default_headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
                 let invalid_login = |error| Failure::usage(format!("${LOGIN_ENV}: {error}"));
                 Some(ClusterConfig::login_of(&text).map_err(invalid_login)?)
             }
-            _ => None,
+            _ if headers.iter().any(|(name, _)| *name == AUTHORIZATION) => None,
+            _ => {
+                let login = cluster.admin_login().map_err(Failure::usage)?;
+                login
+                    .map(|login| ClusterConfig::login_of(login.expose()))
+                    .transpose()
+                    .map_err(Failure::usage)?
+            }
         },
     };
 

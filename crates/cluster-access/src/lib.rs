@@ -27,7 +27,7 @@ use self::password::PasswordHash;
 pub use self::role::Role;
 pub use self::tokens::TokenSettings;
 use self::tokens::TokenValidator;
-use self::users::Users;
+use self::users::{UserCredential, Users};
 
 /// An authenticated user.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +88,21 @@ impl Authenticator {
             password_verifier: PasswordVerifier::default(),
             tokens: settings.tokens.map(TokenValidator::new).transpose()?,
         }))
+    }
+
+    /// Admits one administrator, whose credentials are `user:password`.
+    ///
+    /// # Errors
+    /// When the name is invalid, or the password cannot be hashed.
+    pub fn for_administrator(login: &str) -> Result<Self, String> {
+        let (name, password) = login.split_once(':').ok_or("expected user:password")?;
+        let mut users = Users::default();
+        users.set(name, Role::Administer, UserCredential::Password(PasswordHash::new(password)?))?;
+        let users = Arc::new(users);
+        let users = Reloadable::new("the REST API's administrator", Vec::new(), move || {
+            Ok::<_, String>(users.clone())
+        })?;
+        Ok(Self { users: Some(users), password_verifier: PasswordVerifier::default(), tokens: None })
     }
 
     /// Authenticates a client by its `Authorization` header, or by the certificate that TLS has verified.

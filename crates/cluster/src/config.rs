@@ -1,7 +1,8 @@
 //! The configuration keys of JobManagers and TaskManagers, and typed access to their values. Names and
-//! meanings follow Flink where it has the key. TLS and authentication keys are in `security`, and those of
-//! placement in `placement`.
+//! meanings follow Flink where it has the key. TLS and authentication keys are in `security` and
+//! `derived_credentials`, and those of placement in `placement`.
 
+mod derived_credentials;
 mod placement;
 mod security;
 
@@ -26,7 +27,8 @@ use streamkeeper_zookeeper::{Access, Options};
 pub use self::placement::SETTINGS as PLACEMENT;
 pub(crate) use self::placement::ZONE;
 pub use self::security::{
-    HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, check_security_keys, hosts_secret, is_own,
+    HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, TRUSTED_NETWORK, check_security_keys,
+    hosts_secret, is_own,
 };
 use crate::rpc::Heartbeat;
 

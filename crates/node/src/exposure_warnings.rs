@@ -1,4 +1,5 @@
-//! Warnings about unprotected ports that other machines can reach. The process that opens a port logs the
+//! Warnings about ports that other machines can reach without TLS, or without credentials in a trusted network.
+//! The process that opens a port logs the
 //! warning, and reports it on request.
 
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -18,7 +19,9 @@ pub(crate) fn log_all(warnings: impl IntoIterator<Item = ProcessWarning>) -> Vec
 
 /// Whether the host name resolves only to loopback addresses.
 pub(crate) fn is_loopback_host(host: &str) -> bool {
-    (host, 0).to_socket_addrs().is_ok_and(|mut addresses| addresses.all(|address| address.ip().is_loopback()))
+    (host.trim_matches(['[', ']']), 0)
+        .to_socket_addrs()
+        .is_ok_and(|mut addresses| addresses.all(|address| address.ip().is_loopback()))
 }
 
 /// The warning for a REST API that is exposed without TLS or authentication.
@@ -105,7 +108,7 @@ pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<ProcessWarnin
         WarningKind::Exposure.warning(format!(
             "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
-             all hosts (docs/operations/cluster.md, Shared secret)."
+             all hosts (docs/security.md, Shared secret)."
         ))
     })
 }

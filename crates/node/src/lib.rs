@@ -10,6 +10,7 @@
 //! - `roles`: starts and stops the processes; `logging`: their logs
 //! - `hosts`, `host_keeper`: a cluster of several hosts, each with a member of the ZooKeeper ensemble
 //! - `live_config`: feeds configuration documents from ZooKeeper to a job
+//! - `credentials`: requires or generates the credentials of ports beyond loopback
 //! - `znode_acls`, `secret_key`, `exposure_warnings`: protect znodes and secrets, and warn about open ports
 //!
 //! With the `sql-cluster` feature, `sql` adds the SQL planner, SQL Gateway sessions and the PostgreSQL port.
@@ -19,6 +20,8 @@ pub mod address_space;
 pub mod application;
 #[cfg(feature = "cluster")]
 mod config_subscriber;
+#[cfg(feature = "cluster")]
+pub mod credentials;
 #[cfg(feature = "cluster")]
 mod exposure_warnings;
 #[cfg(feature = "cluster")]

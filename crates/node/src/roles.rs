@@ -29,6 +29,7 @@ use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 
+use crate::credentials::{self, Port};
 use crate::exposure_warnings::{self, InternalPort};
 use crate::flink_neighbor::FlinkNeighborCheck;
 use crate::host_keeper::{self, EnsembleCredentials, HostKeeper};
@@ -58,7 +59,7 @@ pub enum Error {
 }
 
 impl Error {
-    fn configuration(reason: impl std::fmt::Display) -> Self {
+    pub(crate) fn configuration(reason: impl std::fmt::Display) -> Self {
         Self::Configuration(reason.to_string())
     }
 
@@ -122,6 +123,7 @@ impl ClusterProcess {
     /// # Errors
     /// When the configuration is incomplete, or a port cannot be bound.
     pub fn job_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
+        credentials::require(config, &[Port::Rest, Port::Rpc])?;
         let logs = LogDestination::open(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
@@ -151,6 +153,7 @@ impl ClusterProcess {
     /// # Errors
     /// As [`Self::job_manager`].
     pub fn task_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
+        credentials::require(config, &[Port::Exchange])?;
         let logs = LogDestination::open(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
@@ -219,6 +222,7 @@ impl ClusterProcess {
         let mut warnings = Vec::new();
         let keeper = match ClusterConfig::new(config.clone()).quorum() {
             Some(_) => {
+                credentials::require(&config, &Port::ALL)?;
                 warnings.extend(secret_key::init_from_config(&config)?);
                 None
             }
@@ -226,6 +230,7 @@ impl ClusterProcess {
                 let data_dir_error =
                     |error| Error::configuration(format!("--data-dir {}: {error}", directory.display()));
                 private::create_dir_all(&directory).map_err(data_dir_error)?;
+                credentials::generate_if_needed(&mut config, &directory, hosts.is_some())?;
                 let shared_secret = hosts_secret(&config).map_err(Error::configuration)?;
                 if let Some(hosts) = hosts {
                     warnings.extend(exposure_warnings::for_ensemble(&hosts.bind(), shared_secret.is_some()));
@@ -417,12 +422,16 @@ fn start_job_manager(
 
     let rest_tls = cluster.rest_server_tls().map_err(Error::configuration)?;
     let tls = rest_tls.as_ref().map(RestTls::new).transpose().map_err(Error::configuration)?;
-    let access = Authenticator::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
+    let access = match cluster.admin_login().map_err(Error::configuration)? {
+        Some(login) => Authenticator::for_administrator(login.expose()).map(Some),
+        None => Authenticator::new(cluster.access()),
+    };
+    let access = access.map_err(Error::configuration)?.map(Arc::new);
     let mut rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
     for addresses in cluster.prometheus_binds() {
         rest.add_prometheus_reporter(&addresses);
     }
-    let internal_tls = cluster.tls().map_err(Error::configuration)?;
+    let internal_tls = cluster.process_tls().map_err(Error::configuration)?;
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
 
@@ -437,7 +446,7 @@ fn start_job_manager(
     let warnings = exposure_warnings::log_all(own_warnings.into_iter().flatten().chain(warnings));
 
     let stores = internal_tls.iter().chain(&rest_tls).flat_map(|tls| [&tls.key_store, &tls.trust_store]);
-    let files = stores.flatten().map(|store| store.location.clone());
+    let files = stores.flatten().filter(|store| store.content.is_none()).map(|store| store.location.clone());
     let rest_address = format!("{}:{}", cluster.rest_host(), rest.address().port());
     let alert_options = AlertOptions {
         certificates: files.collect(),
@@ -574,7 +583,7 @@ fn start_task_manager(
     memory.configure();
 
     let (bind_host, port, host) = cluster.exchange();
-    let tls = cluster.tls().map_err(Error::configuration)?;
+    let tls = cluster.process_tls().map_err(Error::configuration)?;
     let own_warnings = [
         exposure_warnings::for_internal_port(InternalPort::Exchange, &bind_host, tls.is_some()),
         logs.permissions_warning(config, data_dir),

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use streamkeeper_cluster::config::ClusterConfig;
+use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET};
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
@@ -47,7 +47,9 @@ pub(crate) fn configure_credentials(config: &mut Config, directory: &Path) -> Re
     let path = directory.join(CREDENTIALS_FILE_NAME);
     let is_explicit = is_configured_explicitly(config);
     if !path.exists() {
-        if is_explicit || !ClusterConfig::new(config.clone()).has_rest_login() {
+        // A shared secret provides the credentials itself.
+        let has_secret = config.get(HOSTS_SECRET).is_some();
+        if is_explicit || has_secret || !ClusterConfig::new(config.clone()).has_rest_login() {
             return Ok(false);
         }
         let store_error = |error| {

@@ -25,6 +25,8 @@ impl fmt::Debug for Secret {
 pub struct Store {
     /// The path of the store's file.
     pub location: PathBuf,
+    /// PEM text that replaces the file. `location` then only names the store in errors.
+    pub content: Option<Secret>,
     /// A separate PEM file with the private key, if `location` has only the certificates.
     pub key: Option<PathBuf>,
     /// The file's format. `None` detects it from the content.
@@ -112,7 +114,10 @@ fn read(setting: &'static str, store: &Store) -> Result<Contents, Error> {
     let open = |path: &Path| {
         std::fs::read(path).map_err(|source| Error::Read { what: setting, path: path.to_owned(), source })
     };
-    let bytes = open(&store.location)?;
+    let bytes = match &store.content {
+        Some(content) => content.0.clone().into_bytes(),
+        None => open(&store.location)?,
+    };
     let password = match &store.password_path {
         None => store.password.clone().unwrap_or_default().0,
         Some(path) => {

@@ -46,6 +46,17 @@ spec:
                 labelSelector:
                   matchLabels: {app.kubernetes.io/name: taskmanager}
       securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      # The first pod generates the cluster's secret on the shared volume.
+      initContainers:
+        - name: secret
+          image: streamkeeper
+          args: [user, generate-secret, /checkpoints/.hosts-secret]
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+            limits: {memory: 128Mi}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts:
+            - {name: checkpoints, mountPath: /checkpoints}
       containers:
         - name: taskmanager
           image: streamkeeper

@@ -1,4 +1,4 @@
-# The same cluster with authentication, TLS, and an encryption key for passwords in SQL. It needs a Secret;
+# The same cluster with your own users, certificates, and encryption key for passwords in SQL. It needs a Secret;
 # docs/security.md shows how to create the files:
 #     kubectl create secret generic streamkeeper --from-file=users --from-file=zookeeper-login --from-file=secret-key \
 #         --from-file=tls.crt --from-file=tls.key --from-file=ca.crt
@@ -15,6 +15,8 @@ configMapGenerator:
 patches:
   - target: {kind: StatefulSet, name: jobmanager|taskmanager}
     patch: |
+      - op: remove
+        path: /spec/template/spec/initContainers
       - op: add
         path: /spec/template/spec/volumes/-
         value: {name: secrets, secret: {secretName: streamkeeper, defaultMode: 0440}}

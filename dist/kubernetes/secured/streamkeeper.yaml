@@ -1,4 +1,4 @@
-# Replaces base/streamkeeper.yaml: the same settings, plus authentication and TLS.
+# Replaces base/streamkeeper.yaml: the same settings, with users and certificates in place of the generated secret.
 high-availability.zookeeper.quorum: keeper-0.keeper:2181,keeper-1.keeper:2181,keeper-2.keeper:2181
 # The volume that all pods share. With s3://bucket/checkpoints, no volume is needed.
 execution.checkpointing.dir: /checkpoints

@@ -5,13 +5,16 @@ use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET};
 use streamkeeper_cluster_access::Role;
 use streamkeeper_cluster_access::password::PasswordHash;
 use streamkeeper_cluster_access::users::{UserCredential, Users};
 use streamkeeper_files::private;
+use streamkeeper_node::credentials::generate_secret;
 
 use crate::Failure;
-use crate::commands::cluster::configuration;
+use crate::commands::cluster::{DEFAULT_REST_ADDRESS, configuration};
+use crate::local_secrets::with_local_secret;
 use crate::output::print;
 
 /// The configuration key of the users file.
@@ -62,6 +65,20 @@ enum Command {
     List {
         #[command(flatten)]
         place: UsersFileArgs,
+    },
+    /// Print the login of a cluster that has a shared secret and no users, as user:password.
+    Admin {
+        /// The REST address of a cluster on this host [default: rest.address and rest.port].
+        #[arg(short = 'm', long, value_name = "HOST:PORT")]
+        address: Option<String>,
+        /// Set a configuration key. May be repeated.
+        #[arg(long = "set", value_name = "KEY=VALUE")]
+        set: Vec<String>,
+    },
+    /// Write a shared secret for security.hosts.secret, unless the file exists.
+    GenerateSecret {
+        /// The file, which only its owner can read.
+        file: PathBuf,
     },
 }
 
@@ -122,7 +139,27 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
             };
             print(&users.iter().map(line).collect::<String>())
         }
+        Command::Admin { address, set } => print_admin_login(address.clone(), set),
+        Command::GenerateSecret { file } => match generate_secret(file).map_err(Failure::job)? {
+            true => print(&format!("wrote a new secret to {}\n", file.display())),
+            false => print(&format!("{} exists, and is unchanged\n", file.display())),
+        },
     }
+}
+
+fn print_admin_login(address: Option<String>, set: &[String]) -> Result<(), Failure> {
+    let config = configuration(set)?;
+    let address = address.or_else(|| ClusterConfig::new(config.clone()).rest_address());
+    let address = address.as_deref().unwrap_or(DEFAULT_REST_ADDRESS);
+    let login =
+        ClusterConfig::new(with_local_secret(config, address)).admin_login().map_err(Failure::usage)?;
+    let login = login.ok_or_else(|| {
+        Failure::usage(format!(
+            "no generated login is known for {address}: run this command on the cluster's host as its user, or set \
+             {HOSTS_SECRET}. A cluster with users has no such login"
+        ))
+    })?;
+    print(&format!("{}\n", login.expose()))
 }
 
 /// Reads, modifies and writes the users file under a lock.

@@ -107,7 +107,9 @@ fn check_configuration(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistIt
     let is_local =
         |key| get(key).is_none_or(|host| matches!(host, "localhost" | "::1") || host.starts_with("127."));
     let rest_tls = is_true("security.ssl.rest.enabled");
-    let has_auth = get("security.rest.users").or(get("security.rest.oidc.issuer")).is_some()
+    let derives_credentials = get("security.hosts.secret").is_some() && !is_true("security.trusted-network");
+    let has_auth = derives_credentials
+        || get("security.rest.users").or(get("security.rest.oidc.issuer")).is_some()
         || rest_tls && is_true("security.ssl.rest.authentication-enabled");
     let are_workers_local = facts
         .task_managers
@@ -135,7 +137,7 @@ fn check_configuration(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistIt
             }
         },
         match (
-            is_true("security.ssl.internal.enabled"),
+            derives_credentials || is_true("security.ssl.internal.enabled"),
             is_local("jobmanager.bind-host") && are_workers_local,
         ) {
             (true, _) => passed_item("processes", "JobManagers and TaskManagers use mutual TLS"),

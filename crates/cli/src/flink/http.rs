@@ -91,7 +91,10 @@ impl FlinkHttpClient {
             return Ok((response.status, response.text()));
         }
 
-        let rest = RestClient::new(&self.config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
+        // The login of a Streamkeeper cluster must not reach Flink.
+        let mut config = self.config.clone();
+        config.reset(Some(streamkeeper_cluster::config::HOSTS_SECRET));
+        let rest = RestClient::new(&config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
         match self.authenticated_client.set(rest.map_err(|failure| failure.reason().to_owned())?) {
             Ok(()) => self.request(method, path, body),
             Err(_) => Err(format!("{self} requires valid credentials: {LOGIN_HINT}")),

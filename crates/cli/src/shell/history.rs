@@ -27,11 +27,7 @@ pub(super) struct History {
 impl History {
     /// The default history path, in the XDG state directory.
     pub(super) fn default_path() -> Option<PathBuf> {
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let state = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
-        let home = || variable("HOME").or_else(|| variable("USERPROFILE"));
-        let directory = state.or_else(|| Some(home()?.join(".local/state")))?;
-        Some(directory.join("streamkeeper/sql_history"))
+        Some(crate::local_secrets::state_directory()?.join("sql_history"))
     }
 
     /// Opens the file, which need not exist yet, and returns its entries, oldest first.

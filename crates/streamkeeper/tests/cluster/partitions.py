@@ -68,6 +68,7 @@ class Partitioned(Cluster):
         host = self.host(name)
         roles = {"j": ["jobmanager.bind-host", "jobmanager.rpc.address", "rest.bind-address"], "t": ["taskmanager.bind-host", "taskmanager.host"]}
         keys = [f"high-availability.zookeeper.quorum={self.host('zk')}:{self.server.port}", *(f"{key}={host}" for key in roles[name[0]])]
+        keys.append("security.trusted-network=true")
         return super().keys_of(name) + [part for key in keys for part in ("--set", key)]
 
     def start(self, name):

@@ -117,7 +117,8 @@ impl Client {
     }
 
     fn with_discovery(discovery: LeaderDiscovery, address: String, config: &Config) -> Result<Self, Failure> {
-        let rest = RestClient::new(config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
+        let config = crate::local_secrets::with_local_secret(config.clone(), &address);
+        let rest = RestClient::new(&config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
         let address = RefCell::new(address);
         let address_is_confirmed = Cell::new(false);
         Ok(Self { rest, discovery, address, address_is_confirmed, interrupted: Arc::default() })

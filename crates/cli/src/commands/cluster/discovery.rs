@@ -17,7 +17,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use serde_json::Value;
-use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE};
+use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, HOSTS_SECRET};
 use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT,
@@ -28,13 +28,14 @@ use streamkeeper_zookeeper::{ZooKeeper, block_on};
 use super::client::Client;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
+use crate::local_secrets::with_local_secret;
 
 /// How long to wait for ZooKeeper before also trying the configured REST address. A healthy ZooKeeper
 /// responds within milliseconds.
 const FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// The default address of a JobManager's REST API.
-pub(super) const DEFAULT_REST_ADDRESS: &str = "localhost:8081";
+pub(crate) const DEFAULT_REST_ADDRESS: &str = "localhost:8081";
 
 /// How the leader's address is resolved, initially and after a failover.
 #[derive(Clone)]
@@ -234,6 +235,9 @@ pub(crate) fn zookeeper_with_credentials_source(
     let address = jobmanager.map(str::to_owned).or_else(|| cluster.rest_address());
     let address = address.unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
     let remote_config = Client::for_address(address.clone(), &config)?.get("/jobmanager/config");
+    if remote_config.as_ref().is_ok_and(|entries| config_value(entries, HOSTS_SECRET).is_some()) {
+        config = with_local_secret(config, &address);
+    }
     let credentials_source = remote_config
         .as_ref()
         .ok()

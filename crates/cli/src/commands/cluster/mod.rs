@@ -55,7 +55,9 @@ mod write;
 use clap::Args;
 
 pub(crate) use self::alerts::{AlertsArgs, alerts};
-pub(crate) use self::discovery::{rest_address, with_cluster_zookeeper, zookeeper_with_credentials_source};
+pub(crate) use self::discovery::{
+    DEFAULT_REST_ADDRESS, rest_address, with_cluster_zookeeper, zookeeper_with_credentials_source,
+};
 pub(crate) use self::documents::{DocumentListEntry, DocumentStore};
 pub(crate) use self::drain::{DrainArgs, UndrainArgs, drain, undrain};
 pub(crate) use self::events::{EventsArgs, events};

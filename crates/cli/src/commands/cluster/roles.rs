@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use streamkeeper_cluster::Planner;
+use streamkeeper_cluster::config::HOSTS_SECRET;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_node::hosts::Hosts;
@@ -13,8 +14,8 @@ use streamkeeper_node::sql::{SqlPlanner, postgres};
 use streamkeeper_sql::config::{PLAN_VERSION, explicit_plan_version};
 
 use super::configuration;
-use crate::Failure;
 use crate::doctor::collect_findings_as_json;
+use crate::{Failure, local_secrets};
 
 /// The arguments of `streamkeeper jobmanager` and `taskmanager`.
 #[derive(Args, Debug)]
@@ -86,12 +87,23 @@ pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
     check_plan_version(&config)?;
+    let has_configured_secret = config.get(HOSTS_SECRET).is_some();
     run_until_signal(|| {
-        if args.hosts.is_empty() {
-            return ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner);
+        let process = if args.hosts.is_empty() {
+            ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner)?
+        } else {
+            let hosts = Hosts::new(&args.hosts, args.host.as_deref())?;
+            ClusterProcess::on_hosts(config, &args.data_dir, args.zookeeper_port, &hosts, &planner)?
+        };
+        let generated_secret = process.config().get(HOSTS_SECRET).filter(|_| !has_configured_secret);
+        if let Some((location, rest_url)) = generated_secret.zip(process.rest_url())
+            && let Err(error) = local_secrets::record(location, &rest_url, &args.hosts)
+        {
+            tracing::warn!(
+                "commands will not find the secret ({error}): pass them --set {HOSTS_SECRET}={location}"
+            );
         }
-        let hosts = Hosts::new(&args.hosts, args.host.as_deref())?;
-        ClusterProcess::on_hosts(config, &args.data_dir, args.zookeeper_port, &hosts, &planner)
+        Ok(process)
     })
 }
 
