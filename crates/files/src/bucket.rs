@@ -74,8 +74,8 @@ pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     Ok((bucket.store(), key))
 }
 
-/// Like [`store`], for a directory whose content the caller owns. In HDFS, its subdirectories are removed when
-/// they become empty.
+/// Like [`store`], for a directory whose content the caller owns. In HDFS, its files are private, and its
+/// subdirectories are removed when they become empty.
 ///
 /// # Errors
 /// As [`store`].

@@ -21,6 +21,15 @@ pub struct Keytab {
     pub path: String,
 }
 
+/// Who may access a new file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileAccess {
+    /// All users that the umask allows.
+    Umask,
+    /// Only the owner, and the group if the umask lets it write.
+    Private,
+}
+
 /// The settings of a client.
 pub struct Config {
     pub(crate) hadoop: Configuration,
@@ -34,6 +43,8 @@ pub struct Config {
     pub(crate) replication: Option<u32>,
     /// The block size of new files, unless the NameNode's default applies.
     pub(crate) block_size: Option<u64>,
+    /// The permission bits that new files lack.
+    umask: u32,
 }
 
 impl Config {
@@ -62,8 +73,20 @@ impl Config {
             exclusion_time: exclusion_time.unwrap_or(DEFAULT_EXCLUSION_TIME),
             replication: positive_number(&properties, "dfs.replication"),
             block_size: positive_number(&properties, "dfs.blocksize"),
+            umask: umask(&properties),
             hadoop: read_site_files(directory, properties)?,
         })
+    }
+
+    /// The permission bits of a new file.
+    pub(crate) fn file_mode(&self, access: FileAccess) -> u32 {
+        let is_shared_with_group = self.umask & 0o020 == 0;
+        let mode = match access {
+            FileAccess::Umask => 0o666,
+            FileAccess::Private if is_shared_with_group => 0o660,
+            FileAccess::Private => 0o600,
+        };
+        mode & !self.umask
     }
 
     /// Whether the cluster requires Kerberos.
@@ -159,6 +182,18 @@ fn duration(properties: &HashMap<String, String>, key: &str) -> Option<Duration>
     positive_number::<u32>(properties, key).map(|ms| Duration::from_millis(ms.into()))
 }
 
+/// The configured umask, or Hadoop's default. A value that is not octal makes new files private.
+fn umask(properties: &HashMap<String, String>) -> u32 {
+    const UMASK_KEY: &str = "fs.permissions.umask-mode";
+    let Some(text) = properties.get(UMASK_KEY) else { return 0o022 };
+    u32::from_str_radix(text, 8).unwrap_or_else(|_| {
+        tracing::warn!(
+            "using 077 for the Hadoop property {UMASK_KEY}, because `{text}` is not an octal number"
+        );
+        0o077
+    })
+}
+
 /// A numeric property, unless it is unset or zero. An unreadable value only causes a warning, because it may be
 /// a `${variable}` that Hadoop itself resolves.
 fn positive_number<T: TryFrom<u64>>(properties: &HashMap<String, String>, key: &str) -> Option<T> {
@@ -229,6 +264,19 @@ mod tests {
 
         let missing = Config::load(Some(Path::new("/no/such/directory")), HashMap::new());
         assert_eq!(missing.err().unwrap().kind(), ErrorKind::InvalidInput);
+    }
+
+    #[test]
+    fn file_modes_follow_the_umask() {
+        let modes = |properties: &[(&str, &str)]| {
+            [FileAccess::Umask, FileAccess::Private].map(|access| load(properties, &[]).file_mode(access))
+        };
+        assert_eq!(modes(&[]), [0o644, 0o600]);
+        for (umask, expected) in
+            [("027", [0o640, 0o600]), ("002", [0o664, 0o660]), ("${mask}", [0o600, 0o600])]
+        {
+            assert_eq!(modes(&[("fs.permissions.umask-mode", umask)]), expected, "{umask}");
+        }
     }
 
     #[test]

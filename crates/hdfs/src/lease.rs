@@ -8,6 +8,7 @@ use streamkeeper_net::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
+use crate::config::FileAccess;
 use crate::erasure::Coding;
 use crate::error::malformed;
 use crate::pipeline::{Placement, Target};
@@ -17,7 +18,6 @@ use crate::proto::{
     StatusResponse, UpdateBlockForPipelineRequest, UpdatePipelineRequest,
 };
 
-const FILE_MODE: u32 = 0o644;
 const CREATE_FLAG: u32 = 1;
 /// Another client may take over a lease that has not been renewed for a minute.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
@@ -36,13 +36,13 @@ pub(crate) struct LeasedFile {
 
 impl LeasedFile {
     /// Creates a file and its parent directories. The file inherits their erasure coding policy.
-    pub(crate) async fn create(client: Arc<Client>, path: &str) -> io::Result<Self> {
+    pub(crate) async fn create(client: Arc<Client>, path: &str, access: FileAccess) -> io::Result<Self> {
         let defaults = client.server_defaults().await?;
         let replication = client.config.replication.unwrap_or(defaults.replication);
         let block_size = client.config.block_size.unwrap_or(defaults.block_size);
         let request = CreateRequest {
             path: path.to_owned(),
-            permission: FsPermission { mode: FILE_MODE },
+            permission: FsPermission { mode: client.config.file_mode(access) },
             client_name: client.name.clone(),
             flags: CREATE_FLAG,
             creates_parent: true,

@@ -38,7 +38,7 @@ mod writer;
 
 pub use self::{
     client::{Client, FileStatus},
-    config::{Config, Keytab},
+    config::{Config, FileAccess, Keytab},
     reader::FileReader,
     writer::FileWriter,
 };

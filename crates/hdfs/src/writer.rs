@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
 
 use crate::client::Client;
+use crate::config::FileAccess;
 use crate::erasure::Coding;
 use crate::lease::{LeasedFile, renew_leases};
 use crate::packet::CHUNK_BYTES;
@@ -38,8 +39,8 @@ impl FileWriter {
     ///
     /// # Errors
     /// With the kind `AlreadyExists` if the file exists.
-    pub async fn create(client: Arc<Client>, path: &str) -> io::Result<Self> {
-        let file = LeasedFile::create(client.clone(), path).await?;
+    pub async fn create(client: Arc<Client>, path: &str, access: FileAccess) -> io::Result<Self> {
+        let file = LeasedFile::create(client.clone(), path, access).await?;
         let stream = Box::new(BlockStream { file, current: None, previous: None });
         let alignment = stream.alignment();
         let stream = Arc::new(Mutex::new(Ok(stream)));

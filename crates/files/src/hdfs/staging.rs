@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use object_store::{PutMode, PutPayload};
-use streamkeeper_hdfs::{Client, FileStatus, FileWriter, random_u64};
+use streamkeeper_hdfs::{Client, FileAccess, FileStatus, FileWriter, random_u64};
 
 const STAGED_SUFFIX: &str = "staged";
 const ID_DIGITS: usize = 16;
@@ -54,9 +54,10 @@ pub(super) async fn put(
     target: &str,
     payload: PutPayload,
     mode: &PutMode,
+    access: FileAccess,
 ) -> io::Result<String> {
     let staged = hidden_path(target, &unique_id(), STAGED_SUFFIX);
-    let error = match stage_and_rename(client, &staged, target, payload, mode).await {
+    let error = match stage_and_rename(client, &staged, target, payload, mode, access).await {
         Ok(version) => return Ok(version),
         Err(error) => error,
     };
@@ -77,13 +78,14 @@ async fn stage_and_rename(
     target: &str,
     payload: PutPayload,
     mode: &PutMode,
+    access: FileAccess,
 ) -> io::Result<String> {
     if let PutMode::Update(expected) = mode {
         // Check the version first, so that an outdated writer does not delete other writers' staged files.
         check_version(client, target, expected.e_tag.as_deref()).await?;
     }
 
-    let mut writer = FileWriter::create(client.clone(), staged).await?;
+    let mut writer = FileWriter::create(client.clone(), staged, access).await?;
     append(&mut writer, payload).await?;
     writer.close().await?;
     let new_version = file_version(&client.status(staged).await?);

@@ -15,7 +15,7 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
-use streamkeeper_hdfs::{Client, FileReader, FileStatus, FileWriter};
+use streamkeeper_hdfs::{Client, FileAccess, FileReader, FileStatus, FileWriter};
 
 use super::connection::Connection;
 use super::staging::{self, file_version};
@@ -94,9 +94,14 @@ impl HdfsStore {
         Ok(Self { connection, open_uploads: Arc::default(), owned_directory: None })
     }
 
-    /// Returns this client as an object store, which removes empty directories below `owned_directory`.
+    /// Returns this client as an object store, which removes empty directories below `owned_directory`, and makes
+    /// its files private.
     pub(crate) fn to_object_store(&self, owned_directory: Option<Key>) -> Arc<dyn ObjectStore> {
         Arc::new(Self { owned_directory, ..self.clone() })
+    }
+
+    pub(super) fn file_access(&self) -> FileAccess {
+        if self.owned_directory.is_some() { FileAccess::Private } else { FileAccess::Umask }
     }
 
     pub(crate) fn uploads(&self) -> Arc<dyn MultipartStore> {
@@ -202,10 +207,11 @@ impl HdfsStore {
 #[async_trait]
 impl ObjectStore for HdfsStore {
     async fn put_opts(&self, key: &Key, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let access = self.file_access();
         let put = move |client: Arc<Client>, path: String| {
             let payload = payload.clone();
             let mode = options.mode.clone();
-            async move { staging::put(&client, &path, payload, &mode).await }
+            async move { staging::put(&client, &path, payload, &mode, access).await }
         };
         Ok(put_result(Some(self.request(key, put).await?)))
     }

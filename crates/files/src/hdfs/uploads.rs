@@ -82,9 +82,11 @@ impl HdfsStore {
 #[async_trait]
 impl MultipartStore for HdfsStore {
     async fn create_multipart(&self, key: &Key) -> Result<MultipartId> {
-        let create = |client: Arc<Client>, target: String| async move {
+        let access = self.file_access();
+        let create = move |client: Arc<Client>, target: String| async move {
             let id = unique_id();
-            let writer = FileWriter::create(client, &hidden_path(&target, &id, IN_PROGRESS_SUFFIX)).await?;
+            let writer =
+                FileWriter::create(client, &hidden_path(&target, &id, IN_PROGRESS_SUFFIX), access).await?;
             Ok((id, writer))
         };
         let (id, writer) = self.request(key, create).await?;
