@@ -7,7 +7,7 @@ use crate::expr::aggregate::AggregateFunction::{
     SingleValue, Sum, Sum0,
 };
 use crate::expr::failed_results::{OnFailure, ResultFailure};
-use crate::expr::types::is_approximate;
+use crate::expr::types::{is_approximate, is_integer};
 use crate::spec::AggregateCall;
 
 /// No group has enough rows for a sum of such decimals to overflow.
@@ -27,6 +27,12 @@ impl AggregateCall {
             (SingleValue, _) => Some(ResultFailure::SeveralRows),
             _ => None,
         }
+    }
+
+    /// Whether the call can have the failure [`ResultFailure::IntegerOverflow`]. Released plans do not provide for
+    /// it, so [`Self::failure`] omits it, and it is never [forwarded](OnFailure::Forward).
+    pub fn sums_integers(&self) -> bool {
+        self.of_user.is_none() && matches!(self.function, Sum | Sum0) && is_integer(&self.data_type.kind)
     }
 
     /// Replaces [`OnFailure::DropRow`] by [`OnFailure::FailJob`]. This changes no uid.

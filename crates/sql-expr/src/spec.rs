@@ -101,6 +101,8 @@ pub struct AggregateCall {
     /// Identifies the function and the lineage of its arguments, so that a restore can match its state. Empty
     /// if unknown.
     pub origin: String,
+    /// For `SUM(CAST(x AS BIGINT))`, the origin of `SUM(x)`, whose state it can continue.
+    pub narrower_origin: Option<String>,
     /// What happens to a row on which the call fails.
     pub on_failure: OnFailure,
     /// Whether an expression that fails on the call's result must fail the job.
@@ -522,6 +524,7 @@ pub fn number_call(function: AggregateFunction) -> AggregateCall {
         data_type: DataType::from(TypeKind::BigInt).not_null(),
         name: "$row_number".to_owned(),
         origin: String::new(),
+        narrower_origin: None,
         on_failure: OnFailure::DropRow,
         is_strict: false,
         of_user: None,

@@ -265,7 +265,10 @@ impl StateCompatibility {
                 if let (Some(old), Some(new)) = (manifest.meanings.get(uid), graph.meanings.get(new_uid))
                     && !renamed.contains_key(uid)
                 {
-                    let gained = new.functions.iter().filter(|(id, _)| !old.functions.contains_key(*id));
+                    let is_stored = |id: &String| old.functions.contains_key(id);
+                    let has_state =
+                        |id| is_stored(id) || new.narrower_functions.get(id).is_some_and(is_stored);
+                    let gained = new.functions.iter().filter(|(id, _)| !has_state(id));
                     compatibility
                         .partial
                         .extend(gained.map(|(_, function)| format!("{function} in {}", new.what)));

@@ -30,6 +30,9 @@ pub struct StateSemantics {
     /// from the restored state starts empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub functions: BTreeMap<String, String>,
+    /// By the id of a function, that of another whose state it can continue.
+    #[serde(skip)]
+    pub narrower_functions: BTreeMap<String, String>,
 }
 
 /// One named state of one subtask.

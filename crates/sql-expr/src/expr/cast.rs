@@ -1,10 +1,10 @@
-//! CAST and TRY_CAST on Arrow arrays. Numeric casts follow Java's conversions; casts from strings parse the
-//! value, and can fail.
+//! CAST and TRY_CAST on Arrow arrays.
 //!
-//! Invariant: a number that overflows a DECIMAL yields NULL. A string that cannot be parsed or does not fit
-//! is an error, or NULL with TRY_CAST. The same holds for a timestamp outside the range of its type.
+//! Invariant: a value that cannot be parsed, or is outside the range of the target type, is an error, or NULL with
+//! TRY_CAST.
 
 mod nested;
+mod numbers;
 
 use std::sync::Arc;
 
@@ -14,9 +14,7 @@ use arrow::array::{
     TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray, new_null_array,
 };
 use arrow::compute::cast as arrow_cast;
-use arrow::datatypes::{
-    DataType as ArrowType, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type,
-};
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Int32Type, Int64Type};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_formats::decode::time_of_program;
@@ -24,9 +22,9 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 use streamkeeper_types::zone::Zone;
 
-use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
+use super::cast_text::{parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::columns::{build_string_column, primitives};
-use super::decimal::{fits, pow10, rescale, rescale_narrow};
+use super::decimal::fits;
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
 use super::{EvalContext, EvalError, budget, types};
@@ -132,7 +130,7 @@ pub(crate) fn cast_array(
         return cast_to_datetime(array, from, to, on_error, ctx);
     }
 
-    cast_numbers(array, from, to)
+    numbers::cast(array, from, to, on_error)
 }
 
 /// Formats integers or decimals as strings, without a length limit.
@@ -264,7 +262,8 @@ fn parse_java_double(text: &str) -> Option<f64> {
     let digits = text
         .strip_suffix(['d', 'D', 'f', 'F'])
         .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit() || c == '.'));
-    digits.unwrap_or(text).parse::<f64>().ok()
+    let value = digits.unwrap_or(text).parse::<f64>().ok()?;
+    (!value.is_infinite() || letters == "Infinity").then_some(value)
 }
 
 fn from_string(
@@ -292,7 +291,7 @@ fn from_string(
         }
         TypeKind::BigInt => parse_all::<_, Int64Array>(texts, to, on_error, parse_integer),
         TypeKind::Float => {
-            parse_all::<_, Float32Array>(texts, to, on_error, |t| parse_java_double(t).map(|v| v as f32))
+            parse_all::<_, Float32Array>(texts, to, on_error, |t| numbers::to_float(parse_java_double(t)?))
         }
         TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, parse_java_double),
         TypeKind::Decimal { precision, scale } => {
@@ -455,82 +454,4 @@ fn decimal_array(
 ) -> Result<ArrayRef, EvalError> {
     let values = primitives::<Decimal128Type>(values.map(|v| v.filter(|v| fits(*v, precision))));
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
-}
-
-fn cast_numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef, EvalError> {
-    if let TypeKind::Decimal { precision, scale } = to.kind {
-        let scale_to = u32::from(scale);
-        let rescaled =
-            |values: &Decimal128Array, from| match rescale_narrow(values, (from, scale_to), precision) {
-                Some(values) => Ok(Arc::new(values) as ArrayRef),
-                None => decimal_array(
-                    values.iter().map(|value| rescale(value?, from, scale_to)),
-                    precision,
-                    scale,
-                ),
-            };
-        return match from.kind {
-            TypeKind::Decimal { scale, .. } => rescaled(array.as_primitive(), scale.into()),
-            TypeKind::Float | TypeKind::Double => {
-                let wide = arrow_cast(array, &ArrowType::Float64)?;
-                let values = wide.as_primitive::<Float64Type>().iter();
-                decimal_array(values.map(|v| parse_decimal(&double_text(v?), scale_to)), precision, scale)
-            }
-            _ => {
-                let wide = arrow_cast(array, &ArrowType::Int64)?;
-                rescaled(&wide.as_primitive::<Int64Type>().unary(i128::from), 0)
-            }
-        };
-    }
-    if types::is_approximate(&from.kind) && types::is_integer(&to.kind) {
-        let wide = arrow_cast(array, &ArrowType::Float64)?;
-        let values = wide.as_primitive::<Float64Type>().iter();
-        return Ok(if to.kind == TypeKind::BigInt {
-            Arc::new(values.map(|v| v.map(|v| v as i64)).collect::<Int64Array>())
-        } else {
-            narrow_integers(values.map(|v| v.map(|v| i64::from(v as i32))), &to.kind)
-        });
-    }
-
-    match (&from.kind, &to.kind) {
-        (TypeKind::Decimal { precision, scale }, TypeKind::Float | TypeKind::Double) => {
-            let divisor = pow10(u32::from(*scale)) as f64;
-            // Up to a precision of 18, Flink uses floating-point division. Above that, Flink rounds
-            // correctly. The division also rounds correctly if both operands are exact doubles.
-            let convert = |v: i128| match *precision <= 18 || (v.unsigned_abs() <= 1 << 53 && *scale <= 22) {
-                true => Some(v as f64 / divisor),
-                false => format!("{v}e-{scale}").parse().ok(),
-            };
-            let values = array.as_primitive::<Decimal128Type>().iter().map(|v| v.and_then(convert));
-            Ok(arrow_cast(&values.collect::<Float64Array>(), &to.to_arrow())?)
-        }
-        (TypeKind::Decimal { .. }, TypeKind::Boolean) => {
-            let values = array.as_primitive::<Decimal128Type>().iter();
-            Ok(Arc::new(values.map(|v| v.map(|v| v != 0)).collect::<BooleanArray>()))
-        }
-        (TypeKind::Decimal { scale, .. }, kind) if types::is_integer(kind) => {
-            let divisor = pow10(u32::from(*scale));
-            let values = array.as_primitive::<Decimal128Type>().iter();
-            Ok(narrow_integers(values.map(|v| v.map(|v| (v / divisor) as i64)), kind))
-        }
-        (_, kind) if types::is_integer(kind) => {
-            let wide = arrow_cast(array, &ArrowType::Int64)?;
-            Ok(low_bits(wide.as_primitive(), kind))
-        }
-        _ => Ok(arrow_cast(array, &to.to_arrow())?),
-    }
-}
-
-/// Narrows integers as Java does, by retaining the low bits.
-fn narrow_integers(values: impl Iterator<Item = Option<i64>>, kind: &TypeKind) -> ArrayRef {
-    low_bits(&primitives(values), kind)
-}
-
-fn low_bits(values: &Int64Array, kind: &TypeKind) -> ArrayRef {
-    match kind {
-        TypeKind::TinyInt => Arc::new(values.unary::<_, Int8Type>(|v| v as i8)),
-        TypeKind::SmallInt => Arc::new(values.unary::<_, Int16Type>(|v| v as i16)),
-        TypeKind::Int => Arc::new(values.unary::<_, Int32Type>(|v| v as i32)),
-        _ => Arc::new(values.clone()),
-    }
 }

@@ -42,10 +42,9 @@ pub(crate) fn decimal_text(value: i128, scale: u32) -> String {
     format!("{sign}{whole}.{fraction}")
 }
 
-/// Formats a year as four characters, exactly as Flink does. A year above 9999 loses its leading digits, and
-/// a negative year yields non-digit characters.
+/// Formats a year with at least four digits.
 fn year_text(year: i64) -> String {
-    [1000, 100, 10, 1].map(|unit| char::from((i64::from(b'0') + year / unit % 10) as u8)).iter().collect()
+    format!("{}{:04}", if year < 0 { "-" } else { "" }, year.unsigned_abs())
 }
 
 /// Formats a timestamp with exactly `precision` fractional digits.

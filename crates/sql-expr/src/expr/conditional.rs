@@ -1,8 +1,10 @@
 //! Compiles and evaluates AND, OR, IN and CASE.
 //!
-//! Invariant: an operand that can fail is evaluated only on the rows that need it.
+//! Invariant: an operand that can fail is evaluated only on the rows that need it. Overflows are rare, so an
+//! operand that can only overflow is evaluated on all rows until that fails.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arrow::array::{Array, AsArray, BooleanArray, BooleanBuilder, RecordBatch, new_empty_array};
 use arrow::compute::{and_kleene, interleave, or_kleene};
@@ -73,27 +75,58 @@ pub(super) fn compile_case(
     ctx: &EvalContext,
 ) -> Result<ExprRef, FunctionError> {
     let compiled = args.iter().map(|arg| compile(arg, ctx)).collect::<Result<Vec<_>, _>>()?;
-    let data_type = data_type.clone();
-    if !args.iter().any(ScalarExpr::can_fail) {
-        return Ok(Arc::new(EagerCase { args: compiled, data_type }));
-    }
-    let operand = |(expr, arg): (ExprRef, &ScalarExpr)| ExprWithColumns { expr, columns: arg.columns() };
-    Ok(Arc::new(LazyCase { args: compiled.into_iter().zip(args).map(operand).collect(), data_type }))
+    let laziness = Laziness::of(args);
+    let operand = |(expr, arg): (&ExprRef, &ScalarExpr)| ExprWithColumns {
+        expr: Arc::clone(expr),
+        columns: if laziness.is_needed { arg.columns() } else { Vec::new() },
+    };
+    let operands = compiled.iter().zip(args).map(operand).collect();
+    Ok(Arc::new(Case { args: compiled, operands, laziness, data_type: data_type.clone() }))
 }
 
-/// An operand of an AND or OR chain. A `lazy` operand is evaluated only on the rows that earlier operands
-/// have not decided.
+/// Whether operands are evaluated only on the rows that need them.
+#[derive(Debug)]
+struct Laziness {
+    /// Whether another row can make them fail.
+    is_needed: bool,
+    /// It stays set, so that nested expressions are not evaluated twice at each level.
+    is_lazy: AtomicBool,
+}
+
+impl Laziness {
+    fn of(operands: &[ScalarExpr]) -> Self {
+        let can_fail = operands.iter().any(ScalarExpr::can_fail);
+        let is_needed = can_fail || operands.iter().any(ScalarExpr::can_overflow);
+        Self { is_needed, is_lazy: AtomicBool::new(can_fail) }
+    }
+
+    fn evaluate<T>(
+        &self,
+        on_all_rows: impl FnOnce() -> Result<T, EvalError>,
+        on_needed_rows: impl FnOnce() -> Result<T, EvalError>,
+    ) -> Result<T, EvalError> {
+        if !self.is_lazy.load(Ordering::Relaxed) {
+            match on_all_rows() {
+                Err(_) if self.is_needed => self.is_lazy.store(true, Ordering::Relaxed),
+                result => return result,
+            }
+        }
+        on_needed_rows()
+    }
+}
+
+/// An operand of an AND or OR chain. It is needed on the rows that earlier operands have not decided.
 #[derive(Debug)]
 struct Term {
     condition: ExprWithColumns,
-    lazy: bool,
+    laziness: Laziness,
 }
 
 impl Term {
     fn new(expr: ExprRef, source: &ScalarExpr) -> Self {
-        let lazy = source.can_fail();
-        let columns = if lazy { source.columns() } else { Vec::new() };
-        Self { condition: ExprWithColumns { expr, columns }, lazy }
+        let laziness = Laziness::of(std::slice::from_ref(source));
+        let columns = if laziness.is_needed { source.columns() } else { Vec::new() };
+        Self { condition: ExprWithColumns { expr, columns }, laziness }
     }
 
     fn eval_all(&self, batch: &RecordBatch) -> Result<BooleanArray, EvalError> {
@@ -117,7 +150,8 @@ impl LogicExpr {
         term: &Term,
         batch: &RecordBatch,
     ) -> Result<BooleanArray, EvalError> {
-        let right = if term.lazy { self.eval_undecided(left, term, batch)? } else { term.eval_all(batch)? };
+        let right =
+            term.laziness.evaluate(|| term.eval_all(batch), || self.eval_undecided(left, term, batch))?;
         let kernel = if self.and { and_kleene } else { or_kleene };
         Ok(kernel(left, &right)?)
     }
@@ -168,17 +202,18 @@ impl Expr for LogicExpr {
     }
 }
 
-/// A CASE whose operands cannot fail, so all are evaluated on all rows.
 #[derive(Debug)]
-struct EagerCase {
+struct Case {
     args: Vec<ExprRef>,
+    /// The same expressions, for an evaluation on some rows.
+    operands: Vec<ExprWithColumns>,
+    laziness: Laziness,
     data_type: DataType,
 }
 
-impl Expr for EagerCase {
+impl Expr for Case {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
-        let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
-        choice::evaluate(branches, last, batch, &Frame::open()).map(ColumnarValue::Array)
+        self.laziness.evaluate(|| self.eval_eagerly(batch), || self.eval_lazily(batch))
     }
 
     fn data_type(&self) -> &DataType {
@@ -186,16 +221,15 @@ impl Expr for EagerCase {
     }
 }
 
-/// A CASE that evaluates each operand only on the rows that reach it.
-#[derive(Debug)]
-struct LazyCase {
-    args: Vec<ExprWithColumns>,
-    data_type: DataType,
-}
-
-impl Expr for LazyCase {
-    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+impl Case {
+    fn eval_eagerly(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
+        choice::evaluate(branches, last, batch, &Frame::open()).map(ColumnarValue::Array)
+    }
+
+    /// Evaluates each operand only on the rows that reach it.
+    fn eval_lazily(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let (last, branches) = self.operands.split_last().expect("CASE always has an ELSE");
         let frame = Frame::open();
         // For each row, the index of the array in `parts` that holds its result, and its position in that
         // array.
@@ -225,9 +259,5 @@ impl Expr for LazyCase {
         }
         let parts: Vec<&dyn Array> = parts.iter().map(AsRef::as_ref).collect();
         Ok(ColumnarValue::Array(interleave(&parts, &sources)?))
-    }
-
-    fn data_type(&self) -> &DataType {
-        &self.data_type
     }
 }

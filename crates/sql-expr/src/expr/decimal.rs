@@ -1,6 +1,6 @@
 //! Arithmetic on unscaled decimal values.
 //!
-//! Invariant: a result that overflows its precision is `None` (SQL NULL).
+//! Invariant: a result that overflows its precision is `None`.
 
 use arrow::array::Decimal128Array;
 use arrow::datatypes::i256;

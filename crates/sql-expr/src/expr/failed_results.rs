@@ -6,9 +6,13 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch};
-use arrow::datatypes::{DataType as ArrowType, Decimal128Type};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::datatypes::{
+    ArrowNativeTypeOp, ArrowPrimitiveType, DataType as ArrowType, Decimal128Type, Int8Type, Int16Type,
+    Int32Type, Int64Type,
+};
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::infer::typed_call;
@@ -42,6 +46,8 @@ pub enum OnFailure {
 pub enum ResultFailure {
     /// A decimal SUM or AVG exceeds 38 digits.
     Overflow,
+    /// An integer SUM exceeds its type. The failed result is the type's least value.
+    IntegerOverflow,
     /// A group of JSON_OBJECTAGG repeats a key.
     DuplicateKey,
     /// A UDF can return any value, so its result becomes a ROW of the value and the error.
@@ -79,6 +85,15 @@ impl ResultFailure {
                     .map(|(row, _)| (row, overflow_error()))
                     .collect()
             }
+            Self::IntegerOverflow => {
+                let rows = match column.data_type() {
+                    ArrowType::Int8 => least_values::<Int8Type>(column),
+                    ArrowType::Int16 => least_values::<Int16Type>(column),
+                    ArrowType::Int32 => least_values::<Int32Type>(column),
+                    _ => least_values::<Int64Type>(column),
+                };
+                rows.into_iter().map(|row| (row, integer_overflow_error(column.data_type()))).collect()
+            }
             Self::DuplicateKey => texts(column)
                 .filter_map(|(row, text)| {
                     Some((row, OperatorError::fatal(text.strip_prefix(JSON_ERROR_PREFIX)?)))
@@ -97,6 +112,27 @@ impl ResultFailure {
 /// The strings that are not NULL, with their indices.
 fn texts(column: &ArrayRef) -> impl Iterator<Item = (usize, &str)> {
     column.as_string::<i32>().iter().enumerate().filter_map(|(row, text)| Some((row, text?)))
+}
+
+/// The rows that have the least value of their type.
+fn least_values<T: ArrowPrimitiveType>(column: &ArrayRef) -> Vec<usize> {
+    let values = column.as_primitive::<T>().values().iter().enumerate();
+    let least = values.filter(|(row, value)| **value == T::Native::MIN_TOTAL_ORDER && column.is_valid(*row));
+    least.map(|(row, _)| row).collect()
+}
+
+/// The error of a SUM of integers of this type.
+pub fn integer_overflow_error(sum_type: &ArrowType) -> OperatorError {
+    let (name, wider) = match sum_type {
+        ArrowType::Int8 => ("TINYINT", "BIGINT"),
+        ArrowType::Int16 => ("SMALLINT", "BIGINT"),
+        ArrowType::Int32 => ("INT", "BIGINT"),
+        _ => ("BIGINT", "DECIMAL(38, 0)"),
+    };
+    OperatorError::fatal(
+        SqlState::NumericValueOutOfRange
+            .error(format!("a SUM is out of range for {name}; write SUM(CAST(x AS {wider}))")),
+    )
 }
 
 pub fn overflow_error() -> OperatorError {

@@ -1,7 +1,7 @@
 //! Vectorized arithmetic, comparison and logical operators.
 //!
-//! Invariant: integer overflow wraps as in Java, integer and decimal division by zero is an error, and
-//! DECIMAL overflow yields NULL.
+//! Invariant: for integers, decimals and intervals, overflow and division by zero are errors. Floats follow
+//! IEEE 754.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -21,10 +21,13 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::TypeKind;
 
+use super::cast_text::decimal_text;
 use super::eval::{ArgColumn, Args};
 use super::functions::Kernel;
 use super::functions::lists::encode_comparable;
 use super::functions::regexp::like;
+use super::integers::{checked_operator, remainder};
+use super::overflow::overflow_error;
 use super::{ColumnarValue, EvalError};
 
 /// The kernel of an operator. `-` can be unary or binary.
@@ -71,32 +74,31 @@ fn arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
         return decimal_arithmetic(args, op, precision, scale);
     }
     match args.values[0].array().data_type() {
-        ArrowType::Int8 => primitive_arithmetic::<Int8Type>(args, op, true),
-        ArrowType::Int16 => primitive_arithmetic::<Int16Type>(args, op, true),
-        ArrowType::Int32 => primitive_arithmetic::<Int32Type>(args, op, true),
-        ArrowType::Int64 => primitive_arithmetic::<Int64Type>(args, op, true),
-        ArrowType::Float32 => primitive_arithmetic::<Float32Type>(args, op, false),
-        ArrowType::Float64 => primitive_arithmetic::<Float64Type>(args, op, false),
+        ArrowType::Float32 => float_arithmetic::<Float32Type>(args, op),
+        ArrowType::Float64 => float_arithmetic::<Float64Type>(args, op),
+        other if other.is_signed_integer() => integer_arithmetic(args, op),
         other => Err(EvalError::new(format!("arithmetic is not supported for type {other}"))),
     }
 }
 
 fn negate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    fn negate_values<T: ArrowPrimitiveType>(array: &ArrayRef) -> ArrayRef {
-        let values = array.as_primitive::<T>().unary::<_, T>(ArrowNativeTypeOp::neg_wrapping);
-        Arc::new(values.with_data_type(array.data_type().clone()))
+    fn negate_values<T: ArrowPrimitiveType>(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+        let array = args.values[0].array();
+        let error = |value| overflow_error(format_args!("-({value:?})"), &args.data_type.kind);
+        let values =
+            array.as_primitive::<T>().try_unary::<_, T, _>(|x| x.neg_checked().map_err(|_| error(x)))?;
+        Ok(Arc::new(values.with_data_type(array.data_type().clone())))
     }
-    let array = args.values[0].array();
-    Ok(match array.data_type() {
-        ArrowType::Int8 => negate_values::<Int8Type>(array),
-        ArrowType::Int16 => negate_values::<Int16Type>(array),
-        ArrowType::Int32 => negate_values::<Int32Type>(array),
-        ArrowType::Int64 => negate_values::<Int64Type>(array),
-        ArrowType::Float32 => negate_values::<Float32Type>(array),
-        ArrowType::Float64 => negate_values::<Float64Type>(array),
-        ArrowType::Decimal128(..) => negate_values::<Decimal128Type>(array),
-        other => return Err(EvalError::new(format!("cannot negate a value of type {other}"))),
-    })
+    match args.values[0].array().data_type() {
+        ArrowType::Int8 => negate_values::<Int8Type>(args),
+        ArrowType::Int16 => negate_values::<Int16Type>(args),
+        ArrowType::Int32 => negate_values::<Int32Type>(args),
+        ArrowType::Int64 => negate_values::<Int64Type>(args),
+        ArrowType::Float32 => negate_values::<Float32Type>(args),
+        ArrowType::Float64 => negate_values::<Float64Type>(args),
+        ArrowType::Decimal128(..) => negate_values::<Decimal128Type>(args),
+        other => Err(EvalError::new(format!("cannot negate a value of type {other}"))),
+    }
 }
 
 fn datum(value: &ColumnarValue) -> Box<dyn Datum> {
@@ -106,42 +108,33 @@ fn datum(value: &ColumnarValue) -> Box<dyn Datum> {
     }
 }
 
-fn primitive_arithmetic<T: ArrowPrimitiveType>(
-    args: &Args<'_>,
-    op: char,
-    is_integer: bool,
-) -> Result<ArrayRef, EvalError> {
-    match op {
-        '+' => return apply_binary::<T>(args, T::Native::add_wrapping),
-        '-' => return apply_binary::<T>(args, T::Native::sub_wrapping),
-        '*' => return apply_binary::<T>(args, T::Native::mul_wrapping),
-        _ => {}
-    }
+fn division_by_zero(operation: std::fmt::Arguments<'_>) -> EvalError {
+    EvalError(SqlState::DivisionByZero.error(format!("division by zero in {operation}")))
+}
 
-    let zero = T::Native::ZERO;
-    let divide_or_mod =
-        |x: T::Native, y: T::Native| if op == '/' { x.div_wrapping(y) } else { x.mod_wrapping(y) };
-    let left = args.prim::<T>(0);
-    let right = args.prim::<T>(1);
-    if let ColumnarValue::Scalar(_) = args.values[1] {
-        let Some(y) = right.get(0) else {
-            return Ok(arrow::array::new_null_array(&T::DATA_TYPE, args.rows));
-        };
-        if !(is_integer && y == zero) {
-            return Ok(Arc::new(left.array.unary::<_, T>(|x| divide_or_mod(x, y))));
-        }
-    }
-
-    let eval_row = |i| {
-        let (Some(x), Some(y)) = (left.get(i), right.get(i)) else { return Ok(None) };
-        if is_integer && y == zero {
-            return Err(EvalError(
-                SqlState::DivisionByZero.error(format!("division by zero in {x:?} {op} {y:?}")),
-            ));
-        }
-        Ok(Some(divide_or_mod(x, y)))
+fn integer_arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
+    let error = |x: i64, y: i64| match y {
+        // Nothing overflows if the right operand is zero.
+        0 => division_by_zero(format_args!("{x} {op} 0")),
+        _ => overflow_error(format_args!("{x} {op} {y}"), &args.data_type.kind),
     };
-    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<PrimitiveArray<T>, EvalError>>()?))
+    match op {
+        '+' => checked_operator(args, i64::checked_add, &error),
+        '-' => checked_operator(args, i64::checked_sub, &error),
+        '*' => checked_operator(args, i64::checked_mul, &error),
+        '/' => checked_operator(args, i64::checked_div, &error),
+        _ => checked_operator(args, remainder, &error),
+    }
+}
+
+fn float_arithmetic<T: ArrowPrimitiveType>(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
+    match op {
+        '+' => apply_binary::<T>(args, T::Native::add_wrapping),
+        '-' => apply_binary::<T>(args, T::Native::sub_wrapping),
+        '*' => apply_binary::<T>(args, T::Native::mul_wrapping),
+        '/' => apply_binary::<T>(args, T::Native::div_wrapping),
+        _ => apply_binary::<T>(args, T::Native::mod_wrapping),
+    }
 }
 
 /// Applies an infallible binary operation to two arguments, each an array or a scalar.
@@ -186,12 +179,13 @@ fn decimal_arithmetic(args: &Args<'_>, op: char, precision: u8, scale: u8) -> Re
     let right = args.prim::<Decimal128Type>(1);
     let eval_row = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
-            return Err(EvalError(
-                SqlState::DivisionByZero
-                    .error(format!("division by zero in {} {op} 0", super::cast_text::decimal_text(x, s1))),
-            ));
+            return Err(division_by_zero(format_args!("{} {op} 0", decimal_text(x, s1))));
         }
-        Ok(super::decimal::apply(op, (x, s1), (y, s2), (precision, scale)))
+        let result = super::decimal::apply(op, (x, s1), (y, s2), (precision, scale));
+        result.map(Some).ok_or_else(|| {
+            let operation = format!("{} {op} {}", decimal_text(x, s1), decimal_text(y, s2));
+            overflow_error(operation, &args.data_type.kind)
+        })
     };
     let rows = (0..args.rows).map(|i| match (left.get(i), right.get(i)) {
         (Some(x), Some(y)) => eval_row(x, y),

@@ -217,10 +217,11 @@ impl<'a> SubexpressionEliminator<'a> {
     fn unconditional_operands(&self, id: usize) -> impl Iterator<Item = usize> {
         let Value { expr, operands, .. } = &self.values[id];
         let function = if let ScalarExpr::Call { function, .. } = expr { *function } else { "" };
-        let only_first =
-            function == "IN" || (function == "CASE" && expr.children().iter().any(ScalarExpr::can_fail));
+        let only_first = function == "IN"
+            || (function == "CASE" && expr.children().iter().any(ScalarExpr::can_fail_or_overflow));
         let is_conditional = move |operand: usize| {
-            only_first || (matches!(function, "AND" | "OR") && self.values[operand].expr.can_fail())
+            only_first
+                || (matches!(function, "AND" | "OR") && self.values[operand].expr.can_fail_or_overflow())
         };
         let operands = if captures_errors(function) { &[] } else { operands.as_slice() };
         let numbered = operands.iter().copied().enumerate();

@@ -1,8 +1,7 @@
 //! Date and timestamp arithmetic for any time unit: calendar calculations, conversion to milliseconds, and
 //! interval addition.
 //!
-//! Invariant: overflow wraps as in Java, except for nanosecond timestamps. Their range is only 584 years,
-//! which Flink exceeds, so a result outside it is an error.
+//! Invariant: a result outside the range of its type is an error.
 
 use std::sync::Arc;
 
@@ -91,21 +90,31 @@ pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
     )))
 }
 
+fn result_out_of_range(data_type: &ArrowType) -> EvalError {
+    match data_type {
+        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => out_of_range("the result"),
+        _ => EvalError(
+            SqlState::DatetimeFieldOverflow.error("the result is out of range for a date or timestamp"),
+        ),
+    }
+}
+
 /// Converts milliseconds to an array of a date, time or timestamp type.
 pub fn from_millis(values: &Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> {
     let units = match to {
-        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
-            values.try_unary(|v| v.checked_mul(1_000_000).ok_or_else(|| out_of_range("the result")))?
-        }
         ArrowType::Date32 => values.unary(|v| v.div_euclid(DAY_MS)),
-        _ => values.unary(|v| v.wrapping_mul(units_per_day(to) / DAY_MS)),
+        _ => values.try_unary(|v| {
+            v.checked_mul(units_per_day(to) / DAY_MS).ok_or_else(|| result_out_of_range(to))
+        })?,
     };
     from_units(units, to)
 }
 
 fn from_units(units: Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> {
     Ok(match to {
-        ArrowType::Date32 => Arc::new(units.unary::<_, Date32Type>(|v| v as i32)),
+        ArrowType::Date32 => Arc::new(
+            units.try_unary::<_, Date32Type, _>(|v| i32::try_from(v).map_err(|_| result_out_of_range(to)))?,
+        ),
         ArrowType::Time32(_) => Arc::new(units.unary::<_, Time32MillisecondType>(|v| v as i32)),
         _ => arrow_cast(&units, to)?,
     })
@@ -135,54 +144,36 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
     let x = units.prim::<Int64Type>(0);
     let y = units.prim::<Int64Type>(1);
 
-    let shift_by_months = |value: i64, amount: i64| {
-        let moved = add_months(value.div_euclid(per_day), amount);
-        moved.wrapping_mul(per_day).wrapping_add(value.rem_euclid(per_day))
-    };
     let units_per_ms = (per_day / DAY_MS).max(1);
-
-    if matches!(temporal.data_type(), ArrowType::Timestamp(TimeUnit::Nanosecond, _)) {
-        let checked_shift_row = |row| {
-            let (Some(value), Some(amount)) = (x.get(row), y.get(row)) else { return Ok(None) };
-            let days = value.div_euclid(per_day);
-            let amount = amount.wrapping_mul(sign);
-            let (count, units_per_step) = if is_year_month {
-                (add_months(days, amount) - days, per_day)
-            } else {
-                (amount, units_per_ms)
-            };
-            let moved = i64::try_from(i128::from(value) + i128::from(count) * i128::from(units_per_step));
-            moved.map(Some).map_err(|_| out_of_range("the result"))
-        };
-        return from_units(
-            (0..args.rows).map(checked_shift_row).collect::<Result<_, _>>()?,
-            temporal.data_type(),
-        );
-    }
+    let overflow = || result_out_of_range(temporal.data_type());
 
     if !is_time_of_day
         && !is_year_month
         && per_day > 1
         && let [ColumnarValue::Array(stamps), ColumnarValue::Scalar(amount)] = &values
         && amount.is_valid(0)
+        && let Some(amount) = amount.as_primitive::<Int64Type>().value(0).checked_mul(sign * units_per_ms)
     {
         // Fast path for a constant interval, as in most watermark expressions.
-        let amount =
-            amount.as_primitive::<Int64Type>().value(0).wrapping_mul(sign).wrapping_mul(units_per_ms);
-        let moved = stamps.as_primitive::<Int64Type>().unary(|value: i64| value.wrapping_add(amount));
+        let stamps = stamps.as_primitive::<Int64Type>();
+        let moved = stamps.try_unary(|value: i64| value.checked_add(amount).ok_or_else(overflow))?;
         return from_units(moved, temporal.data_type());
     }
 
     let shift_row = |row| {
-        let value = x.get(row)?;
-        let amount = y.get(row)?.wrapping_mul(sign);
-        Some(match (is_time_of_day, is_year_month) {
-            (true, true) => value,
-            (true, false) => (value + amount % DAY_MS).rem_euclid(DAY_MS),
-            (false, true) => shift_by_months(value, amount),
-            (false, false) if per_day == 1 => value.wrapping_add(amount / DAY_MS),
-            (false, false) => value.wrapping_add(amount.wrapping_mul(units_per_ms)),
-        })
+        let (Some(value), Some(amount)) = (x.get(row), y.get(row)) else { return Ok(None) };
+        let (steps, units_per_step) = match (is_time_of_day, is_year_month) {
+            (true, true) => return Ok(Some(value)),
+            (true, false) => return Ok(Some((value + amount % DAY_MS * sign).rem_euclid(DAY_MS))),
+            (false, true) => {
+                let days = value.div_euclid(per_day);
+                (add_months(days, amount * sign) - days, per_day)
+            }
+            (false, false) if per_day == 1 => (amount / DAY_MS, sign),
+            (false, false) => (amount, sign * units_per_ms),
+        };
+        let moved = i128::from(value) + i128::from(steps) * i128::from(units_per_step);
+        i64::try_from(moved).map(Some).map_err(|_| overflow())
     };
-    from_units((0..args.rows).map(shift_row).collect(), temporal.data_type())
+    from_units((0..args.rows).map(shift_row).collect::<Result<_, _>>()?, temporal.data_type())
 }

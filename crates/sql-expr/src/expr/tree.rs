@@ -128,7 +128,7 @@ impl ScalarExpr {
         }
     }
 
-    /// Whether evaluation can fail for some row. Such an expression must run only on the rows that the query
+    /// Whether evaluation can fail for some row, other than by an [overflow](super::overflow). Such an expression must run only on the rows that the query
     /// requires.
     pub fn can_fail(&self) -> bool {
         if let Some(operand) = marked_operand(self) {

@@ -92,6 +92,12 @@ pub(crate) trait Accumulator: Send {
         let _ = (groups, bytes);
     }
 
+    /// Reverts a merge of `state`. Returns `None`, and does nothing, if a merge of the negated state is equivalent.
+    fn unmerge(&mut self, groups: &[u32], state: &[ArrayRef]) -> Option<OperatorResult<()>> {
+        let _ = (groups, state);
+        None
+    }
+
     /// Whether accumulating any of these values is certain to change the result.
     fn each_value_changes_result(&self, values: &ArrayRef) -> bool {
         let _ = values;

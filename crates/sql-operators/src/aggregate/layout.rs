@@ -19,6 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use streamkeeper_sql_expr::spec::AggregateCall;
 
+use super::integer_sum::widened_state;
 use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
 
@@ -43,6 +44,8 @@ pub struct Layout {
     /// For each call: the range of its state columns, not counting expiry columns, and the full state of an
     /// empty group.
     calls: Vec<(Range<usize>, Vec<ArrayRef>)>,
+    /// The [`AggregateCall::narrower_origin`] of each call.
+    narrower_origins: Vec<Option<String>>,
 }
 
 impl Layout {
@@ -80,6 +83,7 @@ impl Layout {
             fingerprint: text,
             schema: Arc::new(Schema::new(leading_fields)),
             calls: ranges,
+            narrower_origins: calls.iter().map(|call| call.narrower_origin.clone()).collect(),
         })
     }
 
@@ -127,9 +131,11 @@ impl Layout {
             return Ok(Box::new(restored.rows(name, &self.fingerprint)?));
         };
 
+        let find = |id: &str| find_call_columns(&stored_calls, id, self.leading_column_count());
         let call_columns: Vec<Option<Range<usize>>> = current_calls
             .iter()
-            .map(|call| find_call_columns(&stored_calls, call, self.leading_column_count()))
+            .zip(&self.narrower_origins)
+            .map(|(call, narrower)| find(call.rsplit_once(':')?.0).or_else(|| find(narrower.as_ref()?)))
             .collect();
         Ok(Box::new(
             restored
@@ -172,8 +178,15 @@ impl Layout {
     ) -> OperatorResult<RecordBatch> {
         let mut columns = rows[..self.leading_column_count().min(rows.len())].to_vec();
         let zero_indices = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
-        for ((base_columns, empty), range) in self.calls.iter().zip(call_columns) {
-            let stored = range.clone().and_then(|range| rows.get(range)).unwrap_or_default();
+        for (call, ((base_columns, empty), range)) in self.calls.iter().zip(call_columns).enumerate() {
+            let mut stored = range.clone().and_then(|range| rows.get(range)).unwrap_or_default().to_vec();
+            if self.narrower_origins[call].is_some()
+                && stored.len() == 2
+                && stored[0].data_type() != empty[0].data_type()
+            {
+                stored = widened_state(&stored)?;
+            }
+
             // Warn if the stored call has more than one extra column: the restore then drops the accumulator
             // state of a DISTINCT call, and not only its write times.
             if stored.len() > empty.len() + 1 {
@@ -206,11 +219,10 @@ fn parse_fingerprint(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     }
 }
 
-/// Finds the state columns of `call` among the stored `calls`, which follow `leading_columns` other columns. Each call
+/// Finds the state columns of the call `id` among the stored `calls`, which follow `leading_columns` other columns. Each call
 /// is written as `id:column count`. The counts may differ, because exact floating-point state has one more
 /// column than the state of earlier plan versions.
-fn find_call_columns(calls: &[&str], call: &str, leading_columns: usize) -> Option<Range<usize>> {
-    let (id, _) = call.rsplit_once(':')?;
+fn find_call_columns(calls: &[&str], id: &str, leading_columns: usize) -> Option<Range<usize>> {
     let mut at = leading_columns;
     for stored_call in calls {
         let (stored_id, columns) = stored_call.rsplit_once(':')?;
@@ -263,7 +275,7 @@ mod tests {
         };
         assert_eq!(text, "groups by [Int64]: Count() Avg(BIGINT)");
         assert_eq!(
-            ["a:1", "b:2", "c:1", "d:1"].map(|call| find_call_columns(&calls, call, 3)),
+            ["a", "b", "c", "d"].map(|call| find_call_columns(&calls, call, 3)),
             [Some(3..4), Some(4..6), Some(6..7), None]
         );
         assert_eq!(parse_fingerprint("groups by []: Count()").1, None);

@@ -36,6 +36,7 @@ mod expiry;
 mod factory;
 mod group_lists;
 pub(crate) mod growth;
+mod integer_sum;
 mod journals;
 mod lag;
 mod layout;

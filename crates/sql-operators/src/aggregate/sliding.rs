@@ -185,6 +185,12 @@ impl SlidingCall {
         if self.strategy == Strategy::Frame {
             return self.aggregates.calls[0].accumulator.retract(&slice.groups, &state);
         }
+        if !self.call.distinct
+            && let Some(result) = self.aggregates.calls[0].accumulator.unmerge(&slice.groups, &state)
+        {
+            return result;
+        }
+
         // If the state is lists of values followed by a list of counts, negate only the counts.
         let first_number = if state[0].as_list_opt::<i32>().is_some() { state.len() - 1 } else { 0 };
         for column in &mut state[first_number..] {

@@ -1,4 +1,4 @@
-//! Accumulators for COUNT, SUM, $SUM0 and AVG.
+//! Accumulators for COUNT, and for SUM, $SUM0 and AVG of floats and decimals.
 //!
 //! Invariant: the values of a group are added sequentially in arrival order, so DOUBLE sums match Flink's bit
 //! for bit if the input order is the same.
@@ -20,6 +20,7 @@ use streamkeeper_sql_expr::expr::decimal;
 use streamkeeper_sql_expr::expr::failed_results::{OVERFLOWED_DECIMAL, overflow_error};
 
 use super::Accumulator;
+use super::integer_sum::{IntegerResult, IntegerSum};
 
 /// The least magnitude that has more than 38 digits.
 const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
@@ -134,11 +135,12 @@ pub(super) fn sum_accumulator(
     result: ArrowType,
     zero_if_empty: bool,
 ) -> OperatorResult<Box<dyn Accumulator>> {
+    let integer_result = if zero_if_empty { IntegerResult::Sum0 } else { IntegerResult::Sum };
     Ok(match argument {
-        ArrowType::Int8 => Box::new(Sum::<Int8Type>::new(result, zero_if_empty)),
-        ArrowType::Int16 => Box::new(Sum::<Int16Type>::new(result, zero_if_empty)),
-        ArrowType::Int32 => Box::new(Sum::<Int32Type>::new(result, zero_if_empty)),
-        ArrowType::Int64 => Box::new(Sum::<Int64Type>::new(result, zero_if_empty)),
+        ArrowType::Int8 => Box::new(IntegerSum::<Int8Type>::new(integer_result)),
+        ArrowType::Int16 => Box::new(IntegerSum::<Int16Type>::new(integer_result)),
+        ArrowType::Int32 => Box::new(IntegerSum::<Int32Type>::new(integer_result)),
+        ArrowType::Int64 => Box::new(IntegerSum::<Int64Type>::new(integer_result)),
         ArrowType::Float32 => Box::new(Sum::<Float32Type>::new(result, zero_if_empty)),
         ArrowType::Float64 => Box::new(Sum::<Float64Type>::new(result, zero_if_empty)),
         ArrowType::Decimal128(..) => Box::new(Sum::<Decimal128Type>::new(result, zero_if_empty)),
@@ -385,11 +387,7 @@ pub(super) fn avg_accumulator(
 ) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(match argument {
         ArrowType::Int8 | ArrowType::Int16 | ArrowType::Int32 | ArrowType::Int64 => {
-            Box::new(Avg::<Int64Type> {
-                sum: Sum::new(ArrowType::Int64, false),
-                result,
-                divide: Box::new(|sum, count| sum.wrapping_div(count)),
-            })
+            Box::new(IntegerSum::<Int64Type>::new(IntegerResult::Average(result)))
         }
         ArrowType::Float32 | ArrowType::Float64 => Box::new(Avg::<Float64Type> {
             sum: Sum::new(ArrowType::Float64, false),
@@ -433,7 +431,7 @@ fn divide_half_up(sum: i128, count: i64, shift: u8) -> i128 {
 type Divide<N> = Box<dyn Fn(N, i64) -> N + Send>;
 
 struct Avg<T: ArrowPrimitiveType> {
-    /// The sum of the argument, widened to BIGINT or DOUBLE.
+    /// The sum of the argument, widened to DOUBLE unless it is a decimal.
     sum: Sum<T>,
     result: ArrowType,
     divide: Divide<T::Native>,

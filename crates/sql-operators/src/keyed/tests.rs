@@ -30,6 +30,7 @@ fn count_by_key(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl Par
         data_type: function.return_type(&[], false).unwrap(),
         name: "n".into(),
         origin: String::new(),
+        narrower_origin: None,
         on_failure: OnFailure::DropRow,
         is_strict: false,
         of_user: None,

@@ -43,9 +43,10 @@ impl MatchRecognizeState {
         let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
                 let view = MatchView { events, rows: attempt, time: event.time };
-                match row_conditions.get(variable) {
-                    Some(Some(condition)) => Ok(condition.is_true(&view, rows)),
-                    _ => match condition.is_true(view, rows) {
+                let compiled = row_conditions.get(variable).and_then(Option::as_ref);
+                match compiled.and_then(|condition| condition.is_true(&view, rows)) {
+                    Some(holds) => Ok(holds),
+                    None => match condition.is_true(view, rows) {
                         Err(error) if error.is_bad_row() => {
                             failure.set(Some(error));
                             Ok(false)

@@ -4,9 +4,10 @@
 //! vectorized. This module covers comparisons, logic and arithmetic on the first and last rows of variables,
 //! and on their COUNT, SUM, AVG, MIN and MAX.
 //!
-//! Invariant: a condition is compiled only if it cannot fail, and its result is that of the general
-//! evaluator.
+//! Invariant: a condition is compiled only if it cannot fail, except by an overflow. It then has no result, and
+//! otherwise that of the general evaluator.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::hint::black_box;
 
@@ -180,13 +181,26 @@ impl RowCondition {
         })
     }
 
-    pub(super) fn is_true(&self, view: &MatchView<'_>, store: &RowStore) -> bool {
-        self.eval(view, store) == Some(Value::Boolean(true))
+    /// Whether the condition holds. Returns `None` after an overflow, which the general evaluator reports.
+    pub(super) fn is_true(&self, view: &MatchView<'_>, store: &RowStore) -> Option<bool> {
+        let has_overflow = Cell::new(false);
+        let value = self.eval(view, store, &has_overflow);
+        (!has_overflow.get()).then(|| value == Some(Value::Boolean(true)))
     }
 
     /// Evaluates the condition. Returns `None` for NULL.
-    fn eval<'a>(&'a self, view: &MatchView<'_>, store: &'a RowStore) -> Option<Value<'a>> {
-        let eval = |operand: &'a Self| operand.eval(view, store);
+    fn eval<'a>(
+        &'a self,
+        view: &MatchView<'_>,
+        store: &'a RowStore,
+        has_overflow: &Cell<bool>,
+    ) -> Option<Value<'a>> {
+        let eval = |operand: &'a Self| operand.eval(view, store, has_overflow);
+        let checked = |value: Option<Value<'a>>, kind: &TypeKind| {
+            let value = value.filter(|value| fits(*value, kind));
+            has_overflow.set(has_overflow.get() || value.is_none());
+            value
+        };
         Some(match self {
             Self::Literal(value) => value_at(value, 0)?,
             Self::Read(column, reference) => {
@@ -197,7 +211,8 @@ impl RowCondition {
                 let rows = view.rows.rows_of(*variable);
                 let Some(column) = call.args.first() else { return Some(Value::Exact(rows.count() as i128)) };
                 let cells = rows.filter_map(|row| store.cell(view.events.slot(row), *column));
-                aggregate(call, cells.filter_map(|(array, row)| value_at(array, row)))?
+                let value = aggregate(call, cells.filter_map(|(array, row)| value_at(array, row)))?;
+                checked(Some(value), &call.data_type.kind)?
             }
             Self::Compare(holds, nan_result, operands) => Value::Boolean(
                 eval(&operands[0])?.partial_cmp(&eval(&operands[1])?).map_or(*nan_result, holds),
@@ -213,7 +228,7 @@ impl RowCondition {
             Self::Not(operand) => Value::Boolean(eval(operand)? == Value::Boolean(false)),
             Self::IsNull(operand) => Value::Boolean(eval(operand).is_none()),
             Self::Arithmetic(op, scales, result, operands) => {
-                arithmetic(*op, eval(&operands[0])?, eval(&operands[1])?, *scales, result)?
+                checked(arithmetic(*op, eval(&operands[0])?, eval(&operands[1])?, *scales, result), result)?
             }
             Self::Widen(factor, operand) => Value::Exact(as_exact(eval(operand)?)?.checked_mul(*factor)?),
             Self::IntegerToDouble(operand) => Value::Double(as_exact(eval(operand)?)? as i64 as f64),
@@ -263,10 +278,16 @@ fn aggregate<'a>(call: &AggregateCall, mut values: impl Iterator<Item = Value<'a
             let shift = u32::from(*scale).saturating_sub(exact_digits(&call.arg_types.first()?.kind)?.1);
             Value::Exact(decimal::divide((as_exact(sum)?, 0), (divisor.into(), 0), shift)?)
         }
-        // Integer sums wrap on overflow, and the average is computed in 64 bits.
-        (_, TypeKind::Int) => Value::Exact(((as_exact(sum)? as i64 / divisor) as i32).into()),
-        _ => Value::Exact((as_exact(sum)? as i64 / divisor).into()),
+        _ => Value::Exact(as_exact(sum)? / i128::from(divisor)),
     })
+}
+
+fn fits(value: Value<'_>, kind: &TypeKind) -> bool {
+    match (value, kind) {
+        (Value::Exact(value), TypeKind::Int) => i32::try_from(value).is_ok(),
+        (Value::Exact(value), TypeKind::BigInt) => i64::try_from(value).is_ok(),
+        _ => true,
+    }
 }
 
 fn as_exact(value: Value<'_>) -> Option<i128> {
@@ -299,8 +320,6 @@ fn arithmetic<'a>(
         TypeKind::Decimal { precision, scale } => {
             decimal::apply(op, (x, scales[0]), (y, scales[1]), (*precision, *scale))?
         }
-        // Integer arithmetic wraps on overflow.
-        TypeKind::Int => (apply(op, x, y) as i32).into(),
-        _ => (apply(op, x, y) as i64).into(),
+        _ => apply(op, x, y),
     }))
 }

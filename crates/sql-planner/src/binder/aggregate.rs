@@ -87,6 +87,7 @@ impl BoundAggregate {
             data_type: self.data_type.clone(),
             name,
             origin: String::new(),
+            narrower_origin: None,
             on_failure: OnFailure::DropRow,
             is_strict: false,
             of_user: None,

@@ -133,6 +133,7 @@ impl Binder<'_> {
             data_type: if all { DataType::from(TypeKind::BigInt).not_null() } else { int.clone() },
             name: union.schema[at].name.clone(),
             origin: String::new(),
+            narrower_origin: None,
             on_failure: OnFailure::DropRow,
             is_strict: false,
             of_user: None,

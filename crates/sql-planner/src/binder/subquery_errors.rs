@@ -20,6 +20,10 @@ use crate::plan::subquery_errors::{
 };
 use crate::plan::{Plan, column};
 
+fn sums_integers(plan: &Plan) -> bool {
+    plan.nodes().iter().flat_map(|plan| plan.aggregate_calls().0).any(|call| call.sums_integers())
+}
+
 impl Binder<'_> {
     pub(super) fn has_lazy_errors(&self) -> bool {
         self.names.settings().features.includes(PlanChange::LazySubqueryErrors)
@@ -28,7 +32,7 @@ impl Binder<'_> {
     fn capture(&self, left: &Plan, subquery: Plan, usage: SubqueryUse, width: usize) -> CapturedPlan {
         let is_bounded = LazyCell::new(|| self.names.is_bounded(left) && self.names.is_bounded(&subquery));
         // An unbounded job must be able to add a dead-letter table without changing its plan.
-        let requires_results = has_fallible_results(&subquery)
+        let requires_results = (has_fallible_results(&subquery) || sums_integers(&subquery))
             && (self.names.has_dead_letters() || (self.has_lazy_errors() && !*is_bounded));
         let marked = match usage {
             _ if !requires_results => subquery.clone(),

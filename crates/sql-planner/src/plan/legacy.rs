@@ -81,5 +81,6 @@ changes! {
     SharedReaders since 4, Improvement: "one reader for the CDC tables of a database, with checkpoints between its transactions",
     CdcNotations since 5, Improvement: "JDBC values in the notations of CDC",
     UnmatchedConstants since 5, Improvement: "materializers that keep their state when a constant column changes",
+    DeferredOverflows since 5, Improvement: "overflows in rows without a key that wait for their retraction",
     StrictStatements since 5, Improvement: "errors for all invalid settings, and for UDFs that a built-in function hides",
 }

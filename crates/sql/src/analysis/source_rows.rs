@@ -32,7 +32,7 @@ pub(crate) fn source_rows(inputs: &[(&Plan, Copies)], arguments: &[usize]) -> Ve
 /// The columns that are most likely to hold a bad value: those of the innermost expressions that can fail.
 pub(crate) fn suspect_columns<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Vec<usize> {
     let mut columns = Vec::new();
-    for expr in expressions.into_iter().filter(|expr| expr.can_fail()) {
+    for expr in expressions.into_iter().filter(|expr| expr.can_fail_or_overflow()) {
         let inner = suspect_columns(expr.children());
         columns.extend(if inner.is_empty() { expr.columns() } else { inner });
     }

@@ -21,7 +21,7 @@ use streamkeeper_sql_planner::plan::features::PlanFeatures;
 use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{JoinAlgorithm, Node, Plan, Table, WindowSource, changelog, fields};
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::kind::{OperatorKind, StateKind};
 use super::lineage::Lineage;
@@ -289,6 +289,7 @@ pub(super) fn of_operator(plan: &Plan, operator: OperatorKind, sink: &str) -> Op
     ];
 
     let mut functions = BTreeMap::new();
+    let mut narrower_functions = BTreeMap::new();
     if let Node::Aggregate { input, calls, .. } | Node::WindowAggregate { input, calls, .. } = &plan.node
         && !changelog::is_changelog(input)
         // With early or late firing, the state also holds results that were emitted.
@@ -299,11 +300,12 @@ pub(super) fn of_operator(plan: &Plan, operator: OperatorKind, sink: &str) -> Op
         let groups = grouping_text(plan, &inputs).unwrap_or_default();
         ids.push(hash(kind, &[groups.clone(), coarse_inputs.clone(), quoted(sink)]));
         ids.push(hash(kind, &[groups, coarse_inputs]));
-        let describe_call =
-            |call: AggregateCall| (call.origin.clone(), truncate_description(function(&input.schema, &call)));
-        functions = with_origins(input, calls).into_iter().map(describe_call).collect();
+        for call in with_origins(input, calls) {
+            functions.insert(call.origin.clone(), truncate_description(function(&input.schema, &call)));
+            narrower_functions.extend(call.narrower_origin.map(|narrower| (call.origin, narrower)));
+        }
     }
-    Some(StateSemantics { ids, what: description(plan), functions })
+    Some(StateSemantics { ids, what: description(plan), functions, narrower_functions })
 }
 
 /// Identifies the state of an operator of `plan` across equivalent spellings, and across `CAST` and `TRY_CAST`.
@@ -351,7 +353,33 @@ pub(super) fn description(plan: &Plan) -> String {
 /// Copies the aggregate calls over `input`, and sets the `origin` of each to the hash of its lineage.
 pub(super) fn with_origins(input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
     let Relation { columns, .. } = relation(input);
-    calls.iter().map(|call| AggregateCall { origin: function_id(&columns, call), ..call.clone() }).collect()
+    let with_origin = |call: &AggregateCall| AggregateCall {
+        origin: function_id(&columns, call),
+        narrower_origin: narrower_origin(input, &columns, call),
+        ..call.clone()
+    };
+    calls.iter().map(with_origin).collect()
+}
+
+/// The origin that a sum of a widened integer would have without its cast.
+fn narrower_origin(input: &Plan, columns: &[String], call: &AggregateCall) -> Option<String> {
+    let Node::Calc { input: source, projection, .. } = &input.node else { return None };
+    let is_wide_sum = call.sums_integers() && !call.distinct && call.data_type.kind == TypeKind::BigInt;
+    let argument = *call.args.first().filter(|_| is_wide_sum)?;
+    let ScalarExpr::Cast { input: operand, .. } = &projection[argument] else { return None };
+    let narrow_type = operand.data_type();
+    if !matches!(narrow_type.kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int) {
+        return None;
+    }
+
+    let mut columns = columns.to_vec();
+    columns[argument] = expression_id(operand, &source.property(relation).columns);
+    let narrow = AggregateCall {
+        arg_types: vec![narrow_type.clone()],
+        data_type: narrow_type.clone(),
+        ..call.clone()
+    };
+    Some(function_id(&columns, &narrow))
 }
 
 fn function_id(columns: &[String], call: &AggregateCall) -> String {

@@ -28,6 +28,7 @@ fn call(function: AggregateFunction, args: &[usize]) -> AggregateCall {
         filter: None,
         name: function.sql_name().to_owned(),
         origin: String::new(),
+        narrower_origin: None,
         on_failure: OnFailure::DropRow,
         is_strict: false,
         of_user: None,

@@ -42,6 +42,7 @@ pub(crate) fn call(
         data_type,
         name: function.sql_name().to_lowercase(),
         origin: String::new(),
+        narrower_origin: None,
         on_failure: OnFailure::DropRow,
         is_strict: false,
         of_user: None,

@@ -13,7 +13,6 @@ use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{OnError, cast_array};
-use crate::expr::types::is_numeric;
 use crate::expr::{EvalContext, EvalError};
 
 pub(super) fn cast(
@@ -78,11 +77,7 @@ fn cast_children(
     let mut succeeded = None;
     for (child, (from, to)) in children.iter().zip(types) {
         let result = cast_array(child, from, to, on_error, ctx)?;
-        // A number that overflows a DECIMAL is NULL with CAST too, so it is not a failure.
-        if on_error == OnError::Null
-            && !is_numeric(&from.kind)
-            && result.logical_null_count() > child.logical_null_count()
-        {
+        if on_error == OnError::Null && result.logical_null_count() > child.logical_null_count() {
             let mask: NullBuffer = (0..child.len()).map(|i| result.is_valid(i) || child.is_null(i)).collect();
             succeeded = NullBuffer::union(succeeded.as_ref(), Some(&mask));
         }

@@ -8,7 +8,10 @@ use std::cmp::Ordering;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, Float64Array, Int32Array, StringArray, make_comparator};
+use arrow::array::{
+    Array, ArrayRef, ArrowPrimitiveType, Float64Array, Int32Array, PrimitiveArray, StringArray,
+    make_comparator,
+};
 use arrow::compute::{SortOptions, interleave};
 use arrow::datatypes::{
     DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type,
@@ -27,6 +30,7 @@ use crate::expr::columns::primitives;
 use crate::expr::decimal::{fits, rescale, rescale_narrow};
 use crate::expr::eval::Args;
 use crate::expr::infer::coerce;
+use crate::expr::overflow::overflow_error;
 use crate::expr::types::{common_type, exact_digits, is_numeric};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, call, literal_int};
 
@@ -269,15 +273,36 @@ fn not_a_number_error(args: &Args<'_>) -> EvalError {
     EvalError::new(format!("{} is not a number", args.types[0].kind))
 }
 
+/// Computes a decimal from the first argument. `compute` gets the row and its unscaled value, and returns `None` for
+/// an overflow.
 fn decimal_column(
     args: &Args<'_>,
-    values: impl Iterator<Item = Option<i128>>,
+    compute: impl Fn(usize, i128) -> Option<i128>,
 ) -> Result<ArrayRef, EvalError> {
     let TypeKind::Decimal { precision, scale } = args.data_type.kind else {
         return Err(not_a_number_error(args));
     };
-    let values = primitives::<Decimal128Type>(values.map(|v| v.filter(|v| fits(*v, precision))));
+    let values =
+        checked_column::<Decimal128Type>(args, |row, x| compute(row, x).filter(|v| fits(*v, precision)))?;
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
+}
+
+/// Like [`decimal_column`], for any type. The result is NULL where an argument is.
+fn checked_column<T: ArrowPrimitiveType>(
+    args: &Args<'_>,
+    compute: impl Fn(usize, T::Native) -> Option<T::Native>,
+) -> Result<PrimitiveArray<T>, EvalError> {
+    let x = args.prim::<T>(0);
+    let digits = (args.len() > 1).then(|| args.prim::<Int32Type>(1));
+    let mut has_overflow = false;
+    let eval_row = |row| {
+        let x = x.get(row).filter(|_| digits.as_ref().is_none_or(|digits| digits.get(row).is_some()))?;
+        let result = compute(row, x);
+        has_overflow |= result.is_none();
+        result
+    };
+    let values = primitives::<T>((0..args.rows).map(eval_row));
+    if has_overflow { Err(overflow_error("the result", &args.data_type.kind)) } else { Ok(values) }
 }
 
 fn scale_of(data_type: &DataType) -> u32 {
@@ -286,23 +311,14 @@ fn scale_of(data_type: &DataType) -> u32 {
 
 fn abs(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(match args.values[0].array().data_type() {
-        ArrowType::Int8 => Arc::new(args.prim::<Int8Type>(0).array.unary::<_, Int8Type>(i8::wrapping_abs)),
-        ArrowType::Int16 => {
-            Arc::new(args.prim::<Int16Type>(0).array.unary::<_, Int16Type>(i16::wrapping_abs))
-        }
-        ArrowType::Int32 => {
-            Arc::new(args.prim::<Int32Type>(0).array.unary::<_, Int32Type>(i32::wrapping_abs))
-        }
-        ArrowType::Int64 => {
-            Arc::new(args.prim::<Int64Type>(0).array.unary::<_, Int64Type>(i64::wrapping_abs))
-        }
+        ArrowType::Int8 => Arc::new(checked_column::<Int8Type>(args, |_, x| x.checked_abs())?),
+        ArrowType::Int16 => Arc::new(checked_column::<Int16Type>(args, |_, x| x.checked_abs())?),
+        ArrowType::Int32 => Arc::new(checked_column::<Int32Type>(args, |_, x| x.checked_abs())?),
+        ArrowType::Int64 => Arc::new(checked_column::<Int64Type>(args, |_, x| x.checked_abs())?),
         ArrowType::Float32 => Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(f32::abs)),
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f64::abs)),
         ArrowType::Decimal128(..) => {
-            return decimal_column(
-                args,
-                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)),
-            );
+            return decimal_column(args, |_, v| Some(v.abs()));
         }
         _ => return Err(not_a_number_error(args)),
     })
@@ -330,10 +346,7 @@ fn sign(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(signum)),
         ArrowType::Decimal128(..) => {
             let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(1);
-            return decimal_column(
-                args,
-                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| v.signum() * unit)),
-            );
+            return decimal_column(args, |_, v| Some(v.signum() * unit));
         }
         _ => return Err(not_a_number_error(args)),
     })
@@ -352,10 +365,7 @@ fn floor_or_ceil(
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(float)),
         ArrowType::Decimal128(..) => {
             let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(i128::MAX);
-            return decimal_column(
-                args,
-                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| exact(v, unit))),
-            );
+            return decimal_column(args, |_, v| Some(exact(v, unit)));
         }
         _ => Arc::clone(args.values[0].array()),
     })
@@ -403,19 +413,11 @@ fn round_float(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool
 fn round_or_truncate(args: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalError> {
     let digits = args.prim::<Int32Type>(1);
     macro_rules! integers {
-        ($type:ty, $native:ty) => {{
-            let x = args.prim::<$type>(0);
-            let eval_row = |i| {
-                let (x, digits) = (x.get(i)?, digits.get(i)?);
-                let is_unchanged = digits >= 0;
-                Some(if is_unchanged {
-                    x
-                } else {
-                    round_unscaled(i128::from(x), 0, digits, half_up)? as $native
-                })
-            };
-            Arc::new((0..args.rows).map(eval_row).collect::<arrow::array::PrimitiveArray<$type>>())
-        }};
+        ($type:ty, $native:ty) => {
+            Arc::new(checked_column::<$type>(args, |row, x| {
+                <$native>::try_from(round_unscaled(x.into(), 0, digits.get(row)?, half_up)?).ok()
+            })?)
+        };
     }
     Ok(match args.values[0].array().data_type() {
         ArrowType::Int8 => integers!(Int8Type, i8),
@@ -451,10 +453,11 @@ fn round_or_truncate(args: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalErr
                 {
                     return Ok(Arc::new(rounded));
                 }
-                return decimal_column(args, (0..args.rows).map(|i| rescale(x.get(i)?, from, to)));
+                return decimal_column(args, |_, x| rescale(x, from, to));
             }
-            let eval_row = |i| rescale(round_unscaled(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);
-            return decimal_column(args, (0..args.rows).map(eval_row));
+            return decimal_column(args, |i, x| {
+                rescale(round_unscaled(x, from, digits.get(i)?, half_up)?, from, to)
+            });
         }
         _ => return Err(not_a_number_error(args)),
     })

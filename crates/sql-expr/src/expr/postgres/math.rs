@@ -8,14 +8,14 @@ use arrow::array::ArrayRef;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
-use super::integers::integer_operator;
 use super::kernel::{Numeric, Result, fail, numeric_overflow_error, out_of_range};
 use super::table::{DOUBLE, FIRST_ARGUMENT_TYPE, INTEGER, Overload, ResultTypeRule, overload};
 use super::types::{MIN_SCALE, PgType, decimal, literal_integer, max_digits};
-use crate::expr::ScalarExpr;
 use crate::expr::decimal::{apply, divide, pow10};
 use crate::expr::eval::Args;
+use crate::expr::integers::{checked_operator, remainder};
 use crate::expr::types::exact_digits;
+use crate::expr::{EvalError, ScalarExpr};
 
 /// The scale of a quotient, if its integer digits leave enough precision.
 const QUOTIENT_SCALE: u32 = 20;
@@ -45,9 +45,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload("-.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_sub)),
     overload("*.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_mul)),
     overload("/.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, i64::checked_div)),
-    overload("%.integer", "II", WIDEST_INTEGER, |a| {
-        integer_operator(a, |x, y| (y != 0).then(|| x.wrapping_rem(y)))
-    }),
+    overload("%.integer", "II", WIDEST_INTEGER, |a| integer_operator(a, remainder)),
     overload("+.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '+')),
     overload("-.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '-')),
     overload("*.numeric", "NN", PRODUCT_TYPE, |a| decimal_arithmetic(a, '*')),
@@ -179,6 +177,14 @@ pub(super) const TABLE: &[Overload] = &[
         strict!(|a, x: f64, low: f64, high: f64, count: i64| width_bucket(x, low, high, count)?),
     ),
 ];
+
+fn integer_operator(args: &Args<'_>, operator: impl Fn(i64, i64) -> Option<i64>) -> Result<ArrayRef> {
+    checked_operator(args, operator, &|_, y| match y {
+        // Nothing overflows if the right operand is zero.
+        0 => EvalError(SqlState::DivisionByZero.error("division by zero")),
+        _ => out_of_range(PgType::of(&args.data_type.kind)),
+    })
+}
 
 const OUT_OF_DOMAIN: &str = "input is out of range";
 

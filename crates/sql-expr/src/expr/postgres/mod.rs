@@ -28,7 +28,6 @@ mod format_datetime;
 mod format_number;
 mod functions;
 mod input;
-mod integers;
 mod interval;
 mod json;
 mod math;

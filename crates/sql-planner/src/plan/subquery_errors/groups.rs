@@ -68,6 +68,7 @@ fn least_error(position: usize, name: String) -> AggregateCall {
         data_type: DataType::string(),
         name,
         origin: String::new(),
+        narrower_origin: None,
         on_failure: OnFailure::DropRow,
         is_strict: false,
         of_user: None,

@@ -30,7 +30,7 @@ pub(super) fn match_by_retraction<'a>(expressions: impl Iterator<Item = &'a Scal
 
 fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
     let columns: BTreeSet<usize> =
-        expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
+        expressions.filter(|expr| expr.can_fail_or_overflow()).flat_map(ScalarExpr::columns).collect();
     columns.into_iter().collect()
 }
 
@@ -89,11 +89,19 @@ impl Lowering<'_> {
         self.config.retraction_analysis().of(plan).inexact_columns()
     }
 
+    /// Whether the layout of the job provides for errors of `expr`.
+    pub(super) fn can_fail(&self, expr: &ScalarExpr) -> bool {
+        match self.config.features.includes(PlanChange::DeferredOverflows) {
+            true => expr.can_fail_or_overflow(),
+            false => expr.can_fail(),
+        }
+    }
+
     /// Whether a Calc needs UPDATE_BEFORE rows to cancel its deferred errors. This is the case if the failed
     /// rows have no key.
     pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
         let Node::Calc { input, projection, .. } = &plan.node else { return false };
-        projection.iter().any(ScalarExpr::can_fail)
+        projection.iter().any(|expr| self.can_fail(expr))
             && self.withholds_changes(plan)
             && update_key(input).is_none()
     }

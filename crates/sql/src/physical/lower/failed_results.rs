@@ -25,7 +25,13 @@ impl Lowering<'_> {
         }
 
         let screened = (first..).zip(calls).filter(|(_, call)| call.on_failure != OnFailure::Forward);
-        screened.filter_map(|(column, call)| Some((column, call.failure()?))).collect()
+        // An integer sum needs no screen if its error fails the job at once.
+        let is_tolerant = self.may_wait(plan) || self.config.may_have_skipped_rows();
+        let failure = |call: &AggregateCall| match call.sums_integers() {
+            true => is_tolerant.then_some(ResultFailure::IntegerOverflow),
+            false => call.failure(),
+        };
+        screened.filter_map(|(column, call)| Some((column, failure(call)?))).collect()
     }
 
     /// How long a failed result may wait for the next change of its row.
@@ -40,13 +46,17 @@ impl Lowering<'_> {
         }
     }
 
+    /// Whether a failed result can be corrected before its error is final.
+    fn may_wait(&self, plan: &Plan) -> bool {
+        // The correction of a row can arrive until its window closes.
+        let awaits_retractions = plan.inputs().into_iter().any(is_changelog) && !is_changelog(plan);
+        self.result_timeout(plan).is_some() || awaits_retractions
+    }
+
     /// The columns that have failed results in place of errors. There are none if an error fails the job at once,
     /// so that no checkpoint preserves its cause.
     fn tolerant_columns(&self, plan: &Plan) -> Vec<(usize, ResultFailure)> {
-        // The correction of a row can arrive until its window closes.
-        let awaits_retractions = plan.inputs().into_iter().any(is_changelog) && !is_changelog(plan);
-        let may_wait = self.result_timeout(plan).is_some() || awaits_retractions;
-
+        let may_wait = self.may_wait(plan);
         let mut columns = self.fallible_columns(plan);
         if !self.config.may_have_skipped_rows() {
             // The operator itself defers the error of SINGLE_VALUE, and retains a value meanwhile.

@@ -24,7 +24,7 @@ impl Lowering<'_> {
         with_ordinality: bool,
         need_before: bool,
     ) -> Result<Stream, SqlError> {
-        let need_before = need_before || (collection.can_fail() && self.withholds_changes(plan));
+        let need_before = need_before || (self.can_fail(collection) && self.withholds_changes(plan));
         let stream = self.build(input, need_before)?;
         let spec = UnnestSpec {
             input: fields(&input.schema),

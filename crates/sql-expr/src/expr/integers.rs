@@ -1,4 +1,4 @@
-//! PostgreSQL's integer operators, computed on whole buffers.
+//! Checked operators on integers and intervals, computed on whole buffers.
 //!
 //! Invariant: the arbitrary value behind a NULL never causes an error.
 
@@ -7,12 +7,11 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, ArrowPrimitiveType, AsArray, PrimitiveArray};
 use arrow::buffer::{NullBuffer, ScalarBuffer};
 use arrow::datatypes::{DataType as ArrowType, Int8Type, Int16Type, Int32Type, Int64Type};
-use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_types::schema::TypeKind;
 
-use super::kernel::{Result, fail, out_of_range};
-use super::types::PgType;
-use crate::expr::eval::Args;
+use super::EvalError;
+use super::eval::Args;
+
+type Result<T> = std::result::Result<T, EvalError>;
 
 /// An argument, widened to 64 bits.
 struct Operand {
@@ -32,7 +31,7 @@ impl Operand {
             ArrowType::Int16 => widened::<Int16Type>(array),
             ArrowType::Int32 => widened::<Int32Type>(array),
             ArrowType::Int64 => array.as_primitive::<Int64Type>().values().clone(),
-            other => return fail(format!("expected an integer, found {other}")),
+            other => return Err(EvalError::new(format!("expected an integer, found {other}"))),
         };
         let nulls = match array.len() {
             1 if array.is_null(0) => Some(NullBuffer::new_null(rows)),
@@ -47,24 +46,33 @@ impl Operand {
     }
 }
 
-/// Applies an operator that returns `None` for an overflow or a division by zero.
-pub(super) fn integer_operator(
+/// Applies an operator that returns `None` for an overflow or a division by zero. `error` describes the operands of
+/// the first row without a result.
+pub(super) fn checked_operator(
     args: &Args<'_>,
     operator: impl Fn(i64, i64) -> Option<i64>,
+    error: &dyn Fn(i64, i64) -> EvalError,
 ) -> Result<ArrayRef> {
-    match args.data_type.kind {
-        TypeKind::SmallInt => evaluate::<Int16Type>(args, operator),
-        TypeKind::Int => evaluate::<Int32Type>(args, operator),
-        _ => evaluate::<Int64Type>(args, operator),
+    match args.data_type.to_arrow() {
+        ArrowType::Int8 => evaluate::<Int8Type>(args, operator, error),
+        ArrowType::Int16 => evaluate::<Int16Type>(args, operator, error),
+        ArrowType::Int32 => evaluate::<Int32Type>(args, operator, error),
+        _ => evaluate::<Int64Type>(args, operator, error),
     }
+}
+
+/// The remainder of a division. Unlike [`i64::checked_rem`], it has a result if the quotient overflows.
+pub(super) fn remainder(x: i64, y: i64) -> Option<i64> {
+    (y != 0).then(|| x.wrapping_rem(y))
 }
 
 fn evaluate<T: ArrowPrimitiveType<Native: TryFrom<i64>>>(
     args: &Args<'_>,
     operator: impl Fn(i64, i64) -> Option<i64>,
+    error: &dyn Fn(i64, i64) -> EvalError,
 ) -> Result<ArrayRef> {
     debug_assert_eq!(args.data_type.to_arrow(), T::DATA_TYPE);
-    let [left, right] = args.values else { return fail("an argument is missing") };
+    let [left, right] = args.values else { return Err(EvalError::new("an argument is missing")) };
     let left = Operand::read(left.array(), args.rows)?;
     let right = Operand::read(right.array(), args.rows)?;
     let nulls = NullBuffer::union(left.nulls.as_ref(), right.nulls.as_ref());
@@ -87,13 +95,8 @@ fn evaluate<T: ArrowPrimitiveType<Native: TryFrom<i64>>>(
     if has_failure {
         let mut valid_rows =
             (0..args.rows).filter(|row| nulls.as_ref().is_none_or(|nulls| nulls.is_valid(*row)));
-        match valid_rows.find(|row| checked(left.get(*row), right.get(*row)).is_none()) {
-            // Nothing overflows if the right operand is zero.
-            Some(row) if right.get(row) == 0 => {
-                return fail(SqlState::DivisionByZero.error("division by zero"));
-            }
-            Some(_) => return Err(out_of_range(PgType::of(&args.data_type.kind))),
-            None => {}
+        if let Some(row) = valid_rows.find(|row| checked(left.get(*row), right.get(*row)).is_none()) {
+            return Err(error(left.get(row), right.get(row)));
         }
     }
     Ok(Arc::new(PrimitiveArray::<T>::new(values.into(), nulls)))
