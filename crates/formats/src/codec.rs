@@ -50,12 +50,6 @@ impl DocumentError {
 pub enum ParseWarning {
     /// A header line was read as a row.
     Header,
-    /// A number has more digits than its DECIMAL, and became NULL.
-    Overflow,
-    /// A text that is neither `true` nor `false` became FALSE.
-    Boolean,
-    /// A day beyond the end of its month rolled over into the next month.
-    Day,
     /// Malformed input became NULL or was skipped, as configured.
     Ignored,
     /// Text after a record on the same line was skipped.

@@ -430,14 +430,26 @@ impl Column {
             Self::Float(c) => number::parse_f32(text).map(|v| c.values.push(v)).is_some(),
             Self::Double(c) => number::parse_f64(text).map(|v| c.values.push(v)).is_some(),
             Self::Decimal { values, precision, scale } => {
-                match number::parse_decimal(text, *precision, *scale) {
-                    Some(Decimal::Value(value)) => values.values.push(value),
-                    Some(Decimal::Overflow) => values.push_null(),
-                    None => return false,
-                }
+                let Some(Decimal::Value(value)) = number::parse_decimal(text, *precision, *scale) else {
+                    return false;
+                };
+                values.values.push(value);
                 true
             }
             _ => number::parse_i64(text).is_some_and(|value| self.push_integer(value)),
+        }
+    }
+
+    /// Parses and appends a boolean in one of the usual spellings. Returns false for any other text.
+    pub fn push_boolean(&mut self, text: &[u8]) -> bool {
+        let is_any = |words: [&str; 6]| words.iter().any(|word| text.eq_ignore_ascii_case(word.as_bytes()));
+        let is_true = is_any(["true", "t", "1", "yes", "y", "on"]);
+        match self {
+            Self::Boolean(c) if is_true || is_any(["false", "f", "0", "no", "n", "off"]) => {
+                c.values.push(is_true);
+                true
+            }
+            _ => false,
         }
     }
 

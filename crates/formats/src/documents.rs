@@ -245,7 +245,7 @@ impl DocumentDecoder {
             }
             Values::Records(decoder) => {
                 let batch = decoder.finish()?;
-                self.watch.observe(&batch);
+                self.watch.observe(&batch)?;
                 Ok(batch.columns().to_vec())
             }
         }

@@ -125,7 +125,7 @@ impl RowEncoder {
             }
             TextForm::Parquet => {
                 let columns: Vec<Field> = columns.iter().map(stringified_column).collect();
-                RowEncoderKind::File(Box::new(ParquetEncoder::new(ParquetOptions::for_all(), &columns)))
+                RowEncoderKind::File(Box::new(ParquetEncoder::new(ParquetOptions::default(), &columns)))
             }
             TextForm::Arrow => RowEncoderKind::Arrow(Box::new(IpcEncoder::new(IpcForm::Stream, columns))),
             TextForm::ArrowChanges => {

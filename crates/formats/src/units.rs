@@ -50,9 +50,8 @@ pub(crate) fn push_integer(
 /// Appends a decimal from its `scale` and its unscaled value in big-endian two's complement.
 pub(crate) fn push_decimal(column: &mut Column, bytes: &[u8], scale: i64) -> Result<(), String> {
     let unscaled = unscaled_value(bytes)?;
-    // Push the value as text: the parser rescales it to the column's scale, or yields NULL on overflow.
-    let is_valid = column.push_number(format!("{unscaled}E{}", -scale).as_bytes());
-    if is_valid && !matches!(column, Column::Decimal { values, .. } if values.ends_with_null()) {
+    // Push the value as text: the parser rescales it to the column's scale.
+    if column.push_number(format!("{unscaled}E{}", -scale).as_bytes()) {
         Ok(())
     } else {
         Err(format!("{unscaled}E{} is out of the column's range", -scale))

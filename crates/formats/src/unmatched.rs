@@ -2,7 +2,8 @@
 //!
 //! A column is matched once any reader of the source has seen its field or a value. An optional field may
 //! appear late, so the warning waits for the end of the input or for [`GRACE_PERIOD`], unless the input has a
-//! field with nearly the same name. Matched columns cost nothing.
+//! field with nearly the same name. A field whose name differs only in case is an error. Matched columns cost
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use serde_json::Value;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::{nearest, one_line};
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -104,13 +106,32 @@ impl State {
         }
     }
 
+    /// Fails if the input has a field that differs from an unmatched column only in case, and is no column itself.
+    fn check_case(&self, path: &[String]) -> OperatorResult<()> {
+        let Some((name, parent)) = path.split_last() else { return Ok(()) };
+        match self.unread_fields(parent).find(|field| field.to_lowercase() == name.to_lowercase()) {
+            Some(field) => Err(OperatorError::fatal(format!(
+                "table `{}`: column `{}` would be NULL, because names must match exactly, and the input has `{}`. \
+                 Rename the column; if they are different fields, declare both",
+                self.table,
+                path.join("."),
+                one_line(field)
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// The fields below `parent` that the input has, and the table does not declare.
+    fn unread_fields<'a>(&'a self, parent: &[String]) -> impl Iterator<Item = &'a str> {
+        let columns = self.declared.get(parent);
+        let fields = self.seen.get(parent).into_iter().flat_map(|fields| fields.0.keys().map(String::as_str));
+        fields.filter(move |field| columns.is_some_and(|columns| !columns.0.contains_key(*field)))
+    }
+
     fn warning(&self, path: &[String], is_final: bool) -> Option<String> {
         let (name, parent) = path.split_last()?;
         let fields = self.seen.get(parent).filter(|fields| !fields.0.is_empty() && self.rows > 0)?;
-        let columns = self.declared.get(parent)?;
-        let unread = fields.0.keys().map(String::as_str).filter(|field| !columns.0.contains_key(*field));
-
-        let advice = match nearest(name, unread, name.chars().count() / 4) {
+        let advice = match nearest(name, self.unread_fields(parent), name.chars().count() / 4) {
             Some(similar) => format!("names must match exactly: did you mean `{similar}`?"),
             None if is_final => {
                 let names: Vec<&str> = fields.0.keys().take(MAX_LISTED_NAMES).map(String::as_str).collect();
@@ -182,9 +203,12 @@ impl ColumnWatch {
     }
 
     /// Marks the columns that have a value in this batch as matched, and logs the warnings that are due.
-    pub fn observe(&mut self, batch: &RecordBatch) {
+    ///
+    /// # Errors
+    /// When a column has matched no field because of the case of its name.
+    pub fn observe(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         if self.is_done || batch.num_rows() == 0 {
-            return;
+            return Ok(());
         }
 
         let mut state = self.shared.lock();
@@ -193,12 +217,15 @@ impl ColumnWatch {
             batch.column_by_name(&path[0]).is_some_and(|array| is_all_null(array, &path[1..]))
         });
 
+        state.pending.iter().try_for_each(|path| state.check_case(path))?;
+
         let is_final = state.first_row_at.get_or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD;
         state.report(is_final);
         self.is_done = is_final || state.pending.is_empty();
         if is_final {
             state.pending.clear();
         }
+        Ok(())
     }
 }
 

@@ -13,6 +13,13 @@ pub fn days_from_civil(year: i64, month: u32, day: u32) -> i64 {
     era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
 }
 
+/// Like [`days_from_civil`], but `None` for a date that does not exist.
+#[inline]
+pub fn checked_days(year: i64, month: i64, day: i64) -> Option<i64> {
+    let exists = (1..=12).contains(&month) && (1..=days_in_month(year, month as u32).into()).contains(&day);
+    exists.then(|| days_from_civil(year, month as u32, day as u32))
+}
+
 /// Year, month and day of a number of days since 1970-01-01.
 #[inline]
 pub fn civil_from_days(days: i64) -> (i64, u32, u32) {

@@ -295,63 +295,19 @@ impl Pattern {
         }
     }
 
-    /// Parses a whole text as `DateTimeFormatter` does, and returns the local time in milliseconds. A day
-    /// beyond the end of the month is clamped, and missing fields default to 1970-01-01 00:00:00.
-    pub fn read(&self, text: &str) -> Option<i64> {
-        self.read_with_nanos(text).map(|(millis, _)| millis)
-    }
-
-    /// Like [`Self::read`], and also returns the nanoseconds below the millisecond.
-    pub fn read_with_nanos(&self, text: &str) -> Option<(i64, i64)> {
+    /// Parses a whole text as `DateTimeFormatter` does. Missing fields default to 1970-01-01 00:00:00.
+    pub fn read(&self, text: &str) -> Option<ParsedTime> {
         let mut parsed = ParsedDateFields::default();
         let rest = self.read_items(&self.items, text, &mut parsed)?;
-        if !rest.is_empty() {
-            return None;
-        }
-
-        let day = parsed.day.unwrap_or(1);
-        let month = parsed.month.unwrap_or(1);
-        let year = parsed.year.unwrap_or(1970);
-        let days = match parsed.day_of_year {
-            Some(day) if (1..=366).contains(&day) => days_from_civil(year, 1, 1) + day - 1,
-            Some(_) => return None,
-            None => {
-                if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-                    return None;
-                }
-                let day = day.min(i64::from(days_in_month(year, month as u32)));
-                days_from_civil(year, month as u32, day as u32)
-            }
-        };
-
-        let hour = parsed.hour()?;
-        if !(0..24).contains(&hour) || !(0..60).contains(&parsed.minute) || !(0..60).contains(&parsed.second)
-        {
-            return None;
-        }
-        Some((days.checked_mul(DAY_MS)?.checked_add(parsed.millis_of_day(hour))?, parsed.nanos % 1_000_000))
+        parsed.resolve().filter(|_| rest.is_empty())
     }
 
-    /// Parses a prefix of a text as a lenient `SimpleDateFormat` does, and returns the instant in
-    /// milliseconds. February 30 rolls over into March.
+    /// Parses a prefix of a text as `SimpleDateFormat` does, and returns the instant in milliseconds.
     pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
         let mut parsed = ParsedDateFields::default();
         self.read_items(&self.items, text, &mut parsed)?;
-
-        let month = parsed.month.unwrap_or(1) - 1;
-        let year = parsed.year.unwrap_or(1970) + month.div_euclid(12);
-        let month_start = days_from_civil(year, month.rem_euclid(12) as u32 + 1, 1);
-        let days = match parsed.day_of_year {
-            Some(day) => days_from_civil(year, 1, 1) + day - 1,
-            None => month_start + parsed.day.unwrap_or(1) - 1,
-        };
-
-        let hour = parsed.hour()?;
-        let local = days.checked_mul(DAY_MS)?.checked_add(parsed.millis_of_day(hour))?;
-        Some(match parsed.offset_seconds {
-            Some(offset) => local.saturating_sub(offset * 1000),
-            None => zone.last_instant(local),
-        })
+        let time = parsed.resolve()?;
+        Some(time.instant_ms().unwrap_or_else(|| zone.last_instant(time.local_ms)))
     }
 
     fn read_items<'t>(
@@ -470,11 +426,12 @@ impl Pattern {
             'd' => parsed.day = Some(value),
             'D' => parsed.day_of_year = Some(value),
             'H' => parsed.hour = Some(value),
-            'k' => parsed.hour = Some(value % 24),
-            'h' | 'K' => parsed.half_day_hour = Some(value % 12),
+            'k' => parsed.hour = Some(if value == 24 { 0 } else { value }),
+            'h' | 'K' => parsed.half_day_hour = Some(if value == 12 { 0 } else { value }),
             'm' => parsed.minute = value,
             's' => parsed.second = value,
-            'S' if self.style == Style::Simple => parsed.nanos = value * 1_000_000,
+            // `SimpleDateFormat` counts milliseconds, but more than three digits can only be a fraction.
+            'S' if self.style == Style::Simple && width <= 3 => parsed.nanos = value * 1_000_000,
             'S' => parsed.nanos = value * 10i64.pow(9 - width as u32),
             'n' => parsed.nanos = value,
             _ => {}
@@ -487,6 +444,24 @@ impl Pattern {
 fn resolve_two_digit_year(two_digits: i64) -> i64 {
     let first = i64::from(chrono::Utc::now().year()) - 80;
     first + (two_digits - first).rem_euclid(100)
+}
+
+/// A date and time that exists in the calendar.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ParsedTime {
+    /// The milliseconds since 1970, without regard to the offset.
+    pub local_ms: i64,
+    /// The nanoseconds below the millisecond.
+    pub nanos: i64,
+    /// The offset from UTC, if the text has one.
+    pub offset_seconds: Option<i64>,
+}
+
+impl ParsedTime {
+    /// The instant in milliseconds, if the text has an offset.
+    pub fn instant_ms(self) -> Option<i64> {
+        Some(self.local_ms.saturating_sub(self.offset_seconds? * 1000))
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -505,16 +480,29 @@ struct ParsedDateFields {
 }
 
 impl ParsedDateFields {
-    fn hour(&self) -> Option<i64> {
-        match (self.hour, self.half_day_hour) {
-            (Some(hour), _) => Some(hour),
-            (None, Some(hour)) => Some(hour + if self.pm == Some(true) { 12 } else { 0 }),
-            (None, None) => Some(0),
-        }
-    }
+    /// Returns `None` if a field is out of range.
+    fn resolve(&self) -> Option<ParsedTime> {
+        let year = self.year.unwrap_or(1970);
+        let days = match self.day_of_year {
+            Some(day) => {
+                Some(days_from_civil(year, 1, 1) + day - 1).filter(|days| civil_from_days(*days).0 == year)?
+            }
+            None => checked_days(year, self.month.unwrap_or(1), self.day.unwrap_or(1))?,
+        };
 
-    fn millis_of_day(&self, hour: i64) -> i64 {
-        ((hour * 60 + self.minute) * 60 + self.second) * 1000 + self.nanos / 1_000_000
+        let afternoon = if self.pm == Some(true) { 12 } else { 0 };
+        let hour = self.hour.or(self.half_day_hour.map(|hour| hour + afternoon)).unwrap_or(0);
+        let limits = [(hour, 24), (self.minute, 60), (self.second, 60), (self.nanos, 1_000_000_000)];
+        if !limits.iter().all(|(value, limit)| (0..*limit).contains(value)) {
+            return None;
+        }
+
+        let millis_of_day = ((hour * 60 + self.minute) * 60 + self.second) * 1000 + self.nanos / 1_000_000;
+        Some(ParsedTime {
+            local_ms: days.checked_mul(DAY_MS)?.checked_add(millis_of_day)?,
+            nanos: self.nanos % 1_000_000,
+            offset_seconds: self.offset_seconds,
+        })
     }
 }
 

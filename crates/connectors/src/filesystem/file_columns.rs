@@ -142,10 +142,7 @@ impl FileColumns {
                 texts.push(bytes);
                 true
             }
-            Column::Boolean(values) => {
-                values.values.push(text.eq_ignore_ascii_case("true"));
-                text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
-            }
+            Column::Boolean(_) => column.push_boolean(bytes),
             Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
                 // Add the seconds if they are missing: like Java, the sink omits them for a whole minute.
                 let seconds = if text.matches(':').count() == 1 { ":00" } else { "" };

@@ -587,7 +587,7 @@ impl SourceReader<RecordBatch> for FileReader {
         };
         match next {
             RecordPoll::Batch(batch) => {
-                self.watch.observe(&batch);
+                self.watch.observe(&batch)?;
                 if self.bad_rows.has_dead_letters()
                     && let Some((start, end)) = rows_before.zip(split.rows.rows_read())
                 {

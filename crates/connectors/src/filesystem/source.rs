@@ -186,7 +186,7 @@ impl FileSource {
             FileFormat::Records(_) => return None,
             FileFormat::Parquet(options) => options.clone(),
             // No Parquet option applies to these formats.
-            FileFormat::Arrow | FileFormat::Avro => ParquetOptions::for_all(),
+            FileFormat::Arrow | FileFormat::Avro => ParquetOptions::default(),
         };
         Some(ParquetScanConfig {
             columns: self.projection.iter().map(|column| self.columns[*column].clone()).collect(),

@@ -198,26 +198,6 @@ fn each_kind_of_parse_warning_is_recorded_once() {
 
     let plain = CsvOptions::default;
     assert_eq!(parse_warnings(plain(), &[0, 1], "true,1\nFALSE,2\n"), []);
-    assert_eq!(
-        parse_warnings(plain(), &[0, 1], "true,1\nyes,123\nno,456\n"),
-        [
-            (
-                ParseWarning::Boolean,
-                7,
-                "column `a`: 'yes' is not a valid BOOLEAN and becomes FALSE, as in Flink".into()
-            ),
-            (
-                ParseWarning::Overflow,
-                7,
-                "column `b`: '123' is not a valid DECIMAL(3, 1) and becomes NULL, as in Flink".into()
-            ),
-        ]
-    );
-
-    let dates = columns(&[TypeKind::Date]);
-    let mut decoder = CsvDecoder::new(plain(), &dates, &[0]);
-    decoder.decode(b"2024-02-29\n2024-01-31\n2023-02-29\n", true, usize::MAX, 99).unwrap();
-    assert!(matches!(&decoder.take_doubts()[..], [(ParseWarning::Day, about)] if about.offset == 22));
 
     let header = parse_warnings(plain(), &[], "is it,how much\ntrue,1\n");
     assert!(

@@ -1,13 +1,11 @@
 //! Parses a CSV field and appends the value to its column.
 
 use streamkeeper_text::base64;
-use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::text::notation::{Notation, is_dash, number};
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::{TimestampFormat, parse_lenient_date};
 
 use super::CsvOptions;
-use crate::codec::ParseWarning;
 use crate::column::Column;
 use crate::value_types::{drops_nanoseconds, is_lossless};
 
@@ -56,29 +54,6 @@ fn is_non_finite(value: &[u8]) -> bool {
     matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
 }
 
-/// The warning for a value that Flink accepts although it is invalid for the column's type.
-pub(super) fn invalid_value_warning(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'static str)> {
-    match column {
-        Column::Decimal { values, .. } if values.ends_with_null() => Some((ParseWarning::Overflow, "NULL")),
-        Column::Boolean(_) => {
-            let value = trim(value);
-            let is_boolean = value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false");
-            (!is_boolean).then_some((ParseWarning::Boolean, "FALSE"))
-        }
-        // Detect a day that rolled over into the next month. Other notations need no check: they require a
-        // date order, which accepts only valid calendar dates.
-        Column::Date(days)
-            if value.len() <= 10
-                && value.contains(&b'-')
-                && [b"29", b"30", b"31"].iter().any(|day| value.ends_with(*day)) =>
-        {
-            let (_, _, day) = civil_from_days(i64::from(*days.values.last()?));
-            (day < 29).then_some((ParseWarning::Day, "a day of the next month"))
-        }
-        _ => None,
-    }
-}
-
 /// Appends a field's value. Returns false if it does not match the column's type.
 pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions) -> bool {
     match column {
@@ -93,10 +68,7 @@ pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions
             }
             ok
         }
-        Column::Boolean(c) => {
-            c.values.push(trim(value).eq_ignore_ascii_case(b"true"));
-            true
-        }
+        Column::Boolean(_) => column.push_boolean(trim(value)),
         Column::Date(c) => parse_lenient_date(value).map(|days| c.values.push(days as i32)).is_some(),
         Column::Time(_) => column.push_time(value, TimestampFormat::Sql),
         Column::Timestamp { .. } => column.push_time(trim(value), TimestampFormat::Sql),
@@ -156,7 +128,7 @@ pub(crate) fn type_name(column: &Column) -> &'static str {
         Column::BigInt(_) => "a BIGINT",
         Column::Float(_) => "a FLOAT",
         Column::Double(_) => "a DOUBLE",
-        Column::Decimal { .. } => "a DECIMAL",
+        Column::Decimal { .. } => "a DECIMAL of the declared precision",
         Column::Date(_) => "a DATE (yyyy-MM-dd)",
         Column::Time(_) => "a TIME (HH:mm:ss)",
         Column::Timestamp { zoned: false, per_second: 1_000_000_000, .. } => {

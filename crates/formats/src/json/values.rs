@@ -1,18 +1,18 @@
-//! Parses a JSON object or value into columns, with Flink's conversions. This is the general parser: it takes
+//! Parses a JSON object or value into columns. This is the general parser: it takes
 //! over wherever a [template](super::template) or the [prediction of fields](super::fast) stops.
 
 use std::collections::HashMap;
 
 use streamkeeper_text::base64;
 use streamkeeper_types::text::notation::DateOrder;
-use streamkeeper_types::text::number::{parse_f64, trim};
+use streamkeeper_types::text::number::{Decimal, parse_decimal, trim};
 use streamkeeper_types::text::time::TimestampFormat;
 
 use super::advice;
 use super::fast::{ObjectCursor, StopPosition};
 use super::layout::{Layout, SlotId};
 use super::parser::{Parser, Text};
-use crate::codec::{ParseWarning, shorten};
+use crate::codec::ParseWarning;
 use crate::column::Column;
 use crate::value_types::{drops_nanoseconds, is_lossless, nanoseconds_warning};
 
@@ -284,7 +284,6 @@ impl Parser<'_> {
         };
 
         let quoted = first == Some(b'"');
-        let mut warning = None;
         let is_time = matches!(column, Column::Date(_) | Column::Timestamp { .. });
         let truncates = self.options.exact && !self.options.cuts_times && drops_nanoseconds(column, text);
         let may_truncate = truncates || self.options.cuts_times || !self.options.exact;
@@ -295,14 +294,7 @@ impl Parser<'_> {
                 c.push(text);
                 true
             }
-            Column::Boolean(c) => {
-                let text = trim(text);
-                let value = text.eq_ignore_ascii_case(b"true");
-                warning = (!value && !text.eq_ignore_ascii_case(b"false"))
-                    .then_some((ParseWarning::Boolean, "FALSE"));
-                c.values.push(value);
-                true
-            }
+            Column::Boolean(_) => column.push_boolean(trim(text)),
             Column::Binary(c) => {
                 let ok = quoted && base64::decode(text, &mut c.values);
                 if ok {
@@ -321,22 +313,10 @@ impl Parser<'_> {
             Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
                 column.push_time(text, self.options.timestamps)
             }
-            // Like Java's parser, truncate a fractional number to an integer.
             Column::Int(_) | Column::BigInt(_) if is_number && text.iter().any(|b| b"eE.".contains(b)) => {
-                parse_f64(text)
-                    .filter(|value| value.abs() < 9.2e18)
-                    .is_some_and(|value| column.push_integer(value as i64))
+                whole_number(text).is_some_and(|value| column.push_integer(value))
             }
-            Column::Decimal { .. } => {
-                let ok = column.push_number(text);
-                if let Column::Decimal { values, .. } = column
-                    && ok
-                    && values.ends_with_null()
-                {
-                    warning = Some((ParseWarning::Overflow, "NULL"));
-                }
-                ok
-            }
+            Column::Decimal { .. } => column.push_number(text),
             _ => column.push_number(trim(text)),
         };
 
@@ -347,15 +327,17 @@ impl Parser<'_> {
         if truncates {
             self.warn(ParseWarning::Precision, || nanoseconds_warning(name, value));
         }
-        if let Some((warning, becomes)) = warning {
-            let options = self.options;
-            self.warn(warning, || {
-                let value = shorten(value);
-                let form = advice::expected_form(column, options);
-                format!("column `{name}`: {value} is not {form} and becomes {becomes}, as in Flink")
-            });
-        }
         Ok(())
+    }
+}
+
+/// The value of a number such as `19.0` or `1e3`, unless it has a fraction.
+fn whole_number(text: &[u8]) -> Option<i64> {
+    const SCALE: u8 = 19;
+    const UNIT: i128 = 10_i128.pow(SCALE as u32);
+    match parse_decimal(text, 38, SCALE.into())? {
+        Decimal::Value(value) if value % UNIT == 0 => i64::try_from(value / UNIT).ok(),
+        _ => None,
     }
 }
 

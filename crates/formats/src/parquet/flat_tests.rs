@@ -109,7 +109,7 @@ fn random_predicate(random: &mut Random, batch: &RecordBatch, depth: usize) -> P
 
 fn scan_config(path: &Path) -> Arc<ParquetScanConfig> {
     let (columns, _) = columns_of(ParquetFile::open(path).unwrap().schema()).unwrap();
-    Arc::new(ParquetScanConfig { columns, options: ParquetOptions::for_all(), filters: Vec::new() })
+    Arc::new(ParquetScanConfig { columns, options: ParquetOptions::default(), filters: Vec::new() })
 }
 
 #[test]

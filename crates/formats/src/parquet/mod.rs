@@ -56,11 +56,15 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     ),
     flag(
         "write.int64.timestamp",
-        "false",
+        "true",
         "writes timestamps as INT64, which every reader supports, instead of Hive's INT96",
     ),
-    choice("timestamp.time.unit", &["micros", "millis", "nanos"], "the unit of INT64 timestamps"),
-    flag("utc-timezone", "false", "INT96 timestamps are in UTC instead of the machine's time zone"),
+    choice(
+        "timestamp.time.unit",
+        &["micros", "millis", "nanos"],
+        "the unit of INT64 timestamps. If unset, a precision above 6 gets `nanos`",
+    ),
+    flag("utc-timezone", "true", "INT96 timestamps are in UTC instead of the machine's time zone"),
     text("block.size", "128 MB", "row group size"),
     text("page.size", "1 MB", "page size"),
     flag("enable.dictionary", "true", "enables dictionary encoding"),
@@ -92,20 +96,15 @@ impl Default for ParquetOptions {
             block_bytes: 128 << 20,
             page_bytes: 1 << 20,
             dictionary: true,
-            utc: false,
-            int64: None,
-            keeps_nanos: false,
+            utc: true,
+            int64: Some(TimeUnit::Microsecond),
+            keeps_nanos: true,
             reports_truncation: false,
         }
     }
 }
 
 impl ParquetOptions {
-    /// The most portable options: timestamps as INT64, in UTC.
-    pub fn for_all() -> Self {
-        Self { utc: true, int64: Some(TimeUnit::Microsecond), keeps_nanos: true, ..Self::default() }
-    }
-
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         let options = options.within("parquet.");
         let defaults = Self::default();
@@ -122,8 +121,9 @@ impl ParquetOptions {
             block_bytes: positive_size_option(&options, "block.size", defaults.block_bytes)?,
             page_bytes: positive_size_option(&options, "page.size", defaults.page_bytes)?,
             dictionary: options.bool("enable.dictionary", true)?,
-            utc: options.bool("utc-timezone", false)?,
-            int64: options.bool("write.int64.timestamp", false)?.then_some(unit),
+            utc: options.bool("utc-timezone", true)?,
+            int64: options.bool("write.int64.timestamp", true)?.then_some(unit),
+            keeps_nanos: options.get("timestamp.time.unit").is_none(),
             ..defaults
         };
         // Accept the remaining settings of Hadoop's writer, which affect only a file's layout. Encryption is

@@ -102,10 +102,11 @@ fn rows_round_trip_through_a_file() {
     let columns = columns_of_every_type();
     let (_directory, path) = temp_file();
     let batch = rows(&columns, ROWS);
-    let int64 = |unit| ParquetOptions { int64: Some(unit), ..ParquetOptions::default() };
+    let int64 = |unit| ParquetOptions { int64: Some(unit), keeps_nanos: false, ..ParquetOptions::default() };
     for options in [
         ParquetOptions::default(),
-        ParquetOptions { utc: true, dictionary: false, ..ParquetOptions::default() },
+        ParquetOptions { utc: false, int64: None, ..ParquetOptions::default() },
+        ParquetOptions { int64: None, dictionary: false, ..ParquetOptions::default() },
         int64(TimeUnit::Nanosecond),
         ParquetOptions { compression: Compression::ZSTD(Default::default()), ..ParquetOptions::default() },
         ParquetOptions { compression: Compression::LZ4_RAW, ..ParquetOptions::default() },

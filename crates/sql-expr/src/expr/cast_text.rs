@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::number::{write_f32, write_f64};
 use streamkeeper_types::zone::Zone;
 
-use super::temporal::{civil_from_days, days_in_month, timestamp_at};
+use super::temporal::{civil_from_days, timestamp_at};
 
 /// Formats a DOUBLE as Java's `Double.toString` does.
 pub(crate) fn double_text(value: f64) -> String {
@@ -197,8 +197,7 @@ pub(crate) fn parse_time(text: &str) -> Option<(u32, u32, u32, u32)> {
     Some((hour, minute, second, nanos))
 }
 
-/// Parses `yyyy-M-d[ H:m:s[.fraction]]`. A day past the end of the month is clamped, and 24:00:00 is the
-/// start of the next day.
+/// Parses `yyyy-M-d[ H:m:s[.fraction]]`. 24:00:00 is the start of the next day.
 pub(crate) fn parse_timestamp(text: &str) -> Option<NaiveDateTime> {
     parse_canonical_timestamp(text.as_bytes()).or_else(|| parse_lenient_timestamp(text))
 }
@@ -229,15 +228,11 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     let month = parts.next()??;
     let day = parts.next()??;
 
-    if parts.next().is_some()
-        || !(1..=12).contains(&month)
-        || !(1..=31).contains(&day)
-        || time.split(':').count() != 3
-    {
+    if parts.next().is_some() || time.split(':').count() != 3 {
         return None;
     }
 
-    let date = NaiveDate::from_ymd_opt(year, month, day.min(days_in_month(i64::from(year), month)))?;
+    let date = NaiveDate::from_ymd_opt(year, month, day)?;
     if let Some(rest) = time.strip_prefix("24:") {
         let midnight = parse_time(&format!("0:{rest}"))? == (0, 0, 0, 0);
         return if midnight { date.succ_opt()?.and_hms_opt(0, 0, 0) } else { None };

@@ -4,7 +4,7 @@
 //! is the following midnight.
 
 pub(crate) use streamkeeper_text::calendar::days_in_month;
-use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
+use streamkeeper_text::calendar::{checked_days, civil_from_days, days_from_civil};
 
 use super::digits::write_padded;
 
@@ -27,15 +27,10 @@ pub fn parse_date(text: &[u8]) -> Option<i64> {
     let year = parse_two_digits(text, 0)? * 100 + parse_two_digits(text, 2)?;
     let month = parse_two_digits(text, 5)?;
     let day = parse_two_digits(text, 8)?;
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    let last = days_in_month(year.into(), month);
-    Some(days_from_civil(i64::from(year), month, day.min(last)))
+    checked_days(year.into(), month.into(), day.into())
 }
 
-/// Parses `yyyy-M-d` into days since 1970, as `java.sql.Date.valueOf` does: February 30 rolls over into
-/// March.
+/// Parses `yyyy-M-d` into days since 1970.
 pub fn parse_lenient_date(text: &[u8]) -> Option<i64> {
     let mut parts = text.split(|b| *b == b'-');
     let mut part = |lengths: std::ops::RangeInclusive<usize>| {
@@ -45,8 +40,7 @@ pub fn parse_lenient_date(text: &[u8]) -> Option<i64> {
     let year = part(4..=4)?;
     let month = part(1..=2)?;
     let day = part(1..=2)?;
-    let valid = parts.next().is_none() && (1..=12).contains(&month) && (1..=31).contains(&day);
-    valid.then(|| days_from_civil(i64::from(year), month, day))
+    checked_days(year.into(), month.into(), day.into()).filter(|_| parts.next().is_none())
 }
 
 /// Parses `HH:mm` or `HH:mm:ss[.fraction]` into nanoseconds of the day, as Java's `LocalTime.parse` does.

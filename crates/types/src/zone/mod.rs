@@ -133,11 +133,16 @@ impl Zone {
     /// Parses a name as `java.util.TimeZone` does: legacy three-letter ids are accepted, and an unknown name
     /// means UTC.
     pub fn of_any(name: &str) -> Self {
+        Self::of_java_name(name).unwrap_or(Self::UTC)
+    }
+
+    /// Like [`Self::of_any`], but `None` for an unknown name.
+    pub fn of_java_name(name: &str) -> Option<Self> {
         if let Some(offset) = parse_offset(name, 24 * HOUR_MS - 1) {
-            return Self(Kind::Fixed(offset));
+            return Some(Self(Kind::Fixed(offset)));
         }
         let full_name = SHORT_IDS.iter().find(|(short, _)| *short == name).map_or(name, |(_, name)| name);
-        full_name.parse().unwrap_or(Self::UTC)
+        full_name.parse().ok()
     }
 }
 

@@ -5,6 +5,7 @@ use streamkeeper_formats::column::Column;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::text::number::{Decimal, parse_decimal};
 use streamkeeper_types::text::time::TimestampFormat;
 
 use super::Fit;
@@ -36,6 +37,12 @@ impl Conversions {
 pub(super) fn push_replacement(column: &mut Column, text: &[u8]) -> Option<Fit> {
     if let Column::Boolean(column) = column {
         column.values.push(false);
+        return Some(Fit::Replaced);
+    }
+    if let Column::Decimal { precision, scale, .. } = column
+        && parse_decimal(text, *precision, *scale) == Some(Decimal::Overflow)
+    {
+        column.push_null();
         return Some(Fit::Replaced);
     }
     (column.push_number(text) || column.push_time(text, TimestampFormat::Sql)).then_some(Fit::Replaced)

@@ -237,7 +237,7 @@ impl DataFileReader {
         pushdown.filters_rows &= task.is_some_and(|(task, _)| task.deletes.is_none());
 
         let config =
-            ParquetScanConfig { columns: stored, options: ParquetOptions::for_all(), filters: Vec::new() };
+            ParquetScanConfig { columns: stored, options: ParquetOptions::default(), filters: Vec::new() };
         let rows = ParquetRows::with_pushdown(file, Arc::new(config), pushdown, groups, position)
             .map_err(|error| redacted(&error))?;
         Ok(Self { rows, columns: output, defaults })

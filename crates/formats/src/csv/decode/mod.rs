@@ -15,7 +15,7 @@ use super::canonical::CanonicalParser;
 use super::hints::{self, is_header, malformed_record_hint, null_hint};
 use super::notes::{Coverage, TAIL_BYTES, blank_line_length, find_footer};
 use super::scan::{Scan, scan_field};
-use super::values::{invalid_value_warning, is_null, push_localized, type_name};
+use super::values::{is_null, push_localized, type_name};
 use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
@@ -481,16 +481,6 @@ impl CsvDecoder {
         } else if push_localized(column, name, value, options, normalized)
             || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
         {
-            if let Some((warning, becomes)) = invalid_value_warning(column, value) {
-                let data_type = &fields[index].data_type;
-                parse_warnings.add(warning, start, end, || {
-                    format!(
-                        "column `{name}`: '{}' is not a valid {data_type} and becomes {becomes}, as \
-                         in Flink",
-                        shorten(value)
-                    )
-                });
-            }
             if options.exact && !options.cuts_times && drops_nanoseconds(column, value) {
                 parse_warnings.add(ParseWarning::Precision, start, end, || nanoseconds_warning(name, value));
             }

@@ -11,7 +11,9 @@ use arrow::buffer::OffsetBuffer;
 use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::{DataType as ArrowType, Float64Type, Int32Type, Int64Type};
 use chrono::{DateTime, TimeDelta};
-use streamkeeper_types::date_format::{Moment, Pattern, Style};
+use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_text::calendar::checked_days;
+use streamkeeper_types::date_format::{Moment, ParsedTime, Pattern, Style};
 use streamkeeper_types::schema::{TypeKind, time_unit};
 use streamkeeper_types::zone::Zone;
 
@@ -20,7 +22,7 @@ use crate::expr::EvalError;
 use crate::expr::cast::{OnError, timestamp_array};
 use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{ArgColumn, Args};
-use crate::expr::temporal::{DAY_MS, days_from_civil, days_in_month, from_millis, out_of_range};
+use crate::expr::temporal::{DAY_MS, from_millis, out_of_range};
 use crate::expr::types::{is_approximate, is_string};
 
 /// Caches the compiled date-time pattern while consecutive rows use the same one.
@@ -217,9 +219,6 @@ pub(super) fn from_unixtime(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// The value that Flink returns for a string that it cannot parse.
-const UNPARSABLE_RESULT: i64 = i64::MIN;
-
 pub(super) fn unix_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if args.len() == 0 {
         return Ok(Arc::new(Int64Array::from(vec![args.ctx.now_ms().div_euclid(1000); args.rows])));
@@ -229,7 +228,12 @@ pub(super) fn unix_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let eval_row = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
-        Ok(Some(pattern.read_instant(text, args.ctx.time_zone).map_or(UNPARSABLE_RESULT, |ms| ms / 1000)))
+        match pattern.read_instant(text, args.ctx.time_zone) {
+            Some(ms) => Ok(Some(ms.div_euclid(1000))),
+            None => Err(EvalError(SqlState::InvalidDatetimeFormat.error(format!(
+                "'{text}' is not a time of the expected pattern; TO_TIMESTAMP returns NULL for such a string"
+            )))),
+        }
     };
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<Int64Array, EvalError>>()?))
 }
@@ -247,17 +251,13 @@ pub(super) fn to_date(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let eval_row = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
-        let ms = pattern.read_instant(text, Zone::UTC).unwrap_or(UNPARSABLE_RESULT);
-        Ok(Some((ms / DAY_MS) as i32))
+        Ok(pattern.read_instant(text, Zone::UTC).and_then(|ms| i32::try_from(ms.div_euclid(DAY_MS)).ok()))
     };
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<Date32Array, EvalError>>()?))
 }
 
-/// Milliseconds since the epoch, and the remaining nanoseconds.
-type MillisAndNanos = (i64, i64);
-
-/// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`. A day up to 31 is clamped to the end of its month.
-fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
+/// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`.
+fn read_timestamp(text: &str) -> Option<ParsedTime> {
     fn parse_leading_number<'t>(text: &'t str, end: &str) -> Option<(i64, &'t str)> {
         let (digits, rest) = if end.is_empty() {
             let run = text.bytes().take_while(u8::is_ascii_digit).count();
@@ -273,14 +273,9 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     let (month, rest) = parse_leading_number(after_year, "-")?;
     let (day, rest) = parse_leading_number(rest, "")?;
     let has_four_digit_year = text.len() - after_year.len() == 5;
-    if !has_four_digit_year || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-
-    let day = (day as u32).min(days_in_month(year, month as u32));
-    let days = days_from_civil(year, month as u32, day);
+    let days = checked_days(year, month, day).filter(|_| has_four_digit_year)?;
     if rest.is_empty() {
-        return Some((days * DAY_MS, 0));
+        return Some(ParsedTime { local_ms: days * DAY_MS, nanos: 0, offset_seconds: None });
     }
 
     let (hour, rest) = parse_leading_number(rest.strip_prefix(' ')?, ":")?;
@@ -298,12 +293,13 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     if !midnight && (hour > 23 || minute > 59 || second > 59) {
         return None;
     }
-    Some((days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + nanos / 1_000_000, nanos % 1_000_000))
+    let local_ms = days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + nanos / 1_000_000;
+    Some(ParsedTime { local_ms, nanos: nanos % 1_000_000, offset_seconds: None })
 }
 
 /// Returns a parser for the strings of argument 0, with the patterns of argument 1. As in Flink, a string
 /// that does not match its pattern is parsed again with [`read_timestamp`].
-fn timestamp_parser(args: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNanos> {
+fn timestamp_parser(args: &Args<'_>) -> impl FnMut(usize) -> Option<ParsedTime> {
     let texts = args.str(0);
     let formats = (args.len() > 1).then(|| args.str(1));
     let mut cached: Option<(String, Option<Pattern>)> = None;
@@ -317,13 +313,13 @@ fn timestamp_parser(args: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNan
         if cached.as_ref().is_none_or(|(text, _)| text != format) {
             cached = Some((format.to_owned(), Pattern::new(format, Style::Formatter).ok()));
         }
-        cached.as_ref()?.1.as_ref()?.read_with_nanos(text).or_else(|| read_timestamp(text.trim()))
+        cached.as_ref()?.1.as_ref()?.read(text).or_else(|| read_timestamp(text.trim()))
     }
 }
 
 pub(super) fn to_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut parse = timestamp_parser(args);
-    let values: Int64Array = (0..args.rows).map(|row| Some(parse(row)?.0)).collect();
+    let values: Int64Array = (0..args.rows).map(|row| Some(parse(row)?.local_ms)).collect();
     from_millis(&values, &args.data_type.to_arrow())
 }
 
@@ -337,13 +333,15 @@ fn parse_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let zones = (args.len() > 2).then(|| args.str(2));
     let mut cached = ZoneCache::new(str::parse::<Zone>);
     let mut instant = |row| {
-        let (local, nanos) = parse(row)?;
+        let time = parse(row)?;
         let zone = match &zones {
             None => Zone::UTC,
             Some(zones) => cached.get(zones.get(row)?).ok()?,
         };
-        let instant = DateTime::from_timestamp_millis(zone.first_instant(local))?;
-        instant.naive_utc().checked_add_signed(TimeDelta::nanoseconds(nanos))
+        let instant = time.instant_ms().unwrap_or_else(|| zone.first_instant(time.local_ms));
+        DateTime::from_timestamp_millis(instant)?
+            .naive_utc()
+            .checked_add_signed(TimeDelta::nanoseconds(time.nanos))
     };
     let texts = args.str(0);
     let checked = |row| match (instant(row), texts.get(row)) {
@@ -405,14 +403,13 @@ pub(super) fn convert_tz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let texts = args.str(0);
     let from = args.str(1);
     let to = args.str(2);
-    let mut from_zones = ZoneCache::new(Zone::of_any);
-    let mut to_zones = ZoneCache::new(Zone::of_any);
+    let mut from_zones = ZoneCache::new(Zone::of_java_name);
+    let mut to_zones = ZoneCache::new(Zone::of_java_name);
     collect_strings(args.rows, |row, out| {
         let (Some(text), Some(from), Some(to)) = (texts.get(row), from.get(row), to.get(row)) else {
             return Ok(None);
         };
-        let from = from_zones.get(from);
-        let to = to_zones.get(to);
+        let (Some(from), Some(to)) = (from_zones.get(from), to_zones.get(to)) else { return Ok(None) };
         let Some(instant) = pattern.read_instant(text, from) else { return Ok(None) };
         pattern.write(Moment::of_millis(instant.saturating_add(to.offset_ms(instant))), out);
         Ok(Some(()))
