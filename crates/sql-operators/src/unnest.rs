@@ -48,6 +48,7 @@ pub struct Unnest {
     /// The columns by which a retraction cancels a failed row; see [`Unnest::with_failed_row_columns`].
     failed_row_columns: Option<Vec<usize>>,
     is_unrepeatable: bool,
+    skips_null_rows: bool,
     bad_rows: BadRows,
     /// The table function that computes the collection, if it has a `finish` method.
     function_to_finish: Option<Arc<UserFunction>>,
@@ -74,7 +75,7 @@ struct PendingUnnestOutput {
     /// An upper bound of the bytes of an output row.
     max_row_bytes: usize,
     rows: Vec<u32>,
-    /// The element index of each output row, or [`NO_ROW`] for the NULL row of an outer UNNEST.
+    /// The element index of each output row, or [`NO_ROW`] for a row of NULLs.
     elements: Vec<u32>,
     positions: Vec<Option<i32>>,
 }
@@ -89,6 +90,7 @@ impl Unnest {
             slicer: Slicer::default(),
             failed_row_columns: None,
             is_unrepeatable: false,
+            skips_null_rows: false,
             bad_rows: BadRows::default(),
             function_to_finish: None,
             last_row: None,
@@ -112,6 +114,11 @@ impl Unnest {
     /// Sets whether the input is a changelog on which a nondeterministic function is called.
     pub fn with_unrepeatable_rows(self, is_unrepeatable: bool) -> Self {
         Self { is_unrepeatable, ..self }
+    }
+
+    /// Sets whether a NULL element of type ROW produces no output, instead of NULL in each column.
+    pub fn skipping_null_rows(self, skips_null_rows: bool) -> Self {
+        Self { skips_null_rows, ..self }
     }
 
     fn unrepeatable_rows(&self) -> UnrepeatableRows<'_> {
@@ -212,14 +219,14 @@ impl Unnest {
 
             let mut position = 0;
             for element in elements {
-                // As in Flink, a NULL element of type ROW produces no output.
-                if collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element)) {
+                let is_null = collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element));
+                if is_null && self.skips_null_rows {
                     continue;
                 }
                 for _ in 0..collections.multiplicity(element) {
                     position += 1;
                     pending.rows.push(row as u32);
-                    pending.elements.push(element as u32);
+                    pending.elements.push(if is_null { NO_ROW } else { element as u32 });
                     pending.positions.push(Some(position));
                     if pending.rows.len() == OUTPUT_ROWS {
                         self.emit(batch, collections, &mut pending, out)?;

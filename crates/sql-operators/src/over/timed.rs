@@ -11,7 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, TimestampMillisecondArray, UInt32Array};
+use arrow::array::{
+    ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, TimestampMillisecondArray, UInt32Array,
+};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
@@ -22,7 +24,8 @@ use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::snapshot::state::RestoredState;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_sql_expr::spec::Bound;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::spec::{AggregateCall, Bound};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::OverSpec;
@@ -117,12 +120,29 @@ struct FrameUpdates {
     slots: Vec<u32>,
     keys: Vec<u32>,
     leaves_frame: Vec<bool>,
-    /// Two positions in this sequence for each output row: the row itself, and the last row of its frame.
-    output_rows: Vec<(u32, u32)>,
+    output_rows: Vec<OutputRow>,
     /// The slots to free after these updates.
     freed_slots: Vec<u32>,
-    /// A scratch map from each partition to the position of its last row among the current peers.
-    last_peers: foldhash::HashMap<u32, u32>,
+    /// A scratch map from each partition to the positions of its first and last row among the current peers.
+    peers: foldhash::HashMap<u32, (u32, u32)>,
+}
+
+/// The positions in [`FrameUpdates`] at which the running results of an output row are found.
+#[derive(Clone, Copy)]
+struct OutputRow {
+    row: u32,
+    first_peer: u32,
+    frame_end: u32,
+}
+
+impl OutputRow {
+    fn result_position(self, function: AggregateFunction) -> u32 {
+        match function {
+            AggregateFunction::Lag => self.row,
+            AggregateFunction::Rank => self.first_peer,
+            _ => self.frame_end,
+        }
+    }
 }
 
 impl FrameUpdates {
@@ -349,16 +369,19 @@ impl TimedOverState {
             if matches!(self.extent, FrameExtent::All { .. }) {
                 updates.freed_slots.push(*slot);
             }
-            updates.output_rows.push((at, at));
+            updates.output_rows.push(OutputRow { row: at, first_peer: at, frame_end: at });
         }
 
         if peers_share_frame && rows.len() > 1 {
-            for (row, end) in updates.output_rows[first..].iter_mut().rev() {
-                *end = *updates.last_peers.entry(updates.keys[*row as usize]).or_insert(*end);
+            for OutputRow { row, .. } in &updates.output_rows[first..] {
+                updates.peers.entry(updates.keys[*row as usize]).or_insert((*row, *row)).1 = *row;
+            }
+            for output in &mut updates.output_rows[first..] {
+                (output.first_peer, output.frame_end) = updates.peers[&updates.keys[output.row as usize]];
             }
             // Shrink the map too, because clearing it takes time in proportion to its capacity.
-            updates.last_peers.clear();
-            updates.last_peers.shrink_to(4 * rows.len());
+            updates.peers.clear();
+            updates.peers.shrink_to(4 * rows.len());
         }
         Ok(())
     }
@@ -376,21 +399,36 @@ impl TimedOverState {
 
         last_access.touch(0, &updates.keys);
         let schema = &self.schema;
-        let batch = RecordBatch::try_new(to_arrow_schema(&self.columns), self.rows.gather(&updates.slots)?)?;
+        let batch = self.updated_rows(&updates)?;
         let leaves = updates.leaves_frame.contains(&true).then_some(updates.leaves_frame.as_slice());
         let results = self.aggregates.running_results(self.keys.capacity(), &updates.keys, &batch, leaves)?;
         self.rows.remove_all(&updates.freed_slots);
 
         let width = schema.fields().len() - results.len();
         for output_rows in updates.output_rows.chunks(OUTPUT_ROWS) {
-            let (rows, frame_ends): (Vec<u32>, Vec<u32>) = output_rows.iter().copied().unzip();
-            let rows = UInt32Array::from(rows);
-            let frame_ends = UInt32Array::from(frame_ends);
+            let rows = UInt32Array::from_iter_values(output_rows.iter().map(|output| output.row));
+            let take_result = |(result, call): (&ArrayRef, &AggregateCall)| {
+                let positions = output_rows.iter().map(|output| output.result_position(call.function));
+                take(result, &UInt32Array::from_iter_values(positions), None)
+            };
             let input_columns = batch.columns()[..width].iter().map(|column| take(column, &rows, None));
-            let columns = input_columns.chain(results.iter().map(|result| take(result, &frame_ends, None)));
+            let columns = input_columns.chain(results.iter().zip(&self.spec.aggregates).map(take_result));
             out.emit(RecordBatch::try_new(Arc::clone(schema), columns.collect::<Result<_, _>>()?)?)?;
         }
         Ok(())
+    }
+
+    /// The rows that enter and leave frames. For DENSE_RANK, a further column marks the first of each row's peers.
+    fn updated_rows(&self, updates: &FrameUpdates) -> OperatorResult<RecordBatch> {
+        let mut fields = self.columns.clone();
+        let mut columns = self.rows.gather(&updates.slots)?;
+        if self.spec.aggregates.iter().any(|call| call.function == AggregateFunction::DenseRank) {
+            let mut is_first_peer = vec![false; updates.slots.len()];
+            updates.output_rows.iter().for_each(|output| is_first_peer[output.first_peer as usize] = true);
+            fields.push(Field::new("$first_peer", TypeKind::Boolean.into()));
+            columns.push(Arc::new(BooleanArray::from(is_first_peer)));
+        }
+        Ok(RecordBatch::try_new(to_arrow_schema(&fields), columns)?)
     }
 
     /// Evicts the partitions whose cleanup timers are due at `now`.
@@ -477,7 +515,11 @@ impl KeyedStorage for TimedOverState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
-        self.aggregates = Aggregates::for_over_frames(&self.spec.aggregates, self.has_sliding_frames())?;
+        let mut calls = self.spec.aggregates.clone();
+        for call in calls.iter_mut().filter(|call| call.function == AggregateFunction::DenseRank) {
+            call.filter = Some(self.columns.len());
+        }
+        self.aggregates = Aggregates::for_over_frames(&calls, self.has_sliding_frames())?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
         self.cleanup_timers.clear();
         (self.pending, self.frames) = (PendingRows::new(), Vec::new());

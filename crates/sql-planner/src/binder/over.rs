@@ -213,11 +213,11 @@ impl Binder<'_> {
             }
 
             // In streaming mode, use the whole partition as the frame. A running frame cannot see following
-            // rows, and yields Flink's ranks, which differ from PostgreSQL's for ties.
+            // rows, which PostgreSQL allows in any order.
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
                 return Ok(Frame { end: Bound::Unbounded, ..running_frame(false) });
             }
-            // Use a RANGE frame for Flink's LAG, where all peers get the LAG value of the last peer.
+            // In Flink SQL, LAG has the default frame of aggregates, so that it can share their window.
             return Ok(running_frame(function == F::RowNumber || (self.is_postgres && function == F::Lag)));
         }
 

@@ -11,7 +11,7 @@ use arrow::array::TimestampMillisecondArray;
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::float_keys::with_stored_equality;
-use streamkeeper_sql_expr::expr::{ScalarExpr, literal};
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -22,6 +22,7 @@ use crate::optimizer::optimize;
 use crate::plan::changelog::is_changelog;
 use crate::plan::join::equalities;
 use crate::plan::join_keys::{lookup_keys, narrowed_equality};
+use crate::plan::legacy::PlanChange;
 use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key};
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
 
@@ -75,7 +76,11 @@ impl Binder<'_> {
         }));
         let spans = (relation.span(), on.map_or(relation.span(), Spanned::span));
         let node = if let Some(time) = event_time {
-            event_time_join(left, right, kind, condition, time, spans)?
+            let mut node = event_time_join(left, right, kind, condition, time, spans)?;
+            if self.names.settings().features.includes(PlanChange::StandardOperators) {
+                join_by_key_alone(&mut node, spans.1)?;
+            }
+            node
         } else if !is_lookup {
             final_rows_join(left, right, kind, condition, time, spans)?
         } else {
@@ -325,6 +330,20 @@ fn event_time_join(
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
+}
+
+/// Turns the equalities on other columns than the key into conditions on the matched version. As join keys, they would
+/// select the latest version that satisfies them, however old it is.
+fn join_by_key_alone(join: &mut Node, span: Span) -> Result<(), SqlError> {
+    let Node::TemporalJoin { left, condition, key, .. } = join else { return Ok(()) };
+    for conjunct in condition {
+        let (equal, _) = equalities(std::slice::from_ref(conjunct), left.schema.len());
+        if equal.iter().any(|(_, right)| !key.contains(right)) {
+            *conjunct = call("IS TRUE", vec![conjunct.clone()])
+                .map_err(|error| SqlError::validation(error.to_string(), span))?;
+        }
+    }
+    Ok(())
 }
 
 /// Appends a constant version time, the epoch, so that the final rows of a view are valid at all times.

@@ -30,21 +30,23 @@ pub(crate) fn incremental_order(order: &[SortKey], frame: Frame, calls: &[Aggreg
     if frame.start == Bound::Unbounded { running_order(order, frame, calls).ok() } else { None }
 }
 
-/// Whether running aggregates give the results that standard SQL requires for this window. This is false for
-/// ranking functions and LAG, whose results differ for tied rows.
-pub(crate) fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
-    let differs = |call: &AggregateCall| {
+/// Whether a function is no aggregate of its frame, so that a running aggregate is wrong for tied rows.
+pub(crate) fn depends_on_ties(calls: &[AggregateCall]) -> bool {
+    calls.iter().any(|call| {
         matches!(
             call.function,
             F::Rank | F::DenseRank | F::Lag | F::Lead | F::Ntile | F::PercentRank | F::CumeDist
         )
-    };
-    (frame.start, frame.end) == (Bound::Unbounded, Bound::Offset(0)) && !calls.iter().any(differs)
+    })
 }
 
-/// Whether a stream computes `RANK` or `DENSE_RANK` of this node as Flink does: it counts the rows up to the
-/// current one, including its ties.
-pub(crate) fn has_nonstandard_rank(plan: &Plan) -> bool {
+/// Whether running aggregates give the results that standard SQL requires for this window.
+pub(crate) fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
+    (frame.start, frame.end) == (Bound::Unbounded, Bound::Offset(0)) && !depends_on_ties(calls)
+}
+
+/// Whether the node computes `RANK` or `DENSE_RANK` by one ascending column, which can have ties.
+pub(crate) fn has_ascending_rank(plan: &Plan) -> bool {
     let Node::Over { input, order, frame, calls, .. } = &plan.node else { return false };
     let is_running =
         changelog::is_timed(input, order, *frame) || incremental_order(order, *frame, calls).is_some();

@@ -14,19 +14,14 @@ use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
 use streamkeeper_sql_planner::plan::describe::describe;
 use streamkeeper_sql_planner::plan::fields;
+use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::Lowering;
 use super::operators::reject_updating_input;
 use super::stream::Stream;
-use crate::analysis::over::{
-    has_nonstandard_rank, incremental_order, is_standard_when_running, running_order,
-};
+use crate::analysis::over::{depends_on_ties, incremental_order, is_standard_when_running, running_order};
 use crate::analysis::rank_limit::RankLimit;
 use crate::physical::kind::{Lateness, OperatorKind};
-
-const NONSTANDARD_RANK_WARNING: &str = "as in Flink's streaming mode, RANK and DENSE_RANK by one ascending column \
-    count the rows up to the current one, including its ties, so 10, 10, 20 rank as 2, 2, 3. For standard ranks, \
-    SET 'execution.runtime-mode' = 'batch' or 'table.sql-dialect' = 'postgres'";
 
 impl Lowering<'_> {
     /// Plans a streaming OVER aggregation. `frame_scale` is the scale of the frame's offsets.
@@ -39,10 +34,6 @@ impl Lowering<'_> {
         calls: &[AggregateCall],
         rank_limit: Option<RankLimit>,
     ) -> Result<Stream, SqlError> {
-        if has_nonstandard_rank(plan) {
-            self.config.warnings.add(NONSTANDARD_RANK_WARNING);
-        }
-
         let last_rank = match rank_limit {
             Some(RankLimit::Constant(last)) => Some(last),
             _ => None,
@@ -76,8 +67,12 @@ impl Lowering<'_> {
             return Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)));
         }
 
-        let is_running =
-            incremental_order(order, frame, calls).is_some() || is_standard_when_running(frame, calls);
+        let is_running = match incremental_order(order, frame, calls) {
+            Some(_) => {
+                !depends_on_ties(calls) || !self.config.features.includes(PlanChange::StandardOperators)
+            }
+            None => is_standard_when_running(frame, calls),
+        };
         // Warn unless new rows are appended to their partition. In descending order, they usually sort first.
         let is_appended = is_running && order.first().is_some_and(|key| !key.descending);
         if !is_appended && last_rank.is_none() && !has_bounded_reach(frame, calls) {

@@ -39,6 +39,8 @@ impl Lowering<'_> {
             ScalarExpr::User { function, .. } => Some(function.clone()),
             _ => None,
         };
+        let skips_null_rows =
+            function.is_some() || !self.config.features.includes(PlanChange::StandardOperators);
         let is_unrepeatable = spec.changelog && !is_repeatable(collection);
         // Only an upsert key lets one retraction stand for all rows of a nondeterministic call.
         let has_key =
@@ -49,6 +51,7 @@ impl Lowering<'_> {
             Box::new(
                 Unnest::new(spec.clone())
                     .with_function(function.clone())
+                    .skipping_null_rows(skips_null_rows)
                     .with_failed_row_columns(failed_row_columns.clone())
                     .with_unrepeatable_rows(is_unrepeatable),
             )
