@@ -556,23 +556,23 @@ def test_the_new_inputs_of_a_pending_definition_have_a_dependent(db: Client, wei
     db.sql("DROP TABLE moved, origins CASCADE")
 
 
-def test_a_cycle_of_materialized_tables_is_reported(db: Client) -> None:
+def test_a_cycle_of_materialized_tables_is_rejected(db: Client) -> None:
     db.sql("CREATE TABLE seeds (v int PRIMARY KEY)")
     db.sql("INSERT INTO seeds VALUES (1)")
-    db.sql("CREATE MATERIALIZED TABLE grown AS SELECT v FROM seeds")
-    db.sql("CREATE VIEW viewed AS SELECT v FROM grown")
-    assert "itself" not in db.sql("CREATE MATERIALIZED TABLE echoed AS SELECT v FROM viewed")
-
-    notices = db.sql("ALTER MATERIALIZED TABLE grown AS SELECT v FROM seeds UNION SELECT v + 1 FROM echoed WHERE v < 3")
-    assert "`grown` now depends on itself, through `echoed`" in notices
-    db.becomes("SELECT v FROM grown ORDER BY v", [(1,), (2,), (3,)])
-
     db.sql("CREATE VIEW sown AS SELECT v FROM seeds")
-    assert "itself" not in db.sql("ALTER MATERIALIZED TABLE grown AS SELECT v FROM sown")
+    db.sql("CREATE MATERIALIZED TABLE grown AS SELECT v FROM sown")
+    db.sql("CREATE VIEW viewed AS SELECT v FROM grown")
+    db.sql("CREATE MATERIALIZED TABLE echoed AS SELECT v FROM viewed")
     db.becomes("SELECT v FROM echoed", [(1,)])
 
+    with pytest.raises(psycopg.Error, match="`grown` would depend on itself, through `echoed`"):
+        db.sql("ALTER MATERIALIZED TABLE grown AS SELECT v FROM seeds UNION SELECT v FROM echoed")
     db.sql("CREATE OR REPLACE VIEW sown AS SELECT v FROM seeds UNION SELECT v FROM echoed")
-    assert "depends on itself" in db.sql("ALTER MATERIALIZED TABLE grown REFRESH")
+    with pytest.raises(psycopg.Error, match="would depend on itself"):
+        db.sql("ALTER MATERIALIZED TABLE grown REFRESH")
+
+    db.sql("DELETE FROM seeds")
+    db.becomes("SELECT v FROM echoed", [])
     db.sql("DROP TABLE seeds CASCADE")
 
 

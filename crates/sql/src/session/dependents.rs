@@ -247,9 +247,9 @@ impl Session {
         bound
     }
 
-    /// Warns if the current statement makes a materialized table read its own rows through others. That is no error,
-    /// because earlier releases accept it, and it can converge.
-    pub(super) fn warn_of_cycle(&mut self, path: &ObjectPath) {
+    /// Rejects a statement that makes a materialized table read its own rows through others. They would outlast the
+    /// rows that they come from.
+    pub(super) fn check_for_cycle(&self, path: &ObjectPath) -> Result<()> {
         let mut unvisited = super::lock_lookups(&self.lookups).object_paths.clone();
         let mut visited = BTreeSet::new();
         while let Some(input) = unvisited.pop() {
@@ -260,15 +260,15 @@ impl Session {
             let queries = self.bind_queries_of(&input);
             let upstream: Vec<_> = queries.into_iter().flat_map(|lookups| lookups.object_paths).collect();
             if upstream.contains(path) {
-                self.warnings.push(format!(
-                    "`{0}` now depends on itself, through `{1}`. Its rows can multiply without bound, and can \
-                     outlast the rows that they come from. To avoid that, remove `{1}` from the inputs of `{0}`",
+                return Err(SqlError::catalog(SqlState::InvalidTableDefinition.error(format!(
+                    "`{0}` would depend on itself, through `{1}`, and keep rows that their sources have deleted. \
+                     Remove `{1}` from the inputs of `{0}`",
                     path.object, input.object
-                ));
-                return;
+                ))));
             }
             unvisited.extend(upstream);
         }
+        Ok(())
     }
 
     /// Binds a stored query, and returns the names that it has resolved. If the query is invalid in streaming mode

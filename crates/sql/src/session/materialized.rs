@@ -309,7 +309,7 @@ impl Session {
             match planned {
                 Ok((replanned, job)) => {
                     // A view that the query reads may have changed.
-                    self.warn_of_cycle(&path);
+                    self.check_for_cycle(&path)?;
                     table_job.statements = job_statements(&path, &replanned, job);
                     if replanned.shape() != table.shape() {
                         self.catalog.put_materialized(name, replanned)?;
@@ -354,8 +354,8 @@ impl Session {
             ..self.new_table_job(&path, &table, action)?
         };
 
+        self.check_for_cycle(&path)?;
         self.catalog.put_materialized(name, table)?;
-        self.warn_of_cycle(&path);
         self.table_jobs.insert((path.database, path.object), table_job);
         Ok(StatementResult::Ok("OK".to_owned()))
     }
