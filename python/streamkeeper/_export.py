@@ -108,19 +108,32 @@ def write_parquet(table: pa.Table, path: str | os.PathLike[str]) -> None:
 
 
 def write_csv(table: pa.Table, path: str | os.PathLike[str]) -> None:
-    """Writes a CSV file with a header, compressed if its extension says so."""
+    """Writes a CSV file with a header, compressed if its extension says so. Formulas are escaped."""
     from pyarrow import csv
 
     columns = [_for_csv(name, column) for name, column in zip(table.column_names, table.columns, strict=True)]
+    names = _without_formulas(pa.array(table.column_names, pa.string())).to_pylist()
     with _replacing(path) as temporary, pa.output_stream(temporary) as stream:
-        csv.write_csv(pa.table(columns, names=table.column_names), stream)
+        csv.write_csv(pa.table(columns, names=names), stream)
 
 
 def _for_csv(name: str, column: pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     """Arrow's CSV writer rejects nested values and bytes, and writes durations as bare numbers."""
+    if types.is_string(column.type) or types.is_large_string(column.type):
+        return _without_formulas(column)
     if not (types.is_nested(column.type) or types.is_binary(column.type) or types.is_duration(column.type)):
         return column
     return pa.array([None if value is None else _as_text(value) for value in python_values(name, column)], pa.string())
+
+
+def _without_formulas(texts: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+    """Puts an apostrophe before each text that a spreadsheet would run. Dashes, numbers and telephone numbers stay."""
+    from pyarrow import compute
+
+    may_run = compute.match_substring_regex(texts, r"(?s)^\s*([=@].|[+-])")
+    is_inert = compute.match_substring_regex(texts, r"^\s*[+-]([0-9 .,()]*|-*)$")
+    escaped = compute.utf8_replace_slice(texts, 0, 0, "'")
+    return compute.if_else(compute.and_not(may_run, is_inert), escaped, texts)
 
 
 def _as_text(value: object) -> str:

@@ -88,6 +88,11 @@ def test_files_are_written_whole_or_not_at_all(sql, tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["r.csv", "r.parquet"]
 
 
+def test_csv_escapes_what_a_spreadsheet_would_run(sql, tmp_path):
+    sql("SELECT t AS `=t` FROM (VALUES ('=1+1'), (' @x'), ('-2+3'), ('+49 170'), ('--'), ('a=b')) AS v (t)").write_csv(tmp_path / "r.csv")
+    assert (tmp_path / "r.csv").read_text().replace('"', "").splitlines() == ["'=t", "'=1+1", "' @x", "'-2+3", "+49 170", "--", "a=b"]
+
+
 def test_a_plan_is_shown_in_full(sql):
     plan = sql(f"EXPLAIN {NUMBERS}")
     assert repr(plan) == plan.fetchall()[0].result.rstrip()

@@ -244,14 +244,18 @@ def test_avro_types(binary: str, tmp_path: Path) -> None:
 
 
 def test_formulas_in_output(binary: str, tmp_path: Path) -> None:
-    sql = "SELECT t AS `=name`, -1.5 AS n FROM (VALUES ('=1+1'), ('@x'), ('-2+3'), ('-5'), ('a=b')) AS v(t)"
-    assert query(binary, tmp_path, sql, "--format", "excel-csv", "-o", "excel.csv").warnings == []
-    with (tmp_path / "excel.csv").open(encoding="utf-8-sig") as file:
-        rows = list(csv.reader(file, delimiter=";"))
-    assert rows == [["'=name", "n"], *([text, "-1,5"] for text in ["'=1+1", "'@x", "'-2+3", "-5", "a=b"])]
-    assert ["formula" in warning for warning in query(binary, tmp_path, sql, "-o", "plain.csv").warnings] == [True]
-    with (tmp_path / "plain.csv").open() as file:
-        assert [row[0] for row in csv.reader(file)] == ["=name", "=1+1", "@x", "-2+3", "-5", "a=b"]
+    formulas, others = ["=1+1", " @x", "-2+3", "+A1"], ["-5", "+49 170", "--", "a=b"]
+    sql = f"SELECT t AS `=name`, -1.5 AS n FROM (VALUES {', '.join(f'({text!r})' for text in formulas + others)}) AS v(t)"
+
+    def written(*options: str, delimiter: str = ",") -> list[list[str]]:
+        assert query(binary, tmp_path, sql, *options, "-o", "out.csv").warnings == []
+        with (tmp_path / "out.csv").open(encoding="utf-8-sig") as file:
+            return list(csv.reader(file, delimiter=delimiter))
+
+    escaped = ["'=name", *(f"'{text}" for text in formulas), *others]
+    assert written("--format", "excel-csv", delimiter=";") == [[escaped[0], "n"], *([text, "-1,5"] for text in escaped[1:])]
+    assert [row[0] for row in written()] == escaped
+    assert [row[0] for row in written("--format", "csv")] == ["=name", *formulas, *others]
 
 
 @pytest.mark.parametrize(

@@ -96,10 +96,11 @@ test("csv: formulas are escaped, and numbers stay numbers", () => {
       ["-1", "=1+1"],
       ["2", 'a "b", c'],
       [null, "-x\n"],
+      ["3", "+49 170"],
     ],
     [true, false],
   );
-  equal("a file", text, '\ufeffn,\'=t\r\n-1,\'=1+1\r\n2,"a ""b"", c"\r\n,"\'-x\n"\r\n');
+  equal("a file", text, '\ufeffn,\'=t\r\n-1,\'=1+1\r\n2,"a ""b"", c"\r\n,"\'-x\n"\r\n3,+49 170\r\n');
 });
 
 test("completion: columns, aliases, options and values", () => {

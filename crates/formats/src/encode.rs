@@ -13,7 +13,7 @@ use streamkeeper_types::text::time::TimestampFormat;
 
 use crate::cells::Column;
 use crate::codec::Encoder;
-use crate::csv::{self, CsvEncoder, CsvOptions, FormulaPolicy};
+use crate::csv::{self, CsvEncoder, CsvOptions};
 use crate::ipc::{IpcEncoder, IpcForm};
 use crate::json::{self, JsonEncoder, JsonOptions, MapNullKey};
 use crate::parquet::{ParquetEncoder, ParquetOptions, sql_type};
@@ -86,23 +86,19 @@ impl RowEncoder {
     /// # Errors
     /// When the format does not support a column's type.
     pub fn new(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
-        Self::with_formula_policy(form, columns, FormulaPolicy::Ignore)
+        Self::create(form, columns, form == TextForm::ExcelCsv)
     }
 
-    /// Like [`RowEncoder::new`], for a file that may be opened in a spreadsheet. CSV and TSV are written
-    /// unchanged, with one warning if a value would run as a formula.
+    /// Like [`RowEncoder::new`], for a file that may be opened in a spreadsheet. CSV and TSV escape
+    /// the text that it would run as a formula.
     ///
     /// # Errors
     /// When the form does not support the type of a column.
     pub fn for_file(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
-        Self::with_formula_policy(form, columns, FormulaPolicy::Warn)
+        Self::create(form, columns, true)
     }
 
-    fn with_formula_policy(
-        form: TextForm,
-        columns: &[Field],
-        formulas: FormulaPolicy,
-    ) -> Result<Self, ConnectorError> {
+    fn create(form: TextForm, columns: &[Field], escapes_formulas: bool) -> Result<Self, ConnectorError> {
         let rows = match form {
             TextForm::Csv | TextForm::Tsv | TextForm::ExcelCsv => {
                 csv::check(columns)?;
@@ -113,9 +109,8 @@ impl RowEncoder {
                 };
                 let options =
                     CsvOptions { delimiter, scientific: false, plain_doubles: true, ..CsvOptions::default() };
-                let formulas = if form == TextForm::ExcelCsv { FormulaPolicy::Escape } else { formulas };
                 let encoder = CsvEncoder::new(options, columns).with_quoted_empty_texts();
-                RowEncoderKind::Text(Box::new(encoder.with_formula_policy(formulas)))
+                RowEncoderKind::Text(Box::new(encoder.escaping_formulas(escapes_formulas)))
             }
             TextForm::Json => {
                 json::check(columns)?;

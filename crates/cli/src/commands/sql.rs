@@ -136,7 +136,10 @@ fn output_file(
 /// The display settings, or `None` for the print connector's format.
 fn display_settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
     match output {
-        Some((_, format)) => Some(Settings { is_file: true, ..Settings::new(*format, None, config) }),
+        Some((_, format)) => {
+            let escapes_formulas = args.format != Some(Format::Csv);
+            Some(Settings { escapes_formulas, ..Settings::new(*format, None, config) })
+        }
         None => terminal::settings(args.format, config),
     }
 }

@@ -16,31 +16,18 @@ use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, wr
 
 use super::CsvOptions;
 use crate::cells::{Column, TypedArray};
-use crate::codec::{Encoder, shorten};
+use crate::codec::Encoder;
 
 /// Strings with more UTF-16 units than this are always quoted.
 const MAX_UNQUOTED_CHARS: usize = 24;
 
-/// What to do with a string that a spreadsheet would evaluate as a formula.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FormulaPolicy {
-    /// Write it unchanged.
-    Ignore,
-    /// Write it unchanged, and warn about the first one.
-    Warn,
-    /// Prefix it with an apostrophe, so that it stays text.
-    Escape,
-}
-
-/// Whether a spreadsheet evaluates this field. Quotes around it do not prevent that.
+/// Whether a spreadsheet would run this field, which quotes do not prevent. Dashes alone, a number and a telephone
+/// number are no formulas. The web UI and the Python package have the same rule.
 fn is_formula(text: &[u8]) -> bool {
-    match text {
-        [b'-', rest @ ..] => {
-            let number = || String::from_utf8_lossy(text).replace(',', ".").parse::<f64>();
-            rest.iter().any(|byte| *byte != b'-') && !number().is_ok_and(f64::is_finite)
-        }
-        [b'=' | b'+' | b'@', _, ..] => true,
-        [b'\t' | b'\r', ..] => is_formula(text.trim_ascii_start()),
+    let is_digits = |text: &[u8]| text.iter().all(|byte| byte.is_ascii_digit() || b" .,()".contains(byte));
+    match text.trim_ascii_start() {
+        [b'=' | b'@', _, ..] => true,
+        [b'+' | b'-', rest @ ..] => !is_digits(rest) && rest.iter().any(|byte| *byte != b'-'),
         _ => false,
     }
 }
@@ -53,7 +40,8 @@ pub struct CsvEncoder {
     min_unquoted_byte: u8,
     /// Whether an empty string is written as `""`, to distinguish it from NULL.
     quotes_empty: bool,
-    formulas: FormulaPolicy,
+    /// Whether a formula gets a leading apostrophe, so that it stays text in a spreadsheet.
+    escapes_formulas: bool,
     scratch: Vec<u8>,
 }
 
@@ -66,7 +54,7 @@ impl CsvEncoder {
             column_count: columns.len(),
             min_unquoted_byte,
             quotes_empty: false,
-            formulas: FormulaPolicy::Ignore,
+            escapes_formulas: false,
             scratch: Vec::new(),
         }
     }
@@ -76,8 +64,8 @@ impl CsvEncoder {
         Self { quotes_empty: true, ..self }
     }
 
-    pub(crate) fn with_formula_policy(self, formulas: FormulaPolicy) -> Self {
-        Self { formulas, ..self }
+    pub(crate) fn escaping_formulas(self, escapes_formulas: bool) -> Self {
+        Self { escapes_formulas, ..self }
     }
 
     fn write(&mut self, column: &Column<'_>, row: usize, out: &mut Vec<u8>) {
@@ -113,20 +101,9 @@ impl CsvEncoder {
         }
     }
 
-    fn write_text(&mut self, text: &[u8], out: &mut Vec<u8>) {
-        match self.formulas {
-            FormulaPolicy::Escape if is_formula(text) => {
-                return self.write_field(&[b"'", text].concat(), out);
-            }
-            FormulaPolicy::Warn if is_formula(text) => {
-                self.formulas = FormulaPolicy::Ignore;
-                tracing::warn!(
-                    "the output contains '{}', which a spreadsheet would run as a formula; write an .xlsx \
-                     file, or use --format excel-csv, to keep such values as text",
-                    shorten(text)
-                );
-            }
-            _ => {}
+    fn write_text(&self, text: &[u8], out: &mut Vec<u8>) {
+        if self.escapes_formulas && is_formula(text) {
+            return self.write_field(&[b"'", text].concat(), out);
         }
         self.write_field(text, out);
     }

@@ -28,7 +28,6 @@ use crate::infinity::InfinityMode;
 use crate::options::Options;
 pub(crate) use decode::CsvDecoder;
 pub use encode::CsvEncoder;
-pub(crate) use encode::FormulaPolicy;
 pub(crate) use header::{MAX_HEADER_SEARCH_RECORDS, column_names, count_titles, matches_column_names};
 pub(crate) use missing::is_missing_marker;
 pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, find_footer};

@@ -128,8 +128,8 @@ pub(crate) struct Settings {
     /// The time zone for TIMESTAMP_LTZ values.
     pub(crate) zone: Zone,
     pub(crate) dialect: Dialect,
-    /// Whether the rows go to a file, which may be opened in a spreadsheet.
-    pub(crate) is_file: bool,
+    /// Whether the rows go to a file that may be opened in a spreadsheet. An explicit `--format csv` is for programs.
+    pub(crate) escapes_formulas: bool,
 }
 
 impl Settings {
@@ -149,7 +149,7 @@ impl Settings {
             max_shown_rows: None,
             zone: config::time_zone(config),
             dialect: config::dialect(config),
-            is_file: false,
+            escapes_formulas: false,
         }
     }
 }
@@ -345,7 +345,7 @@ impl QueryOutput {
         let writer = match (form, chart_format) {
             (_, Some(kind)) => Writer::Chart(ChartWriter::new(kind, &query.columns, settings.zone)?),
             (Some(form), None) => {
-                let create = if settings.is_file { RowEncoder::for_file } else { RowEncoder::new };
+                let create = if settings.escapes_formulas { RowEncoder::for_file } else { RowEncoder::new };
                 let mut encoder = create(form, &query.columns).map_err(|e| e.to_string())?;
                 encoder.begin(&mut text).map_err(|e| e.to_string())?;
                 Writer::Text(encoder)

@@ -2,8 +2,8 @@
 
 const quoted = (text) => (/[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
 
-/** Spreadsheets evaluate a string that starts like this as a formula. */
-const FORMULA = /^[=+\-@\t\r]/;
+/** Text that a spreadsheet would run. Dashes alone, a number and a telephone number are no formulas. */
+const FORMULA = /^[ \t\n\f\r]*([=@].|[+-](?![0-9 .,()]*$|-*$))/s;
 
 /** `isNumber` marks the numeric columns, whose values are not escaped. */
 export const csv = (names, rows, isNumber) => {
