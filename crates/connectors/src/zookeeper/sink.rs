@@ -205,9 +205,13 @@ impl Writer {
         let Some(column) = options.key_column else { return Ok(options.root.clone()) };
         let names = batch.column(column).as_string::<i32>();
         let name = if names.is_null(row) { "" } else { names.value(row) };
-        let has_valid_segments =
-            name.split('/').all(|part| !matches!(part, "" | "." | "..")) && !name.contains('\0');
-        if !has_valid_segments || (options.mode == Mode::Children && name.contains('/')) {
+        let path = join(&options.root, name);
+        let is_nested = name.contains('/');
+        if name.is_empty()
+            || name.starts_with('/')
+            || !streamkeeper_zk_client::path::is_valid(&path)
+            || (options.mode == Mode::Children && is_nested)
+        {
             let root = &options.root;
             return Err(OperatorError::fatal(format!(
                 "{name:?} is not a valid name for a znode {} {root}",
@@ -217,7 +221,7 @@ impl Writer {
                 }
             )));
         }
-        Ok(join(&options.root, name))
+        Ok(path)
     }
 
     /// Buffers all rows, or none if any is bad.

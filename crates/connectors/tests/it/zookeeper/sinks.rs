@@ -170,7 +170,7 @@ fn oversized_documents_and_invalid_names_are_rejected() {
     let mut writer = sink.writer(&context(0, 1)).unwrap();
     let large = writer.write(batch(&[(0, "a", 1)])).unwrap_err().to_string();
     assert!(large.contains("'sink.max-document-size'") && large.contains("/out/a"), "{large}");
-    for name in ["", "/a", "a/", "a//b", "../x"] {
+    for name in ["", "/a", "a/", "a//b", "../x", "pizza🍕", "a\tb"] {
         let error = writer.write(batch(&[(3, name, 1)])).unwrap_err().to_string();
         assert!(error.contains("is not a valid name for a znode"), "{error}");
     }
