@@ -9,9 +9,9 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 use chrono::Datelike;
-use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
+use streamkeeper_text::calendar::{checked_days, civil_from_days, days_from_civil};
 
-use crate::text::time::{DAY_MS, days_in_month};
+use crate::text::time::DAY_MS;
 use crate::zone::Zone;
 
 /// The Java class whose pattern syntax and behaviour apply.

@@ -143,6 +143,10 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
             total - equal - failed
         ),
     };
+    let message = format!(
+        "{message}. Streamkeeper differs on purpose where Flink is wrong, as for overflows, invalid dates and tied ranks: \
+         see docs/sql/compatibility.md#flinks-wrong-results"
+    );
     Err(Failure::new(message, if failed > 0 { EXIT_FAILED } else { EXIT_DIFFERENT }))
 }
 

@@ -1,9 +1,7 @@
 //! Parses and formats dates, times and timestamps.
 //!
-//! Parsing follows Java's default (smart) resolver: February 30 is the last day of the month, and `24:00:00`
-//! is the following midnight.
+//! A date must exist in the calendar. `24:00:00` is the following midnight.
 
-pub(crate) use streamkeeper_text::calendar::days_in_month;
 use streamkeeper_text::calendar::{checked_days, civil_from_days, days_from_civil};
 
 use super::digits::write_padded;
