@@ -2,7 +2,7 @@
 //!
 //! A date must exist in the calendar. `24:00:00` is the following midnight.
 
-use streamkeeper_text::calendar::{checked_days, civil_from_days, days_from_civil};
+use streamkeeper_text::calendar::{checked_days, civil_from_days};
 
 use super::digits::write_padded;
 
@@ -190,6 +190,8 @@ pub fn write_java_time(nanos_of_day: i64, always_seconds: bool, out: &mut Vec<u8
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_text::calendar::days_from_civil;
+
     use super::*;
 
     #[test]
