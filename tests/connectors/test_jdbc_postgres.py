@@ -60,6 +60,20 @@ def test_scans_upserts_and_lookups(runner):
     runner.fails("CREATE TABLE t (a INT) WITH ('connector' = 'jdbc', 'url' = 'jdbc:oracle://h/d', 'table-name' = 't'); SELECT * FROM t;", "or the same with mysql")
 
 
+def test_defaults_have_the_servers_zone_and_values_do_not(runner):
+    ask = runner.database.ask
+    ask("CREATE TABLE zoned (a timestamptz, b timestamptz, c timestamptz, d timestamptz[], e timestamp, zone text DEFAULT current_setting('TimeZone'))")
+    ask("ALTER ROLE ALL SET TimeZone = 'Asia/Shanghai'")
+    try:
+        table = runner.table("zoned", "a TIMESTAMP(0), b DATE, c STRING, d ARRAY<TIMESTAMP(0)>, e TIMESTAMP_LTZ(3)")
+        epoch = "TIMESTAMP '1970-01-01 00:00:00'"
+        seconds = ", ".join(f"extract(epoch FROM {column})::int" for column in ("a", "b", "c", "d[1]", "e"))
+        runner.stored(f"{table} INSERT INTO zoned VALUES ({epoch}, DATE '1970-01-01', '1970-01-01 00:00', ARRAY[{epoch}], TO_TIMESTAMP_LTZ(0, 3));",
+                      f"SELECT {seconds}, zone FROM zoned", ["0,0,0,0,0,Asia/Shanghai"])
+    finally:
+        ask("ALTER ROLE ALL RESET TimeZone")
+
+
 def test_values_are_escaped(runner):
     """What is in a value is never syntax, and no row is lost by it."""
     ask = runner.database.ask

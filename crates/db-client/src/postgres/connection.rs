@@ -85,20 +85,24 @@ pub struct Connection {
     has_failed_transaction: bool,
 }
 
+/// Makes the server print instants in UTC.
+const UTC: (&str, &str) = ("TimeZone", "UTC");
+
 impl Connection {
     /// Connects to the first reachable host that has the address's role.
     pub fn open(address: &Address) -> Result<Self, DatabaseError> {
-        Self::open_with(address, address.role, &[])
+        Self::open_with(address, address.role, &[UTC])
     }
 
-    /// Connects to a server that accepts writes, if there is one.
+    /// Connects to a server that accepts writes, if there is one. The session has the server's time zone, on which
+    /// column defaults and triggers depend.
     pub fn open_to_write(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role.for_writing(), &[])
     }
 
     /// Opens a logical replication connection, which also accepts SQL statements.
     pub fn open_replication(address: &Address) -> Result<Self, DatabaseError> {
-        Self::open_with(address, address.role, &[("replication", "database")])
+        Self::open_with(address, address.role, &[UTC, ("replication", "database")])
     }
 
     fn open_with(
@@ -168,7 +172,6 @@ impl Connection {
             ("database", address.database.as_str()),
             ("client_encoding", "UTF8"),
             ("DateStyle", "ISO"),
-            ("TimeZone", "UTC"),
         ];
         let settings = address.settings.iter().map(|(name, value)| (*name, value.as_str()));
         let parameters = fixed_parameters.into_iter().chain(settings).chain(extra_parameters.iter().copied());

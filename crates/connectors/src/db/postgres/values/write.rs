@@ -63,11 +63,15 @@ pub(crate) fn write_scalar(
     match stored {
         StoredType::Date | StoredType::Timestamp(_) | StoredType::Instant(_) => {
             let Some(moment) = Moment::parse(text) else { return Some(Fit::Exact) };
-            if matches!(cells, TypedArray::Date(_) | TypedArray::Timestamp(..))
-                && matches!(text[..], [b'+' | b'-', ..] | [b'0', b'0', b'0', b'0', ..])
-            {
+            let needs_era = matches!(cells, TypedArray::Date(_) | TypedArray::Timestamp(..))
+                && matches!(text[..], [b'+' | b'-', ..] | [b'0', b'0', b'0', b'0', ..]);
+            if needs_era {
                 text.clear();
                 write_with_era(moment, text)?;
+            }
+            // A local time is in UTC, whatever the session's zone.
+            if matches!(stored, StoredType::Instant(_)) && (needs_era || moment.offset_ms.is_none()) {
+                text.extend_from_slice(b" +00");
             }
             Some(moment_fit(moment, stored))
         }
