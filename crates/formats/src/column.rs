@@ -60,6 +60,7 @@ impl<T: Default> Fixed<T> {
     }
 
     /// Whether the value last appended is NULL.
+    #[cfg(test)]
     pub(crate) fn ends_with_null(&self) -> bool {
         self.nulls.0.last().is_some_and(|row| *row as usize + 1 == self.values.len())
     }
