@@ -418,13 +418,16 @@ impl TimedOverState {
         Ok(())
     }
 
-    /// The rows that enter and leave frames. For DENSE_RANK, a further column marks the first of each row's peers.
+    /// The rows that enter and leave frames. For DENSE_RANK, a further column is NULL except in the first of each row's peers.
     fn updated_rows(&self, updates: &FrameUpdates) -> OperatorResult<RecordBatch> {
         let mut fields = self.columns.clone();
         let mut columns = self.rows.gather(&updates.slots)?;
         if self.spec.aggregates.iter().any(|call| call.function == AggregateFunction::DenseRank) {
-            let mut is_first_peer = vec![false; updates.slots.len()];
-            updates.output_rows.iter().for_each(|output| is_first_peer[output.first_peer as usize] = true);
+            let mut is_first_peer = vec![None; updates.slots.len()];
+            updates
+                .output_rows
+                .iter()
+                .for_each(|output| is_first_peer[output.first_peer as usize] = Some(true));
             fields.push(Field::new("$first_peer", TypeKind::Boolean.into()));
             columns.push(Arc::new(BooleanArray::from(is_first_peer)));
         }
@@ -517,7 +520,9 @@ impl KeyedStorage for TimedOverState {
         self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
         let mut calls = self.spec.aggregates.clone();
         for call in calls.iter_mut().filter(|call| call.function == AggregateFunction::DenseRank) {
-            call.filter = Some(self.columns.len());
+            // The rank counts the values of this column.
+            call.args = vec![self.columns.len()];
+            call.arg_types = vec![TypeKind::Boolean.into()];
         }
         self.aggregates = Aggregates::for_over_frames(&calls, self.has_sliding_frames())?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
