@@ -238,8 +238,9 @@ def test_isolation_levels(runner):
         producer.produce("aborted", json.dumps({"id": number, "name": ""}))
         producer.flush()
         producer.commit_transaction() if number % 2 else producer.abort_transaction()
-    runner.rows(runner.table("aborted") + "SELECT id FROM aborted;", ["0", "1", "2", "3"])
-    runner.rows(runner.table("aborted", properties__isolation__level="read_committed") + "SELECT id FROM aborted;", ["1", "3"])
+    runner.rows(runner.table("aborted", properties__isolation__level="read_uncommitted") + "SELECT id FROM aborted;", ["0", "1", "2", "3"])
+    until("the last commit marker is written", lambda: len(runner.broker.read("aborted")) == 2)
+    runner.rows(runner.table("aborted") + "SELECT id FROM aborted;", ["1", "3"])
 
 
 @pytest.mark.parametrize("partitions", [1, 3])

@@ -167,7 +167,7 @@ impl Settings {
                 return Err(invalid_property("auto.offset.reset", other, "one of earliest, latest, none"));
             }
         };
-        let read_committed = match p.get("isolation.level").unwrap_or("read_uncommitted") {
+        let read_committed = match p.get("isolation.level").unwrap_or("read_committed") {
             "read_committed" => true,
             "read_uncommitted" => false,
             other => {
