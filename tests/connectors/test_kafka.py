@@ -204,8 +204,7 @@ def test_transaction_timeout_while_frozen(runner):
     endless.wait(before + 100)
     said = endless.end(signal.SIGTERM)
     rows = endless.rows()
-    # A checkpoint that was complete when the process stopped, and not committed, is lost: that is told.
-    check(rows == list(range(1, len(rows) + 1)) or "LOST" in said, f"{len(rows)} rows, the last is {rows[-1]}; {said}")
+    check(rows == list(range(1, len(rows) + 1)), f"{len(rows)} rows, the last is {rows[-1]}; {said}")
 
 
 def test_sink_discovers_partitions(runner):
@@ -958,38 +957,65 @@ def test_ended_job_leaves_no_open_transaction(runner):
         check(found[:-1] == list(range(1, len(found))), f"{topic}: not each row once")
 
 
-def test_expired_transaction_is_reported(runner, directory):
-    """A transaction that nobody could commit in time: its loss is told, and a job that begins with the checkpoint before it writes its rows."""
-    runner.broker.create("late", partitions=1)
-    script = exactly_once(runner, "late", "n", properties__transaction__timeout__ms="5000")
-    checkpoints = f"{directory}/checkpoints"
+class ExpiredTransaction:
+    """A job that was killed between a checkpoint and its commit, and whose transaction the broker has aborted since."""
 
-    def committed():
-        return {json.loads(message.value())["n"] for message in runner.broker.read("late")}
+    def __init__(self, runner, directory, topic):
+        self.broker, self.topic, self.checkpoints = runner.broker, topic, f"{directory}/checkpoints"
+        self.log = Path(directory, "log")
+        self.broker.create(topic, partitions=2)
+        script = exactly_once(runner, topic, "n", properties__transaction__timeout__ms="5000")
+        self.command = [runner.binary, "sql", "--quiet", "--set", f"execution.checkpointing.dir={self.checkpoints}", "-e", script]
+        self.crash("before-commit:4")
+        runner.write(topic, [(partition, None, {"n": 0}) for partition in range(2)])
+        until("the broker aborts the transaction", lambda: self.numbers().count(0) == 2)
 
-    run = [runner.binary, "sql", "--quiet", "--set", f"execution.checkpointing.dir={checkpoints}", "-e", script]
-    died = subprocess.run(run, check=False, capture_output=True, timeout=60, env={**os.environ, "STREAMKEEPER_FAULT": "before-commit:4"})
-    check(died.returncode == -6, f"only a debug build dies where it is told to: {died}")
-    runner.write("late", [(0, None, {"n": 0})])
-    until("the broker gives the transaction up", lambda: 0 in committed())
+    def crash(self, fault, *options):
+        died = subprocess.run([*self.command, *options], check=False, capture_output=True, timeout=60, env={**os.environ, "STREAMKEEPER_FAULT": fault})
+        assert died.returncode == -signal.SIGABRT, died
 
-    def go_on(path, is_over):
-        with open(f"{directory}/told", "w") as told, subprocess.Popen([*run, "--from-checkpoint", path], stderr=told) as job:
+    def numbers(self, partition=None):
+        return [json.loads(message.value())["n"] for message in self.broker.read(self.topic) if partition in (None, message.partition())]
+
+    def resume(self, *options):
+        """Runs the job until it has failed, or has committed new rows. Returns its messages."""
+        goal = max(self.numbers()) + 100
+        with self.log.open("w") as log, subprocess.Popen([*self.command, *options], stderr=log) as job:
             try:
-                until("it goes on", lambda: is_over() or job.poll() is not None)
+                until("the job continues or fails", lambda: job.poll() is not None or max(self.numbers()) > goal)
             finally:
                 job.terminate()
-        with open(f"{directory}/told") as told:
-            return told.read()
+        return self.log.read_text()
 
-    before = len(committed())
-    told = go_on(checkpoints, lambda: len(committed()) > before + 30)
-    missing = set(range(1, max(committed()))) - committed()
-    check(missing and f"{len(missing)} ROWS ARE LOST" in told, f"{len(missing)} rows are missing, and it says: {told}")
-    kept = told.split("--from-savepoint ")[1].split(". It writes")[0]
-    check(os.path.exists(f"{kept}/_metadata"), f"{kept} is not there: {told}")
-    go_on(kept, lambda: not missing - committed())
-    check(not missing - committed(), "the lost rows are not there")
+
+def test_expired_transaction_is_sent_again_once_and_in_order(runner, directory):
+    job = ExpiredTransaction(runner, directory, "late")
+    committed_count = len(job.numbers())
+    job.crash("after-resend:1", "--from-checkpoint", job.checkpoints)
+    until("the copy is visible", lambda: len(job.numbers()) > committed_count)
+
+    log = job.resume("--from-checkpoint", job.checkpoints)
+    until("the last commit is visible", lambda: len(set(job.numbers())) == max(job.numbers()) + 1)
+    numbers = sorted(number for number in job.numbers() if number)
+    assert numbers == list(range(1, len(numbers) + 1)) and len(numbers) > committed_count + 100, log
+    for partition in range(2):
+        in_partition = [number for number in job.numbers(partition) if number]
+        assert in_partition == sorted(in_partition)
+
+
+@pytest.mark.nightly
+def test_expired_transaction_without_its_records_fails_the_job(runner, directory):
+    job = ExpiredTransaction(runner, directory, "gone")
+    for message in runner.broker.read("gone"):
+        if json.loads(message.value())["n"] == 0:
+            runner.broker.forget("gone", message.partition(), message.offset())
+
+    log = job.resume("--from-checkpoint", job.checkpoints)
+    assert "has deleted its records" in log and "--allow-non-restored-state" in log, log
+    assert job.numbers() == [0, 0]
+
+    log = job.resume("--from-checkpoint", job.checkpoints, "--allow-non-restored-state")
+    assert max(job.numbers()) > 100, log
 
 
 @pytest.mark.nightly

@@ -493,8 +493,8 @@ impl Client {
     /// Commits or aborts a transaction, which another process may have written. Committing is idempotent.
     ///
     /// # Errors
-    /// If the producer is [fenced](Code::is_fenced), which means that the broker has aborted the transaction,
-    /// or if the request times out.
+    /// If the producer is [fenced](Code::is_fenced), which means that the transaction has ended otherwise or its
+    /// id was reused, or if the request times out.
     pub fn end_transaction(&mut self, id: &str, producer: ProducerId, commit: bool) -> Result<(), Error> {
         self.with_retries(|client| {
             let coordinator = client.find_coordinator(id, CoordinatorType::Transaction)?;

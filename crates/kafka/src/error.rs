@@ -109,6 +109,8 @@ impl Code {
     pub(crate) const RECORD_LIST_TOO_LARGE: Self = Self(18);
     pub(crate) const CLUSTER_AUTHORIZATION_FAILED: Self = Self(31);
     pub(crate) const INVALID_TIMESTAMP: Self = Self(32);
+    /// The transactional id has expired, or has another producer id.
+    pub const INVALID_PRODUCER_ID_MAPPING: Self = Self(49);
     pub(crate) const CONCURRENT_TRANSACTIONS: Self = Self(51);
     pub(crate) const DUPLICATE_SEQUENCE_NUMBER: Self = Self(46);
     pub(crate) const OPERATION_NOT_ATTEMPTED: Self = Self(55);

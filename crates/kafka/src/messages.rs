@@ -537,12 +537,14 @@ pub(crate) fn produce<'a>(
     parts
 }
 
-pub(crate) fn decode_produce(response: &Response) -> Result<Vec<(TopicPartition, Code)>, Error> {
+/// Decodes each batch's result and base offset. The offset is negative if the broker does not know it.
+pub(crate) fn decode_produce(response: &Response) -> Result<Vec<(TopicPartition, CodeAndOffset)>, Error> {
     read_by_topic(&mut Reader(&response.body), |reader| {
         let code = Code(reader.i16()?);
-        reader.take(16)?; // Base offset and log append time.
+        let base_offset = reader.i64()?;
+        reader.take(8)?; // Log append time.
         reader.skip_if(response.version >= 5, 8)?; // Log start offset.
-        Ok(code)
+        Ok((code, base_offset))
     })
 }
 

@@ -40,6 +40,17 @@ pub struct Transaction {
     pub id: String,
     /// The id and epoch of the producer that wrote the transaction.
     pub producer: ProducerId,
+    /// The records that the brokers have acknowledged.
+    pub written: WrittenRecords,
+}
+
+/// Locates a transaction's records in their topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WrittenRecords {
+    /// The number of records in all partitions.
+    pub record_count: u64,
+    /// A lower bound of the records' offsets, by partition number.
+    pub start_offsets: BTreeMap<i32, i64>,
 }
 
 /// Writes records to one topic.
@@ -55,6 +66,8 @@ pub struct Producer {
     transactional_id: Option<String>,
     /// The partitions that are registered with the transaction coordinator.
     in_transaction: BTreeSet<i32>,
+    /// The acknowledged records of the current transaction.
+    written: WrittenRecords,
     /// The maximum size of a batch of several records. It shrinks when the broker rejects a batch as too
     /// large.
     batch_size: usize,
@@ -117,6 +130,7 @@ impl Producer {
             id_last_used: now,
             transactional_id: None,
             in_transaction: BTreeSet::new(),
+            written: WrittenRecords::default(),
             batch_size,
             topic_limits: TopicLimits::default(),
             buffered_bytes: 0,
@@ -193,8 +207,13 @@ impl Producer {
     /// must already be [flushed](Self::flush).
     pub fn begin(&mut self, id: String) {
         self.transactional_id = Some(id);
-        self.in_transaction.clear();
+        self.clear_transaction();
         self.reset_producer_id();
+    }
+
+    fn clear_transaction(&mut self) {
+        self.in_transaction.clear();
+        self.written = WrittenRecords::default();
     }
 
     /// Drops the producer id and the sequence numbers, so that the next batch gets a new id.
@@ -215,7 +234,7 @@ impl Producer {
     pub fn transaction(&self) -> Option<Transaction> {
         let id = self.transactional_id.clone()?;
         let producer = self.producer?;
-        (!self.in_transaction.is_empty()).then_some(Transaction { id, producer })
+        (!self.in_transaction.is_empty()).then(|| Transaction { id, producer, written: self.written.clone() })
     }
 
     /// Flushes and commits the transaction. Further records form a new one with the same id and epoch, so the
@@ -227,7 +246,7 @@ impl Producer {
         self.flush()?;
         let Some(transaction) = self.transaction() else { return Ok(()) };
         self.client.end_transaction(&transaction.id, transaction.producer, true)?;
-        self.in_transaction.clear();
+        self.clear_transaction();
         Ok(())
     }
 
@@ -237,7 +256,7 @@ impl Producer {
     /// If the broker rejects the request, or does not respond within a few seconds.
     pub fn abort(&mut self) -> Result<(), Error> {
         let Some(transaction) = self.transaction() else { return Ok(()) };
-        self.in_transaction.clear();
+        self.clear_transaction();
         let settings = self.client.settings.clone();
         let mut client =
             Client::new(Settings { patience: ABORT_TIMEOUT, request_timeout: ABORT_TIMEOUT, ..settings });

@@ -78,6 +78,15 @@ impl<'a> Record<'a> {
     }
 }
 
+/// The end of a transaction in a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Marker {
+    /// The transaction's records are hidden from `read_committed` consumers.
+    Abort,
+    /// The transaction's records are visible.
+    Commit,
+}
+
 /// A record batch whose records have not been decoded.
 #[derive(Debug, Clone, Copy)]
 pub struct Batch<'a> {
@@ -177,8 +186,8 @@ impl<'a> Batch<'a> {
         self.count
     }
 
-    #[cfg(test)]
-    pub(crate) fn producer(&self) -> ProducerId {
+    /// The producer that wrote the batch, or whose transaction the batch ends.
+    pub fn producer(&self) -> ProducerId {
         self.producer
     }
 
@@ -212,6 +221,24 @@ impl<'a> Batch<'a> {
     /// Whether this is a control batch, which marks the end of a transaction.
     pub fn is_control(&self) -> bool {
         self.attributes & CONTROL != 0
+    }
+
+    /// How the batch ends its producer's transaction, if it is a transaction marker.
+    ///
+    /// # Errors
+    /// If the marker is corrupt.
+    pub fn marker(&self) -> Result<Option<Marker>, Error> {
+        if !self.is_control() {
+            return Ok(None);
+        }
+        let payload = self.payload()?;
+        let key = self.records(&payload).next().transpose()?.and_then(|record| record.key);
+        // The key holds a version and then a type.
+        Ok(match key.and_then(|key| key.get(2..4)) {
+            Some([0, 0]) => Some(Marker::Abort),
+            Some([0, 1]) => Some(Marker::Commit),
+            _ => None,
+        })
     }
 
     /// Whether the timestamps are the broker's log append time.
@@ -281,11 +308,8 @@ impl ReadCommittedFilter {
         {
             self.aborted_producers.push(producer);
         }
-        if batch.attributes & CONTROL != 0 {
-            let payload = batch.payload()?;
-            let marker = batch.records(&payload).next().transpose()?.and_then(|record| record.key);
-            // The marker's key holds a version and then a type, which is 0 for an abort.
-            if marker.and_then(|key| key.get(2..4)) == Some(&[0, 0]) {
+        if batch.is_control() {
+            if batch.marker()? == Some(Marker::Abort) {
                 self.aborted_producers.retain(|producer| *producer != batch.producer.id);
             }
             return Ok(false);

@@ -5,26 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_kafka::Code;
 use streamkeeper_kafka::client::Client;
-use streamkeeper_kafka::records::ProducerId;
 use streamkeeper_kafka::settings::Settings;
 
+use super::pending::PendingTransaction;
+use super::resend::EndedTransaction;
 use super::{ids, to_operator_error};
-
-/// A transaction that is waiting to be committed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PendingTransaction {
-    pub(super) checkpoint: CheckpointId,
-    pub(super) id: String,
-    /// The producer's id and epoch.
-    pub(super) producer: (i64, i16),
-    pub(super) rows: u64,
-}
 
 /// A pool of transactional ids whose transactions have been committed, so that the broker need not track a
 /// new id for each checkpoint.
@@ -92,6 +83,8 @@ fn belongs_to_writer(id: &str, prefix: &str) -> bool {
 }
 
 pub(super) struct KafkaCommitter {
+    settings: Settings,
+    topic: String,
     prefix: String,
     namespace: String,
     uid: String,
@@ -102,62 +95,66 @@ pub(super) struct KafkaCommitter {
 impl KafkaCommitter {
     pub(super) fn new(
         settings: Settings,
+        topic: String,
         prefix: String,
         uid: String,
         id_pool: Arc<TransactionalIdPool>,
     ) -> Self {
         let namespace = namespace(&settings, &prefix);
-        Self { prefix, namespace, uid, id_pool, client: Mutex::new(Client::new(settings)) }
+        let client = Mutex::new(Client::new(settings.clone()));
+        Self { settings, topic, prefix, namespace, uid, id_pool, client }
     }
-}
 
-fn decode(committables: &[Committable]) -> OperatorResult<Vec<PendingTransaction>> {
-    let decode = |bytes: &Committable| {
-        postcard::from_bytes(bytes)
-            .map_err(|e| OperatorError::fatal(format!("a transaction in the checkpoint is corrupt: {e}")))
-    };
-    committables.iter().map(decode).collect()
-}
-
-impl KafkaCommitter {
-    /// Commits transactions, and passes the checkpoint and id of each to `on_ended`. `on_ended` is called
-    /// even for a transaction that the broker has aborted.
-    fn commit_transactions(
+    /// Commits or aborts a transaction. Returns the broker's error code if it has already ended otherwise, or its
+    /// id was reused or has expired.
+    fn end_transaction(
         &self,
-        committables: &[Committable],
-        on_ended: impl Fn(CheckpointId, String),
-    ) -> OperatorResult<()> {
+        transaction: &PendingTransaction,
+        commit: bool,
+    ) -> OperatorResult<Option<Code>> {
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
-        for PendingTransaction { checkpoint, id, producer: (producer, epoch), rows } in decode(committables)?
-        {
-            match client.end_transaction(&id, ProducerId { id: producer, epoch }, true) {
-                // Repeating a commit succeeds until its id is reused, after a later checkpoint. So either the
-                // broker aborted this transaction, or the job was restored from an older checkpoint.
-                Err(error) if error.code().is_some_and(|code| code.is_fenced()) => {
-                    let reason = "it was not committed within 'transaction.timeout.ms' (the job or the broker was \
-                     down for longer), unless the job was restored from an older savepoint, after \
-                     which the rows were committed";
-                    notice::lost(
-                        rows,
-                        format_args!(
-                            "the broker has aborted the transaction of checkpoint {checkpoint}: {error}; {reason}"
-                        ),
-                    );
-                    on_ended(checkpoint, id);
-                }
-                result => {
-                    result.map_err(to_operator_error)?;
-                    on_ended(checkpoint, id);
-                }
-            }
+        match client.end_transaction(&transaction.id, transaction.producer_id(), commit) {
+            Ok(()) => Ok(None),
+            Err(error) if error.code().is_some_and(Code::is_fenced) => Ok(error.code()),
+            Err(error) => Err(to_operator_error(error)),
         }
-        Ok(())
     }
 }
 
 impl Committer for KafkaCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit_transactions(committables, |checkpoint, id| self.id_pool.on_committed(checkpoint, id))
+        for transaction in PendingTransaction::decode_all(committables)? {
+            // The writer has sent later records, which must not precede a copy of these.
+            if let Some(code) = self.end_transaction(&transaction, true)? {
+                return Err(OperatorError::recoverable(format!(
+                    "cannot commit checkpoint {} to topic '{}': {code}. A restart sends its records again",
+                    transaction.checkpoint, self.topic
+                )));
+            }
+            self.id_pool.on_committed(transaction.checkpoint, transaction.id);
+        }
+        Ok(())
+    }
+
+    /// The ids are not returned to the pool, because their writers no longer exist.
+    fn commit_restored(&self, committables: &[Committable]) -> OperatorResult<()> {
+        // Once a transaction is sent again, so are the later ones of its writer, to keep the records in order.
+        let mut resent_writers = BTreeSet::new();
+        for transaction in &PendingTransaction::decode_all(committables)? {
+            let writer = ids::writer_of(&transaction.id).to_owned();
+            let commits = !resent_writers.contains(&writer);
+            let rejection = self.end_transaction(transaction, commits)?;
+            if commits && rejection.is_none() {
+                continue;
+            }
+
+            let has_id_expired = rejection == Some(Code::INVALID_PRODUCER_ID_MAPPING);
+            let ended = EndedTransaction::new(transaction, &self.settings, &self.topic);
+            if ended.resend_if_aborted(has_id_expired)? {
+                resent_writers.insert(writer);
+            }
+        }
+        Ok(())
     }
 
     fn recover(
@@ -205,11 +202,11 @@ impl KafkaCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        // The ids are not returned to the pool, because their writers no longer exist.
-        self.commit_transactions(committables, |_, _| {})?;
+        self.commit_restored(committables)?;
 
-        let retained = decode(committables)?.into_iter().chain(decode(held)?);
-        let retained_ids: BTreeSet<String> = retained.map(|transaction| transaction.id).collect();
+        let mut retained = PendingTransaction::decode_all(committables)?;
+        retained.extend(PendingTransaction::decode_all(held)?);
+        let retained_ids: BTreeSet<String> = retained.into_iter().map(|transaction| transaction.id).collect();
 
         let run_prefix = ids::run_prefix(&self.prefix, lineage, &self.uid);
         self.abort_open_transactions(|id| {

@@ -7,7 +7,7 @@
 //! memory limit get their tombstones before the first new row.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use streamkeeper_connector_api::contents::TableContents;
@@ -17,9 +17,9 @@ use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::client::{Client, OffsetQuery, TopicStatus};
-use streamkeeper_kafka::consumer::{Consumer, Event};
+use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
 use streamkeeper_kafka::producer::Producer;
-use streamkeeper_kafka::records::{ReadCommittedFilter, Record, batches};
+use streamkeeper_kafka::records::{ReadCommittedFilter, Record, batches, next_offset};
 use streamkeeper_kafka::settings::{Reset, Settings};
 
 use super::to_operator_error;
@@ -146,9 +146,24 @@ impl TopicContents {
     /// Visits the `unread` records, and others from the same responses.
     pub(super) fn read(
         &self,
-        mut unread: BTreeMap<TopicPartition, Range<i64>>,
+        unread: BTreeMap<TopicPartition, Range<i64>>,
         read_committed: bool,
         mut visit: impl FnMut(usize, Record<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.fetch(unread, read_committed, |fetched| {
+            let number = fetched.partition.partition as usize;
+            let committed = ReadCommittedFilter::new(fetched.aborted.clone());
+            visit_batches(&fetched.records[..], committed, |record| visit(number, record))?;
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// Visits the responses that hold the `unread` records. A break skips the rest of that partition.
+    pub(super) fn fetch(
+        &self,
+        mut unread: BTreeMap<TopicPartition, Range<i64>>,
+        read_committed: bool,
+        mut visit: impl FnMut(&FetchedBatches) -> OperatorResult<ControlFlow<()>>,
     ) -> OperatorResult<()> {
         let mut settings = self.settings.clone();
         settings.read_committed = read_committed;
@@ -159,11 +174,12 @@ impl TopicContents {
         while !unread.is_empty() {
             interrupt::check()?;
             let (partition, next_offset) = match consumer.event() {
+                Some(Event::Fetched(fetched)) if !unread.contains_key(&fetched.partition) => continue,
                 Some(Event::Fetched(fetched)) => {
-                    let number = fetched.partition.partition as usize;
-                    let committed = ReadCommittedFilter::new(fetched.aborted.clone());
-                    let next_offset =
-                        visit_batches(&fetched.records[..], committed, |record| visit(number, record))?;
+                    let next_offset = match visit(&fetched)? {
+                        ControlFlow::Continue(()) => next_offset(&fetched.records).unwrap_or(0),
+                        ControlFlow::Break(()) => i64::MAX,
+                    };
                     (fetched.partition, next_offset.max(fetched.offset))
                 }
                 Some(Event::Skipped { partition, from, to }) if to > from => (partition, to),
@@ -171,7 +187,7 @@ impl TopicContents {
                     Event::Skipped { partition, .. } | Event::Anew { partition, .. } | Event::Gone(partition),
                 ) => {
                     return Err(OperatorError::recoverable(format!(
-                        "{partition} was truncated or deleted while its keys were read"
+                        "{partition} was truncated or deleted while it was read"
                     )));
                 }
                 Some(Event::Failed(error)) => return Err(to_operator_error(error)),
@@ -195,16 +211,14 @@ impl TopicContents {
     }
 }
 
-/// Visits the records of a response. Returns the offset after the last batch.
+/// Visits the records of a response.
 fn visit_batches(
     bytes: &[u8],
     mut committed: ReadCommittedFilter,
     mut visit: impl FnMut(Record<'_>) -> OperatorResult<()>,
-) -> OperatorResult<i64> {
-    let mut next_offset = 0;
+) -> OperatorResult<()> {
     for batch in batches(bytes) {
         let batch = batch.map_err(to_operator_error)?;
-        next_offset = batch.next_offset();
         if !committed.shows(&batch).map_err(to_operator_error)? {
             continue;
         }
@@ -214,7 +228,7 @@ fn visit_batches(
             visit(record.map_err(to_operator_error)?)?;
         }
     }
-    Ok(next_offset)
+    Ok(())
 }
 
 impl TableContents for TopicContents {

@@ -23,6 +23,11 @@ pub(super) fn replacement_id(prefix: &str, topic: &str) -> String {
     format!("{prefix}-replacement-{topic}")
 }
 
+/// The id under which the records of an aborted transaction are sent again. It belongs to the same writer.
+pub(super) fn copy_id(id: &str, epoch: i16) -> String {
+    format!("{id}r{epoch}")
+}
+
 fn shorten(text: &str) -> &str {
     text.get(..16).unwrap_or(text)
 }
@@ -41,10 +46,15 @@ pub(super) fn writer_prefix(run: &str, attempt: u32, subtask: usize, now: Timest
     format!("{run}{attempt}-{subtask}-{process}-{:x}-{count:x}", now.unsigned_abs())
 }
 
+/// The prefix of the writer that owns this id.
+pub(super) fn writer_of(id: &str) -> &str {
+    id.rsplit_once('-').map_or(id, |(writer, _)| writer)
+}
+
 /// The prefix of the writer that owns this id, and whether its process has died. A process on another
 /// machine, or from before the last boot, cannot be checked and counts as alive.
 pub(super) fn parse_writer(id: &str) -> Option<(&str, bool)> {
-    let (writer, _) = id.rsplit_once('-')?;
+    let writer = writer_of(id);
     let process = writer.rsplit('-').nth(2)?;
     let is_dead = || {
         let (scope, pid_hex) = process.rsplit_once('.')?.0.rsplit_once('.')?;

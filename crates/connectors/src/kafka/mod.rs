@@ -5,6 +5,7 @@
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
 //! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids;
+//!   `pending`: the committable; `resend`: repeats a transaction that has timed out;
 //!   `withheld`: the records that wait for a resnapshot outside a transaction
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
 //! - `admin`: creates topics; `inference`: the columns of a table that declares none
@@ -22,7 +23,9 @@ mod ids;
 mod inference;
 mod metadata;
 mod options;
+mod pending;
 mod reader;
+mod resend;
 mod retractions;
 mod rows;
 mod sink;

@@ -26,8 +26,9 @@ use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::columns::{Columns, RecordPart};
-use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
+use super::commit::{KafkaCommitter, TransactionalIdPool, abort_orphaned_transactions};
 use super::contents::{StaleKeys, TopicContents};
+use super::pending::{Location, PendingTransaction};
 use super::retractions::retract_all;
 use super::unacknowledged::UnacknowledgedRows;
 use super::withheld::{Contents, WithheldRecord, WithheldRecords};
@@ -120,7 +121,6 @@ impl Sink<RecordBatch> for KafkaSink {
             id_count: 0,
             uncommitted: Vec::new(),
             first_row_at: None,
-            transaction_row_count: 0,
             clock: Arc::clone(&context.clock),
             send_deadline: None,
             ack_check_deadline: None,
@@ -149,7 +149,13 @@ impl Sink<RecordBatch> for KafkaSink {
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         let prefix = self.transactional_id_prefix.clone()?;
         let id_pool = Arc::clone(&self.id_pool);
-        Some(Arc::new(KafkaCommitter::new(self.settings.clone(), prefix, self.uid.clone(), id_pool)))
+        Some(Arc::new(KafkaCommitter::new(
+            self.settings.clone(),
+            self.topic.clone(),
+            prefix,
+            self.uid.clone(),
+            id_pool,
+        )))
     }
 }
 
@@ -211,8 +217,6 @@ struct Writer {
     uncommitted: Vec<(String, Timestamp)>,
     /// When the transaction got its first row.
     first_row_at: Option<Timestamp>,
-    /// The number of rows in the current transaction.
-    transaction_row_count: u64,
     clock: Arc<dyn Clock>,
     /// When the buffered records must be sent.
     send_deadline: Option<Timestamp>,
@@ -269,7 +273,6 @@ impl Writer {
         let now = self.clock.now_ms();
         withheld.drain(|record| {
             self.first_row_at.get_or_insert(now);
-            self.transaction_row_count += 1;
             if self.send_withheld(&record)? && deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(OperatorError::recoverable(format!(
                     "cannot send the records of topic '{}' that have waited for a resnapshot within half of \
@@ -318,7 +321,6 @@ impl Writer {
             }
 
             self.first_row_at.get_or_insert(now);
-            self.transaction_row_count += 1;
             self.producer.push(partition, now, (Some(key), Some(delete)), &[]).map_err(to_operator_error)?;
             if self.producer.num_bytes() >= SEND_THRESHOLD_BYTES { self.send(now) } else { Ok(()) }
         })
@@ -344,10 +346,8 @@ impl Writer {
 
     fn write_tombstones(&mut self, keys: &mut StaleKeys) -> OperatorResult<()> {
         let now = self.clock.now_ms();
-        let count = keys.write_tombstones(&mut self.producer, now)?;
-        if count > 0 {
+        if keys.write_tombstones(&mut self.producer, now)? > 0 {
             self.first_row_at.get_or_insert(now);
-            self.transaction_row_count += count;
         }
         Ok(())
     }
@@ -360,12 +360,11 @@ impl Writer {
             });
             self.producer.begin(id);
         }
-        (self.transaction_row_count, self.first_row_at) = (0, None);
+        self.first_row_at = None;
     }
 
-    /// Fails if a transaction is older than `transaction.timeout.ms`, because the broker then aborts it. A
-    /// checkpoint with that transaction would lose its rows. Failing restores the previous checkpoint, which
-    /// replays the rows.
+    /// Fails if a transaction is older than `transaction.timeout.ms`, because the broker then aborts it. Failing
+    /// restores the previous checkpoint, which replays the rows.
     fn check_transaction_age(&mut self) -> OperatorResult<()> {
         self.uncommitted.retain(|(id, _)| !self.sink.id_pool.was_committed(id));
         let Some(oldest) =
@@ -563,7 +562,6 @@ impl Writer {
                 let bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
                 unacknowledged.push_record(self.producer.last_record(partition), row, bytes);
             }
-            self.transaction_row_count += 1;
         }
 
         if self.producer.num_bytes() >= SEND_THRESHOLD_BYTES {
@@ -617,17 +615,18 @@ impl SinkWriter<RecordBatch> for Writer {
             checkpoint,
             id: transaction.id,
             producer: (transaction.producer.id, transaction.producer.epoch),
-            rows: self.transaction_row_count,
+            rows: transaction.written.record_count,
+            location: Some(Location {
+                topic: self.sink.topic.clone(),
+                start_offsets: transaction.written.start_offsets,
+            }),
         };
         self.begin_transaction();
 
         // Register the next transaction now. With two transactions of this writer on the brokers,
         // `abort_orphaned_transactions` knows that the previous one may be in a checkpoint.
         self.producer.identify().map_err(to_operator_error)?;
-        let bytes = postcard::to_allocvec(&pending);
-        Ok(vec![
-            bytes.map_err(|e| OperatorError::fatal(format!("cannot serialize a transactional id: {e}")))?,
-        ])
+        Ok(vec![pending.encode()?])
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {

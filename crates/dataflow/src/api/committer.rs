@@ -23,6 +23,14 @@ pub trait Committer: Send + Sync {
     /// When a commit fails. It will be retried.
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()>;
 
+    /// Like [`Self::commit`], for output whose writers no longer run.
+    ///
+    /// # Errors
+    /// When a commit fails.
+    fn commit_restored(&self, committables: &[Committable]) -> OperatorResult<()> {
+        self.commit(committables)
+    }
+
     /// Commits the restored checkpoint's `committables`, and aborts all other pending output of earlier
     /// attempts in the same `lineage`. Called before the tasks of `attempt` start.
     ///

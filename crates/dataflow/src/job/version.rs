@@ -111,7 +111,7 @@ pub fn commit_pending_output(
         for (uid, committer) in &vertex.committers {
             let committables = items(&restored.segments, uid, COMMITTABLES.0);
             if !committables.is_empty()
-                && let Err(source) = committer.commit(&committables)
+                && let Err(source) = committer.commit_restored(&committables)
             {
                 result = Err(Error::Task { operator: vertex.name.clone(), subtask: 0, attempt: 0, source });
                 continue;

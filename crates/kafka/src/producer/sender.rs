@@ -192,14 +192,15 @@ impl Producer {
         self.pipelines.insert(broker, pipeline);
 
         for number in request.into_iter().flat_map(|request| request.partitions) {
-            let Some((_, code)) = codes.iter().find(|(reported, _)| reported.partition == number as i32)
+            let Some((_, (code, base_offset))) =
+                codes.iter().find(|(reported, _)| reported.partition == number as i32)
             else {
                 let partition = self.topic_partition(number);
                 return Err(Error::Malformed(format!(
                     "a broker's produce response has no result for {partition}"
                 )));
             };
-            if self.on_batch_response(number, *code)? {
+            if self.on_batch_response(number, *code, *base_offset)? {
                 return Err(Error::rejected(format!("write to {}", self.topic_partition(number)), *code));
             }
         }
@@ -214,7 +215,7 @@ impl Producer {
     ) -> Result<(), Error> {
         let mut has_timed_out = false;
         for number in requests.into_iter().flat_map(|request| request.partitions) {
-            has_timed_out |= self.on_batch_response(number, Code::NETWORK_EXCEPTION)?;
+            has_timed_out |= self.on_batch_response(number, Code::NETWORK_EXCEPTION, -1)?;
         }
         if has_timed_out || !error.is_transient() {
             return Err(error);
@@ -225,11 +226,16 @@ impl Producer {
 
     /// Handles the response to a partition's batch. Returns whether the batch's retries have exceeded the
     /// delivery timeout.
-    fn on_batch_response(&mut self, number: usize, code: Code) -> Result<bool, Error> {
+    fn on_batch_response(&mut self, number: usize, code: Code, base_offset: i64) -> Result<bool, Error> {
         let now = Instant::now();
         let queue = &mut self.partitions[number].queue;
+        let settled_before = queue.settled_records();
         match queue.on_response(code, now)? {
-            Outcome::Acknowledged | Outcome::Discarded => {}
+            Outcome::Acknowledged => {
+                self.written.record_count += queue.settled_records() - settled_before;
+                self.written.start_offsets.entry(number as i32).or_insert(base_offset.max(0));
+            }
+            Outcome::Discarded => {}
             Outcome::Split { half_bytes } => self.batch_size = self.batch_size.min(half_bytes),
             Outcome::Retry => {
                 // Refresh the metadata soon, because the leader may have changed.

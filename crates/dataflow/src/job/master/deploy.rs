@@ -320,7 +320,9 @@ impl Master {
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {
                 let mut committables = items(segments, uid, COMMITTABLES.0);
-                if restored.is_some_and(|manifest| manifest.origin.is_some()) {
+                // The user may also give up lost output when a new run resumes from the job's own checkpoint.
+                let may_drop_output = attempt == 0 && self.config.allow_non_restored_state;
+                if may_drop_output || restored.is_some_and(|manifest| manifest.origin.is_some()) {
                     self.commit_savepoint_output(committer, std::mem::take(&mut committables))
                         .map_err(fail)?;
                 }
@@ -388,7 +390,7 @@ impl Master {
         committables: Vec<Committable>,
     ) -> Result<bool, OperatorError> {
         let committer = committer.clone();
-        match self.run_committer(move || committer.commit(&committables)) {
+        match self.run_committer(move || committer.commit_restored(&committables)) {
             Ok(()) => Ok(true),
             Err(error) if self.is_stopping() || !error.is_output_lost() => Err(error),
             Err(error) if self.config.allow_non_restored_state => {
