@@ -157,10 +157,19 @@ def test_value_that_does_not_fit_is_a_dead_letter(binary, tmp_path, form):
 
 
 def test_canal_ddl_is_skipped(binary, tmp_path):
-    events = [{"data": None, "type": kind, "isDdl": kind != "QUERY"} for kind in ("ALTER", "QUERY", "RENAME", "TRUNCATE", "FUTURE")]
+    events = [{"data": None, "type": kind, "isDdl": kind != "QUERY"} for kind in ("ALTER", "QUERY", "RENAME", "FUTURE")]
     (tmp_path / "t").write_text("\n".join(map(json.dumps, [*events, {"data": [{"id": "1", "s": "a"}], "isDdl": False, "type": "INSERT"}])))
     done = run_sql(binary, table(tmp_path / "t", "canal-json") + "SELECT * FROM t")
-    assert done.stdout.endswith("1,a\n") and "truncated or dropped" in done.stderr, done.stderr
+    assert done.stdout.endswith("1,a\n"), done.stderr
+
+
+@pytest.mark.parametrize(("form", "event"), [
+    ("canal-json", {"data": None, "type": "TRUNCATE", "isDdl": True}), ("maxwell-json", {"type": "table-drop"}), ("ogg-json", {"op_type": "T"}),
+])
+def test_truncate_event_fails_the_query(binary, tmp_path, form, event):
+    (tmp_path / "t").write_text(json.dumps(event) + "\n")
+    done = run_sql(binary, table(tmp_path / "t", form) + "SELECT * FROM t")
+    assert done.returncode != 0 and "truncates or drops a table" in done.stderr, done.stderr
 
 
 @pytest.mark.parametrize("form", ["json", "debezium-json", "avro", "parquet", "arrow"])

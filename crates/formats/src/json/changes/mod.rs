@@ -336,10 +336,11 @@ impl ChangeDecoder {
             _ if record.is_other_table => return Ok(record_end),
             Some(Change::Ignored) => return Ok(record_end),
             Some(Change::Truncate) => {
-                parser.warn(ParseWarning::Footer, || {
-                    "a table was truncated or dropped; the event lists no rows, so none are retracted".into()
-                });
-                return Ok(record_end);
+                return Err(
+                    "the event truncates or drops a table, and lists no rows to retract: read a new \
+                            snapshot, starting after this event"
+                        .to_owned(),
+                );
             }
             Some(change) => change,
             None if record.is_ddl => return Ok(record_end),
