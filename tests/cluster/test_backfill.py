@@ -557,14 +557,8 @@ def test_iceberg_stream_is_read_again_until_rows_are_deleted(shop):
     shop.follows(a="VALUES (2, -2), (3, -4)")
 
     write("INSERT OVERWRITE lake.db.t VALUES (4, 4)")
-    assert "has deleted or overwritten rows" in shop.upgrade(a=f"SELECT * FROM {stream}", code=2).stderr
+    until("the job fails", lambda: shop.cluster.job(shop.job)["state"] == "FAILED")
     assert shop.holds("a", "VALUES (2, -2), (3, -4)")
-
-    write("INSERT INTO lake.db.t VALUES (5, 5)")
-    shop.follows(a="VALUES (2, -2), (3, -4), (5, -5)")
-    shop.command("checkpoint", shop.job)
-    write("CALL lake.system.expire_snapshots('db.t', older_than => CURRENT_TIMESTAMP)")
-    assert "has deleted or overwritten rows" in shop.upgrade(a=f"SELECT * FROM {stream}", code=2).stderr
 
 
 @pytest.mark.nightly

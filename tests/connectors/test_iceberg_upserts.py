@@ -105,13 +105,14 @@ def test_first_commit_finds_its_rows_after_skipping_pages(binary, directory):
     check(table.rows() == [(k, int(k in (55_000, 59_999))) for k in range(60_000)], "PyIceberg reads other rows")
 
 
-def test_streaming_read_starts_with_the_live_rows_and_continues_with_appends(binary, directory, cleanup):
+def test_streaming_read_starts_with_the_live_rows_follows_appends_and_fails_at_an_update(binary, directory, cleanup):
     table = Table(binary, directory, format_version=3, compaction_enabled="false")
     table.sql.succeeds("INSERT INTO t VALUES (1, 0, ''), (2, 0, ''); INSERT INTO t VALUES (1, 1, '');")
     output = Path(directory, "output")
     with output.open("w") as file:
         query = f"{table.sql.preamble} SELECT 'row' || CAST(k * 10 + v AS STRING) AS r FROM t {FOLLOW};"
-        cleanup.callback(stop, subprocess.Popen([binary, "sql", "--quiet", "--format", "csv", "-e", query], stdout=file))
+        reader = subprocess.Popen([binary, "sql", "--quiet", "--format", "csv", "-e", query], stdout=file, stderr=subprocess.PIPE, text=True)
+        cleanup.callback(stop, reader)
 
     def rows():
         return sorted(line[-2:] for line in output.read_text().splitlines() if "row" in line)
@@ -119,6 +120,11 @@ def test_streaming_read_starts_with_the_live_rows_and_continues_with_appends(bin
     until("the table's rows", lambda: rows() == ["11", "20"])
     table.sql.succeeds("CALL system.rewrite_data_files('t'); INSERT INTO t VALUES (3, 0, '');")
     until("the new key", lambda: rows() == ["11", "20", "30"])
+
+    table.sql.succeeds("INSERT INTO t VALUES (3, 1, ''), (4, 0, '');")
+    error = reader.communicate(timeout=60)[1]
+    assert reader.returncode == 1 and "a streaming read cannot follow" in error, error
+    assert rows() == ["11", "20", "30"]
 
 
 @pytest.mark.manual

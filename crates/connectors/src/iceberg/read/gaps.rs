@@ -32,7 +32,7 @@ pub(crate) fn find_gap(
 
     Ok(match selection.resolve_range(metadata) {
         Err(reason) => Some(reason),
-        // A stream skips deletes, whereas the scan with which it starts applies them.
+        // A stream cannot follow deletes, whereas the scan with which it starts applies them.
         Ok(SnapshotRange::Whole(head)) if streams => {
             let retained = metadata.ancestors(head).find(|snapshot| deletes_rows(snapshot));
             let deleting =

@@ -59,23 +59,31 @@ impl ReadPosition {
     }
 }
 
-/// Whether a snapshot may have removed rows of earlier ones.
-pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
-    let is_first = snapshot.parent.is_none() && snapshot.sequence <= 1;
-    !is_first && snapshot.operation() != "append" && !is_compaction(snapshot)
+/// Whether a snapshot is neither an append nor a compaction.
+fn is_overwrite(snapshot: &Snapshot) -> bool {
+    snapshot.operation() != "append" && !is_compaction(snapshot)
 }
 
-/// Whether an incremental read includes a snapshot. Warns of a skipped snapshot that changes rows.
+/// Whether a snapshot overwrites a table that has no earlier one, so that all its rows are new.
+pub(super) fn is_initial_overwrite(snapshot: &Snapshot) -> bool {
+    snapshot.parent.is_none() && snapshot.sequence <= 1 && is_overwrite(snapshot)
+}
+
+/// Whether a snapshot may have removed rows of earlier ones.
+pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
+    is_overwrite(snapshot) && !is_initial_overwrite(snapshot)
+}
+
+/// Whether a read of appended rows includes a snapshot. Warns of a skipped snapshot that changes rows.
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
-    let operation = snapshot.operation();
-    if operation != "append" && !is_compaction(snapshot) {
+    if is_overwrite(snapshot) {
         notice::warn(format_args!(
             "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
              skipped, including the rows that they add: only appends are read",
             table.name
         ));
     }
-    operation == "append"
+    snapshot.operation() == "append"
 }
 
 /// The snapshots after a position up to and including `end`, oldest first. `on_delete` receives the id of each
@@ -106,7 +114,7 @@ pub(super) fn snapshots_after(
             let reaches_position = |expired: &Snapshot| match position.snapshot {
                 Some(id) if expired.id == id => Some(true),
                 _ if is_read(expired) => Some(position.snapshot.is_none()),
-                _ if is_append(table, expired) => Some(false),
+                _ if expired.operation() == "append" || is_initial_overwrite(expired) => Some(false),
                 last_read => {
                     if deletes_rows(expired) {
                         on_delete(expired.id);

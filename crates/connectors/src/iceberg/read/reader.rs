@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::super::catalog::History;
 use super::IcebergScanConfig;
 use super::deletes::Deletes;
-use super::incremental::{ReadPosition, snapshots_after};
+use super::incremental::{ReadPosition, is_initial_overwrite, snapshots_after};
 use super::plan::{FileScanTask, Scan};
 use super::rows::DataFileReader;
 use super::snapshot_selection::SnapshotRange;
@@ -49,7 +49,7 @@ pub(super) struct StreamingSplit {
     /// the payload. Earlier releases neither write nor read it.
     #[serde(skip)]
     sequence: Option<i64>,
-    /// A snapshot whose deletes the stream has skipped. It is stored after `sequence`.
+    /// A snapshot whose deletes release 0.3.0 has skipped. It is stored after `sequence`.
     #[serde(skip)]
     skipped_delete: Option<i64>,
 }
@@ -242,7 +242,7 @@ impl ActiveSplit {
             let scan = files.scan(&self.table)?;
             let snapshot = scan.table.snapshot(snapshot)?;
             self.tasks_sequence = snapshot.sequence;
-            let mut tasks = scan.plan_snapshot(snapshot, is_whole)?;
+            let mut tasks = scan.plan_snapshot(snapshot, is_whole || is_initial_overwrite(snapshot))?;
             tasks.retain(|task| {
                 xxh3_64(task.path.as_bytes()) % follow.shares.max(1) == follow.share
                     && follow.at.as_ref().is_none_or(|(at, _)| at.sort_key() <= task.sort_key())
@@ -272,7 +272,7 @@ impl ActiveSplit {
 impl DataFileOpener {
     /// Reloads the table, and returns the ids of the split's unread snapshots. The scan keeps its resolved
     /// columns, whose field ids survive a rename.
-    fn new_snapshots(&mut self, uuid: &str, split: &mut StreamingSplit) -> OperatorResult<VecDeque<i64>> {
+    fn new_snapshots(&mut self, uuid: &str, split: &StreamingSplit) -> OperatorResult<VecDeque<i64>> {
         if let Some(scan) = &mut self.scan {
             scan.table = self.config.table_ref.load(History::All)?;
         }
@@ -280,7 +280,14 @@ impl DataFileOpener {
         let table = &self.scan(uuid)?.table;
         let position = ReadPosition { snapshot: split.behind, sequence: split.sequence };
         let head = table.metadata.reference(&config.selection.branch);
-        let found = snapshots_after(table, position, head, |id| split.skipped_delete = Some(id))?;
+        let mut deleting = None;
+        let found = snapshots_after(table, position, head, |id| deleting = deleting.or(Some(id)))?;
+        if let Some(id) = deleting {
+            return Err(table.fatal_error(format!(
+                "snapshot {id} updates, overwrites or deletes rows, which a streaming read cannot follow. Start \
+                 the job without its state to read the current rows, or stream a table that is only appended to"
+            )));
+        }
         Ok(found.iter().map(|snapshot| snapshot.id).collect())
     }
 }
