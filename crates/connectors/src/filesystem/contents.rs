@@ -34,6 +34,13 @@ pub(super) struct StaleFiles {
 }
 
 impl StaleFiles {
+    /// Omits the files whose names have this prefix.
+    pub(super) fn except(mut self, prefix: &str) -> Self {
+        self.stale
+            .retain(|path| !path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)));
+        self
+    }
+
     /// Deletes the files that still exist.
     pub(super) fn remove(&self) -> OperatorResult<()> {
         let Some(first) = self.stale.first() else { return Ok(()) };

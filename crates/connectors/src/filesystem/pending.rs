@@ -73,6 +73,10 @@ impl PendingFiles {
         self.has_finished = true;
     }
 
+    pub(super) fn has_finished(&self) -> bool {
+        self.has_finished
+    }
+
     /// Syncs the local files, their directory entries and the commit markers. All must be as durable as the
     /// checkpoint that refers to them.
     fn sync(&self) -> OperatorResult<()> {

@@ -89,7 +89,8 @@ impl FileSink {
             context.clock.now_ms().unsigned_abs()
         );
 
-        let name = format!("{}-{}-{}", short_lineage(&context.lineage), uid_hash(&self.uid), context.subtask);
+        let sink_name = format!("{}-{}", short_lineage(&context.lineage), uid_hash(&self.uid));
+        let name = format!("{sink_name}-{}", context.subtask);
         let mut pending = PendingFiles::new(name, incarnation, self.overwrites);
         pending.stale_files = stale_files;
         let options = Arc::new(WriterOptions {
@@ -106,7 +107,16 @@ impl FileSink {
         let directory = self.directory.clone();
         let Some(partitions) = self.partitions.clone() else {
             let file = FileWriter::open(options, directory)?;
-            return Ok(Box::new(UnpartitionedWriter { file, pending, clock: context.clock.clone() }));
+            let overwrite = (self.overwrites && context.subtask == 0).then(|| Overwrite {
+                contents: DirectoryContents { directory: self.directory.clone(), partition_columns: 0 },
+                own_prefix: format!("part-{sink_name}-"),
+            });
+            return Ok(Box::new(UnpartitionedWriter {
+                file,
+                pending,
+                overwrite,
+                clock: context.clock.clone(),
+            }));
         };
         let commit_tracker = partitions
             .commit_policy
@@ -131,10 +141,19 @@ impl Sink<RecordBatch> for FileSink {
     }
 }
 
+/// The table that an `INSERT OVERWRITE` must empty, even if it writes no file whose commit would do so.
+struct Overwrite {
+    contents: DirectoryContents,
+    /// The name prefix of the files of all the sink's subtasks.
+    own_prefix: String,
+}
+
 /// The writer of a table without partitions.
 struct UnpartitionedWriter {
     file: FileWriter,
     pending: PendingFiles,
+    /// Set in the first subtask of an `INSERT OVERWRITE`, until its last commit.
+    overwrite: Option<Overwrite>,
     clock: Arc<dyn Clock>,
 }
 
@@ -145,6 +164,11 @@ impl SinkWriter<RecordBatch> for UnpartitionedWriter {
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.file.close(&mut self.pending)?;
+        if let Some(overwrite) = self.overwrite.take_if(|_| self.pending.has_finished())
+            && self.pending.count() == 0
+        {
+            self.pending.stale_files = Some(overwrite.contents.stale_files()?.except(&overwrite.own_prefix));
+        }
         self.pending.take_committables(checkpoint)
     }
 

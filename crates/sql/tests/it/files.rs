@@ -292,6 +292,20 @@ fn insert_overwrite_replaces_the_written_partitions() {
 }
 
 #[test]
+fn insert_overwrite_without_rows_empties_the_table() {
+    let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
+    let settings = "SET 'execution.runtime-mode' = 'batch'; SET 'parallelism.default' = '3'";
+    execute(&mut session, &format!("{settings}; {}", sink_ddl("id BIGINT"))).expect("valid");
+    run_job(plan_job(&mut session, "INSERT INTO out SELECT id FROM 'orders.csv'"));
+
+    run_job(plan_job(&mut session, "INSERT OVERWRITE out SELECT id FROM out WHERE id = 2 GROUP BY id"));
+    assert_eq!(lines(&directory.path().join("out")), ["2"]);
+
+    run_job(plan_job(&mut session, "INSERT OVERWRITE out SELECT id FROM 'orders.csv' WHERE id < 0"));
+    assert_eq!(lines(&directory.path().join("out")), Vec::<String>::new());
+}
+
+#[test]
 fn a_compiled_plan_runs_in_another_session() {
     let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     let orders = "CREATE TABLE orders (id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)) WITH \
