@@ -83,5 +83,6 @@ changes! {
     UnmatchedConstants since 5, Improvement: "materializers that keep their state when a constant column changes",
     DeferredOverflows since 5, Improvement: "overflows in rows without a key that wait for their retraction",
     StandardOperators since 5, Correction: "standard results for tied ranks and LAG, temporal joins on further columns, and UNNEST of NULL rows",
+    DeduplicatedEvents since 5, Improvement: "aggregates and joins that tolerate repeated change events without a setting",
     StrictStatements since 5, Improvement: "errors for all invalid settings, and for UDFs that a built-in function hides",
 }

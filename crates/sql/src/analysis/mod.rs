@@ -12,6 +12,7 @@
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`copied_columns`], [`source_rows`] | the source columns and rows that an operator copies |
 //! | [`copies`] | the columns of a copy that a second reader would reproduce |
+//! | [`repeated_events`] | the change events that must be deduplicated |
 //! | [`over`] | how a stream evaluates an OVER window |
 //! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
 //! | [`legacy`] | how a job of an older plan version converts database values |
@@ -32,6 +33,7 @@ pub mod pushdown;
 pub(crate) mod rank_limit;
 pub(crate) mod readers;
 pub(crate) mod renames;
+pub(crate) mod repeated_events;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
 pub mod subscriptions;

@@ -176,7 +176,7 @@ setting(
         CDC_EVENTS_DUPLICATE,
         Kind::Boolean,
         "false",
-        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from CDC tables, by primary key",
+        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from all keyed changelog sources, even in copies",
     ),
     setting(
         EARLY_FIRE_ENABLED,

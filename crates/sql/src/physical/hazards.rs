@@ -22,6 +22,7 @@ use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, Window, changelog};
 
 use crate::analysis::delivery::Delivery;
+use crate::analysis::repeated_events::{can_deduplicate, counts_rows};
 use crate::analysis::table_keys::has_key;
 use crate::analysis::tables::descriptor;
 use crate::planner_config::PlannerConfig;
@@ -202,10 +203,12 @@ impl Hazards<'_> {
         let is_unbounded = self.unbounded_tables.contains(&table_text(table));
         let is_growing = is_unbounded && !table.is_changelog() && table.stream.is_none();
         let has_change_events = table.capabilities().redelivers_changes && table.is_changelog();
+        let is_deduplicated = (self.config.duplicate_cdc_events && !table.primary_key.is_empty())
+            || can_deduplicate(table, self.config);
         Exposure {
             unbounded: is_unbounded.then_some(table),
             growing: is_growing.then_some(table),
-            redelivered: (has_change_events && !self.config.duplicate_cdc_events).then_some(table),
+            redelivered: (has_change_events && !is_deduplicated).then_some(table),
             retains_wal: (is_unbounded && table.capabilities().retains_wal).then_some(table),
         }
     }
@@ -378,8 +381,7 @@ impl Hazards<'_> {
 fn redelivery_warning(table: &Table) -> String {
     format!(
         "a change event that is delivered twice to `{}` corrupts this query's result: unless its \
-         producer is exactly-once, declare its PRIMARY KEY, set \
-         'table.exec.source.cdc-events-duplicate' = 'true', and start the job from scratch",
+         producer is exactly-once, declare its PRIMARY KEY, and start the job from scratch",
         table.name()
     )
 }
@@ -439,18 +441,6 @@ fn has_time_key(schema: &[Column], keys: &[usize]) -> bool {
 /// Whether a filter on the rank may bound the rows of an OVER window.
 fn may_be_top_n(calls: &[AggregateCall]) -> bool {
     matches!(calls, [call] if matches!(call.function, AggregateFunction::Rank | AggregateFunction::DenseRank))
-}
-
-/// Whether a repeated insert or retraction changes the operator's result.
-fn counts_rows(node: &Node) -> bool {
-    matches!(
-        node,
-        Node::Aggregate { .. }
-            | Node::WindowAggregate { .. }
-            | Node::Join { .. }
-            | Node::Rank { .. }
-            | Node::Over { .. }
-    )
 }
 
 /// Whether the operator holds results back until a processing time.

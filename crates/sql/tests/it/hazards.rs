@@ -13,6 +13,7 @@ const TABLES: &str = "
     CREATE TABLE debezium (id INT PRIMARY KEY NOT ENFORCED, ts TIMESTAMP(3), WATERMARK FOR ts AS ts)
     WITH ('connector' = 'kafka', 'topic' = 't', 'properties.bootstrap.servers' = '127.0.0.1:1',
           'format' = 'debezium-json', 'scan.startup.mode' = 'earliest-offset');
+    CREATE TABLE keyless LIKE debezium (EXCLUDING CONSTRAINTS);
     CREATE TABLE wal (id INT PRIMARY KEY NOT ENFORCED)
     WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '1', 'username' = 'u', 'password' = 'p',
           'database-name' = 'd', 'schema-name' = 's', 'table-name' = 't', 'slot.name' = 's');
@@ -128,21 +129,21 @@ const HAZARDS: &[Hazard] = &[
     },
     Hazard {
         warning: "delivered twice",
-        script: "? SELECT SUM(id) FROM debezium",
-        exposed: &[""],
-        safe: &[DEDUPLICATE],
+        script: "SELECT SUM(id) FROM ?",
+        exposed: &["keyless"],
+        safe: &["debezium"],
     },
     Hazard {
         warning: "delivered twice",
         script: "SELECT ?",
-        exposed: &["id FROM debezium JOIN wal USING (id)"],
-        safe: &["id FROM debezium", "SUM(id) FROM wal"],
+        exposed: &["id FROM keyless JOIN wal USING (id)"],
+        safe: &["id FROM keyless", "id FROM debezium JOIN wal USING (id)", "SUM(id) FROM wal"],
     },
     Hazard {
         warning: "delivered twice",
-        script: "INSERT INTO documents SELECT ? FROM debezium",
-        exposed: &["id / 2, 's'"],
-        safe: &["id, 's'", "id / 2, CAST(id AS STRING)"],
+        script: "INSERT INTO documents SELECT id / 2, 's' FROM ?",
+        exposed: &["(SELECT id FROM keyless UNION ALL SELECT id FROM wal)"],
+        safe: &["debezium"],
     },
     Hazard {
         warning: "the state of the materializer",

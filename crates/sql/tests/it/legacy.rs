@@ -148,7 +148,7 @@ fn continued_changelog_omits_only_the_operators_that_need_its_earlier_rows() {
     let copy = "INSERT INTO documents SELECT k, id FROM cdc";
     let aggregation = "INSERT INTO documents SELECT MAX(id), k FROM cdc GROUP BY k";
     assert_eq!(info(&mut scripts, copy).changelog_consumers.len(), 1);
-    let consumers = info(&mut scripts, aggregation).changelog_consumers;
+    assert_eq!(info(&mut scripts, aggregation).changelog_consumers.len(), 3);
 
     let mut record = PlanRecord::default();
     record.decisions.insert(CONTINUED_CHANGELOG.to_owned(), true.to_string());
@@ -158,5 +158,5 @@ fn continued_changelog_omits_only_the_operators_that_need_its_earlier_rows() {
     assert!(continued.changelog_consumers.is_empty());
     assert!(continued.record.decisions.contains_key(CONTINUED_CHANGELOG));
     assert!(continued.loss_warning().unwrap().contains("has no materializer"));
-    assert_eq!(info(&mut scripts, aggregation).changelog_consumers, consumers);
+    assert_eq!(info(&mut scripts, aggregation).changelog_consumers.len(), 2, "no deduplication is added");
 }

@@ -4,6 +4,16 @@ use crate::script_support::{Scripts, debezium};
 use crate::session::lines;
 
 #[test]
+fn aggregate_of_keyed_change_events_ignores_duplicates_by_default() {
+    let mut scripts = Scripts::new("SET 'parallelism.default' = '2'");
+    let update = [Some((1, 10)), Some((1, 100))];
+    let events = debezium(&[[None, Some((1, 10))], [None, Some((2, 20))], update, update]);
+    scripts.table("fares", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", "debezium-json", &events);
+
+    assert_eq!(scripts.rows("SELECT COUNT(*) * 1000 + SUM(n) FROM fares"), ["2120"]);
+}
+
+#[test]
 fn duplicate_change_events_count_once() {
     let mut scripts = Scripts::new("SET 'table.exec.source.cdc-events-duplicate' = 'true'");
     let create = [None, Some((1, 3))];

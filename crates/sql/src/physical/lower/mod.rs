@@ -82,6 +82,7 @@ use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::readers::Readers;
+use crate::analysis::repeated_events::counted_plans;
 use crate::analysis::source_rows::SourceRow;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
@@ -122,6 +123,7 @@ pub(crate) fn lower(
         if job.is_legacy_stream {
             lowering.usage.demand_every_change();
         }
+        lowering.counted_plans = counted_plans(&job.sinks);
         lowering.find_copied_scans(&job.sinks);
         lowering.find_shared_delete_keys(&job.sinks);
 
@@ -245,6 +247,8 @@ struct Lowering<'a> {
     unlogged_sinks: Vec<String>,
     /// The scans that a keyed sink copies, by digest. Empty in a job without a state TTL.
     copied_scans: HashMap<String, DeleteNeeds>,
+    /// The digests of the changelogs that must not repeat an event.
+    counted_plans: HashSet<String>,
 }
 
 impl<'a> Lowering<'a> {
@@ -288,6 +292,7 @@ impl<'a> Lowering<'a> {
             hosted_sink_count: 0,
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
+            counted_plans: HashSet::new(),
         }
     }
 

@@ -7,6 +7,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::api::source::WatermarkStrategy;
 use streamkeeper_dataflow::graph::Vertex;
+use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::bad_rows::null_on_error;
 use streamkeeper_sql_operators::normalize::Normalize;
@@ -31,6 +32,7 @@ use crate::analysis::copy_ttl::{DeleteNeeds, copied_scans};
 use crate::analysis::delivery::Delivery;
 use crate::analysis::event_time::EventTimeUse;
 use crate::analysis::readers::ReaderGroup;
+use crate::analysis::repeated_events::can_deduplicate;
 use crate::analysis::tables::input_paths;
 use crate::analysis::watermark_options;
 use crate::physical::added_columns::narrower_normalizers;
@@ -71,7 +73,7 @@ impl Lowering<'_> {
         }
 
         // Also read the primary key of an upsert source, because normalization needs it.
-        let upserts = table.gives_upserts() || self.has_duplicate_events(table);
+        let upserts = table.gives_upserts() || self.has_duplicate_events(plan, table);
         let mut read = columns.to_vec();
         read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
         // Filters are not pushed down if the query uses the watermark, because a dropped row could have
@@ -238,7 +240,11 @@ impl Lowering<'_> {
     }
 
     /// Whether the table is a full changelog whose repeated events are to be removed.
-    fn has_duplicate_events(&self, table: &Table) -> bool {
+    fn has_duplicate_events(&self, scan: &Plan, table: &Table) -> bool {
+        if can_deduplicate(table, self.config) && self.counted_plans.contains(&digest(scan)) {
+            return true;
+        }
+
         let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
         if has_duplicates && table.primary_key.is_empty() {
             self.config.warnings.add(format!(
@@ -291,6 +297,8 @@ table.name()));
         let state = State {
             semantics: meaning::of_normalized_source(table, &fields, &keys),
             migrates_from: Some(narrower_normalizers(table, read, &fields, &keys)),
+            // Without the earlier rows, deduplication would drop their retractions.
+            consumer: can_deduplicate(table, self.config).then_some(ChangelogConsumer::Implicit),
             ..State::default()
         };
         let key_names = Vec::from_iter(keys.iter().map(|key| fields[*key].name.as_str())).join(", ");

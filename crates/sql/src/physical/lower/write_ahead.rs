@@ -9,17 +9,19 @@ use streamkeeper_connector_api::table::{ChangelogSupport, TableDescriptor};
 use streamkeeper_connectors::table::sink_moves_rows;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
-use streamkeeper_sql_planner::plan::Table;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
+use streamkeeper_sql_planner::plan::digest::digest;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::replay::is_replay_safe;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::versions::projected_table;
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::repeated_events::can_deduplicate;
 use crate::analysis::tables::{sink_accepts, tables};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
@@ -41,7 +43,13 @@ impl Lowering<'_> {
         let has_committer = sink.table.jar.is_none() && declares_exactly_once(&self.descriptor(&sink.table));
         let spec = self.write_ahead_spec(sink, delivery, has_committer)?;
         // Deduplication drops an event that restores the checkpoint's row, unless the state has a TTL.
-        let skips_unchanged = self.config.duplicate_cdc_events && self.config.ttl(None).is_zero();
+        let is_deduplicated = |plan: &Plan| {
+            matches!(&plan.node, Node::Scan { table, .. } if can_deduplicate(table, self.config))
+                && self.counted_plans.contains(&digest(plan))
+        };
+        let deduplicates =
+            self.config.duplicate_cdc_events || sink.plan.nodes().into_iter().any(is_deduplicated);
+        let skips_unchanged = deduplicates && self.config.ttl(None).is_zero();
         let reads_changelog = tables(&sink.plan).into_iter().any(|table| table.is_changelog());
         if self.can_replay_differently(sink, &spec) || (skips_unchanged && reads_changelog) {
             return Some(UndoScope::AllChanges);
