@@ -112,6 +112,9 @@ pub struct Capabilities {
     pub resumes_without_old_rows: bool,
     /// Whether the producers of the source's change events commonly deliver them more than once.
     pub redelivers_changes: bool,
+    /// Whether the sink commits at checkpoints if its request has a
+    /// [commit interval](crate::table::SinkRequest::commit_interval).
+    pub uses_commit_interval: bool,
     /// Whether the server retains its write-ahead log until a checkpoint of the source completes.
     pub retains_wal: bool,
     /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key.
@@ -160,6 +163,7 @@ impl Capabilities {
             is_cdc: false,
             resumes_without_old_rows: false,
             redelivers_changes: false,
+            uses_commit_interval: false,
             retains_wal: false,
             moves_rows: |_| false,
             name_option: None,

@@ -95,6 +95,8 @@ pub struct SinkRequest {
     /// The physical columns that the INSERT omits, as indices. They are NULL in the batches. A sink that
     /// supports partial updates leaves their existing values unchanged.
     pub unnamed: Vec<usize>,
+    /// The job's checkpoint interval, if an appending sink should commit at checkpoints by default.
+    pub commit_interval: Option<std::time::Duration>,
 }
 
 impl SinkRequest {

@@ -55,6 +55,11 @@ pub(super) struct Topic {
 impl Topic {
     /// The connector options of a sink table for this topic.
     pub(super) fn sink_options(&self) -> String {
+        // Flink's default, so that both engines do the same work, and latency excludes the checkpoint interval.
+        self.table_options() + ", 'sink.delivery-guarantee' = 'at-least-once'"
+    }
+
+    fn table_options(&self) -> String {
         let name = &self.name;
         let address = self.settings.bootstrap.join(",");
         format!(
@@ -64,7 +69,7 @@ impl Topic {
 
     /// The connector options of a source table that reads this topic from the earliest offset.
     pub(super) fn source_options(&self) -> String {
-        self.sink_options() + ", 'scan.startup.mode' = 'earliest-offset'"
+        self.table_options() + ", 'scan.startup.mode' = 'earliest-offset'"
     }
 
     /// The options of a bounded table that reads the topic up to its latest offset at startup.

@@ -33,11 +33,18 @@ pub(super) fn apply(planner: &dyn Planner, spec: &mut JobSpec) {
         .entry(max_parallelism::KEY.to_owned())
         .or_insert_with(|| MAX_MAX_PARALLELISM.to_string());
 
+    let graph = planner.plan(&probe).ok().map(|plan| plan.graph);
+    if graph.as_ref().is_some_and(|graph| graph.needs_early_checkpoints() && graph.results.is_none()) {
+        // The same value under both keys shows that the user has not chosen the interval.
+        spec.configuration.insert(DEFAULT_CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+        spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
+        return;
+    }
+
     // A job that commits its output at checkpoints has a shorter implied interval. The caller reports a planning
     // error, unless that was transient, so the job then gets the interval too.
-    let is_exempt = planner.plan(&probe).is_ok_and(|plan| {
-        !plan.graph.is_unbounded() || plan.graph.results.is_some() || plan.graph.needs_checkpoints()
-    });
+    let is_exempt = graph
+        .is_some_and(|graph| !graph.is_unbounded() || graph.results.is_some() || graph.needs_checkpoints());
     if !is_exempt {
         spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
     }

@@ -182,6 +182,10 @@ impl Committer for KafkaCommitter {
         true
     }
 
+    fn is_latency_sensitive(&self) -> bool {
+        true
+    }
+
     fn conclude(
         &self,
         lineage: &str,

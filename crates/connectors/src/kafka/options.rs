@@ -84,6 +84,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     });
     capabilities.identify = Some(identify);
     capabilities.redelivers_changes = true;
+    capabilities.uses_commit_interval = true;
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;
     capabilities.target_options = &["properties.bootstrap.servers", "topic"];
@@ -185,12 +186,12 @@ const OPTIONS: &[OptionSpec] = &[
         "dead letter topic for [records that cannot be read](#malformed-records); without \
          it the first such record fails the job",
     ),
-    choice(
+    text(
         "sink.delivery-guarantee",
-        &["at-least-once", "exactly-once", "none"],
-        "`exactly-once` writes in transactions",
+        "[automatic](#exactly-once)",
+        "`exactly-once` writes in transactions; `at-least-once` and `none` write at once",
     ),
-    text("sink.transactional-id-prefix", "none", "required for `exactly-once`; must be unique to this job"),
+    text("sink.transactional-id-prefix", "`streamkeeper-TOPIC`", "the start of the sink's transactional ids"),
     text("sink.semantic", "none", "legacy name of `sink.delivery-guarantee`"),
     choice(
         "sink.partitioner",
@@ -563,6 +564,56 @@ fn sink_topic(table: &TableDescriptor, options: &Options<'_>) -> Result<String, 
     }
 }
 
+/// Whether the sink writes in transactions. By default, an appending sink of a checkpointed job does.
+fn is_exactly_once(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+    settings: &Settings,
+    is_upsert: bool,
+) -> Result<bool, ConnectorError> {
+    let guarantee = options.get("sink.delivery-guarantee").or(options.get("sink.semantic"));
+    let permits_transactions = settings.acks == -1 && settings.idempotent;
+    let is_wanted = match guarantee {
+        None => !is_upsert && permits_transactions,
+        Some("exactly-once") => true,
+        Some("none" | "at-least-once") => false,
+        Some(other) => {
+            let expected = "one of exactly-once, at-least-once, none";
+            return Err(options.invalid("sink.delivery-guarantee", other, expected));
+        }
+    };
+    if !is_wanted {
+        let context = "without exactly-once, so rows can be duplicated after a restart: set \
+         'sink.delivery-guarantee' = 'exactly-once', or remove the option";
+        warn_if_ineffective(options, "sink.transactional-id-prefix", context);
+        return Ok(false);
+    }
+
+    let context = "with 'sink.delivery-guarantee' = 'exactly-once', which requires acks from all replicas and \
+     idempotence: remove the option";
+    if settings.acks != -1 {
+        warn_if_ineffective(options, "properties.acks", context);
+    }
+    if !settings.idempotent {
+        warn_if_ineffective(options, "properties.enable.idempotence", context);
+    }
+    if guarantee.is_some() {
+        return Ok(true);
+    }
+
+    match request.commit_interval {
+        Some(interval) if interval >= settings.transaction_timeout => Err(ConnectorError::invalid(format!(
+            "cannot write `{}` exactly once: its transactions would time out between two checkpoints. Set \
+             'execution.checkpointing.interval' below 'properties.transaction.timeout.ms' ({}), or set \
+             'sink.delivery-guarantee' = 'at-least-once'",
+            table.name,
+            settings.transaction_timeout.as_millis()
+        ))),
+        interval => Ok(interval.is_some()),
+    }
+}
+
 fn build_sink(
     table: &TableDescriptor,
     request: &SinkRequest,
@@ -601,33 +652,12 @@ fn build_sink(
         warn_of_reordering(options, partitioner, &columns);
     }
 
-    let guarantee =
-        options.get("sink.delivery-guarantee").or(options.get("sink.semantic")).unwrap_or("at-least-once");
-    let transactional_id_prefix = match guarantee {
-        "none" | "at-least-once" => None,
-        "exactly-once" => Some(options.required("sink.transactional-id-prefix")?.to_owned()),
-        other => {
-            return Err(options.invalid(
-                "sink.delivery-guarantee",
-                other,
-                "one of exactly-once, at-least-once, none",
-            ));
-        }
-    };
-    if transactional_id_prefix.is_none() {
-        let context = "without exactly-once, so rows can be duplicated after a restart: set \
-         'sink.delivery-guarantee' = 'exactly-once', or remove the option";
-        warn_if_ineffective(options, "sink.transactional-id-prefix", context);
-    } else {
-        let context = "with 'sink.delivery-guarantee' = 'exactly-once', which requires acks from all replicas and \
-         idempotence: remove the option";
-        if settings.acks != -1 {
-            warn_if_ineffective(options, "properties.acks", context);
-        }
-        if !settings.idempotent {
-            warn_if_ineffective(options, "properties.enable.idempotence", context);
-        }
-    }
+    let transactional_id_prefix =
+        is_exactly_once(table, request, options, &settings, is_upsert)?.then(|| {
+            options
+                .get("sink.transactional-id-prefix")
+                .map_or_else(|| format!("streamkeeper-{topic}"), str::to_owned)
+        });
 
     let description =
         format!("kafka {}/{topic} ({})", settings.bootstrap.join(","), columns.value.format.name());
@@ -666,6 +696,40 @@ mod tests {
     use crate::table::create_sink;
 
     #[test]
+    fn appending_sink_of_a_checkpointed_job_commits_unless_its_options_rule_that_out() {
+        let commits = |interval_s: Option<u64>, extra_options: &[(&str, &str)]| {
+            let base_options = [
+                ("connector", "kafka"),
+                ("topic", "t"),
+                ("properties.bootstrap.servers", "localhost:9092"),
+                ("value.format", "json"),
+            ];
+            let options = base_options.iter().chain(extra_options);
+            let table = TableDescriptor {
+                name: "t".into(),
+                columns: vec![Field::new("name", DataType::string())],
+                primary_key: vec![0],
+                options: options.map(|(name, value)| ((*name).into(), (*value).into())).collect(),
+                ..TableDescriptor::default()
+            };
+            let request = SinkRequest {
+                commit_interval: interval_s.map(Duration::from_secs),
+                ..SinkRequest::default()
+            };
+            create_sink(&table, &request).map(|created| created.sink.committer().is_some())
+        };
+        assert!(commits(Some(10), &[]).unwrap());
+        assert!(commits(None, &[("sink.delivery-guarantee", "exactly-once")]).unwrap());
+        assert!(!commits(None, &[]).unwrap());
+        assert!(!commits(Some(10), &[("sink.delivery-guarantee", "at-least-once")]).unwrap());
+        assert!(!commits(Some(10), &[("properties.acks", "1")]).unwrap());
+        assert!(!commits(Some(10), &[("connector", "upsert-kafka"), ("key.format", "json")]).unwrap());
+
+        let error = commits(Some(3600), &[]).unwrap_err().to_string();
+        assert!(error.contains("would time out between two checkpoints"), "{error}");
+    }
+
+    #[test]
     fn options_unused_by_the_delivery_guarantee_cause_a_warning() {
         let warnings = |extra_options: &[(&str, &str)]| {
             let base_options = [
@@ -689,7 +753,8 @@ mod tests {
             table.warnings.take().join("; ")
         };
         let exactly_once = ("sink.delivery-guarantee", "exactly-once");
-        assert!(warnings(&[]).contains("set 'sink.delivery-guarantee' = 'exactly-once'"));
+        let at_least_once = ("sink.delivery-guarantee", "at-least-once");
+        assert!(warnings(&[at_least_once]).contains("set 'sink.delivery-guarantee' = 'exactly-once'"));
         assert_eq!(warnings(&[exactly_once, ("properties.acks", "all")]), "");
         let acks = warnings(&[exactly_once, ("properties.acks", "1")]);
         assert!(acks.contains("'properties.acks' has no effect with"), "{acks}");

@@ -134,7 +134,7 @@ impl Sink<RecordBatch> for KafkaSink {
         }
         match self.withheld_contents(context) {
             Some(contents) => writer.start_withholding(context, contents)?,
-            None => writer.begin_transaction(),
+            None => writer.begin_first_transaction()?,
         }
         if self.is_resnapshot && context.is_fresh_start() {
             if self.is_upsert {
@@ -350,6 +350,25 @@ impl Writer {
             self.first_row_at.get_or_insert(now);
         }
         Ok(())
+    }
+
+    /// Begins a transaction, and fails before the first row if the brokers do not permit that.
+    fn begin_first_transaction(&mut self) -> OperatorResult<()> {
+        self.begin_transaction();
+        if self.transactional_id_prefix.is_none() {
+            return Ok(());
+        }
+        self.producer.identify().map(drop).map_err(|error| {
+            to_operator_error(error).map_message(|message| {
+                format!(
+                    "cannot begin a transaction on topic '{}': {message}. Exactly-once delivery needs brokers with a \
+                     transaction log, and the permission to write the transactional ids '{}-*'. To accept \
+                     duplicates after a restart instead, set 'sink.delivery-guarantee' = 'at-least-once'",
+                    self.sink.topic,
+                    self.sink.transactional_id_prefix.as_deref().unwrap_or_default()
+                )
+            })
+        })
     }
 
     fn begin_transaction(&mut self) {

@@ -65,6 +65,12 @@ pub trait Committer: Send + Sync {
         false
     }
 
+    /// Whether consumers expect rows within about a second. If so, a job without a configured interval takes
+    /// checkpoints that often while they are cheap.
+    fn is_latency_sensitive(&self) -> bool {
+        false
+    }
+
     /// Cleans up after the job was canceled or has failed permanently.
     ///
     /// Commits `committables`, which belong to the last completed checkpoint. Aborts all other transactions,

@@ -49,12 +49,27 @@ use crate::data::live_config::ConfigSnapshot;
 pub struct CoordinatorConfig {
     /// `interval`: the time between periodic checkpoints. With `None`, only the final checkpoint is taken.
     pub interval_ms: Option<i64>,
+    /// A shorter interval that applies while checkpoints are cheap.
+    pub early_interval_ms: Option<i64>,
     /// `timeout`: a checkpoint that takes longer is aborted.
     pub timeout_ms: i64,
     /// `min-pause`: the minimum time between the end of one checkpoint and the start of the next.
     pub min_pause_ms: i64,
     /// `tolerable-failed-checkpoints`: more consecutive failures than this restart all tasks.
     pub tolerable_failures: u32,
+}
+
+/// With an early interval, checkpoints take at most 1/N of the time, unless the regular interval requires more.
+const EARLY_COST_DIVISOR: i64 = 5;
+
+impl CoordinatorConfig {
+    /// The time between the starts of a checkpoint that took `duration_ms` and of the next one.
+    fn interval_after(&self, duration_ms: i64) -> Option<i64> {
+        let interval_ms = self.interval_ms?;
+        let affordable_ms =
+            self.early_interval_ms.map(|early_ms| early_ms.max(duration_ms * EARLY_COST_DIVISOR));
+        Some(affordable_ms.unwrap_or(interval_ms).min(interval_ms))
+    }
 }
 
 #[derive(Debug)]
@@ -166,7 +181,7 @@ impl CheckpointCoordinator {
         now_ms: Timestamp,
         snapshot: Arc<ConfigSnapshot>,
     ) -> Self {
-        let next_trigger = config.interval_ms.map(|interval| now_ms + interval);
+        let next_trigger = config.interval_after(0).map(|interval| now_ms + interval);
         Self {
             config,
             tasks,
@@ -317,7 +332,7 @@ impl CheckpointCoordinator {
             Event::Resumed => {
                 self.suspended = false;
                 let max_delay_ms = if self.stays { MAX_FIRST_CHECKPOINT_DELAY_MS } else { i64::MAX };
-                let delay = self.config.interval_ms.into_iter().chain(self.max_first_delay_ms).min();
+                let delay = self.config.interval_after(0).into_iter().chain(self.max_first_delay_ms).min();
                 self.next_trigger = delay.map(|delay| now_ms + delay.min(max_delay_ms));
             }
             Event::Restoring => {
@@ -527,7 +542,7 @@ impl CheckpointCoordinator {
     /// Schedules the next periodic checkpoint. A savepoint does not restart the interval.
     fn schedule_next(&mut self, ended: &InFlightCheckpoint, now_ms: Timestamp) {
         let earliest = now_ms + self.config.min_pause_ms;
-        self.next_trigger = match (self.next_trigger, self.config.interval_ms) {
+        self.next_trigger = match (self.next_trigger, self.config.interval_after(now_ms - ended.started_at)) {
             (Some(due), _) if ended.barrier.savepoint.is_some() => Some(due.max(earliest)),
             (_, interval) => interval.map(|interval| (ended.started_at + interval).max(earliest)),
         };

@@ -91,7 +91,10 @@ pub const RESET_EVENT_TIME: &str = "execution.state-recovery.reset-event-time";
 const MIN_CANCELLATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The checkpoint interval of a job that needs checkpoints when none is configured.
-const IMPLIED_INTERVAL: &str = "3 s";
+pub const IMPLIED_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The interval of cheap checkpoints in a job whose consumers wait for them, when none is configured.
+const EARLY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Key of the source of the `user:password` credentials for ZooKeeper's `digest` scheme. It configures a
 /// process, not a job.
@@ -297,16 +300,23 @@ impl Config {
     /// Returns [`Config::job`], but enables checkpoints if no interval is set and the graph needs them to
     /// commit its output. In that case it also returns a notice for the user.
     pub fn job_of(&self, graph: &JobGraph) -> (JobSettings, Option<String>) {
+        let interval = self.entries.get(CHECKPOINT_INTERVAL);
+        // A cluster stores its default interval under both keys.
+        let is_default = interval.is_none() || interval == self.entries.get(DEFAULT_CHECKPOINT_INTERVAL);
+        let early_checkpoint_interval =
+            (is_default && graph.needs_early_checkpoints()).then_some(EARLY_INTERVAL);
         if self.get(CHECKPOINT_INTERVAL).is_some() || !graph.needs_checkpoints() {
-            return (self.job(), None);
+            return (JobSettings { early_checkpoint_interval, ..self.job() }, None);
         }
+
         let mut config = self.clone();
-        config.entries.insert(CHECKPOINT_INTERVAL.to_owned(), IMPLIED_INTERVAL.to_owned());
+        config.entries.insert(CHECKPOINT_INTERVAL.to_owned(), format!("{} s", IMPLIED_INTERVAL.as_secs()));
         let note = format!(
             "This job's output becomes visible at checkpoints. '{CHECKPOINT_INTERVAL}' is not set, \
-             so it takes one every {IMPLIED_INTERVAL}"
+             so it takes one every {} s",
+            early_checkpoint_interval.unwrap_or(IMPLIED_INTERVAL).as_secs()
         );
-        (config.job(), Some(note))
+        (JobSettings { early_checkpoint_interval, ..config.job() }, Some(note))
     }
 
     /// Returns the job's execution settings.
@@ -316,6 +326,7 @@ impl Config {
         JobSettings {
             name: self.get("pipeline.name").map(str::to_owned),
             checkpoint_interval: Some(interval).filter(|interval| !interval.is_zero()),
+            early_checkpoint_interval: None,
             checkpoint_timeout: self.duration("execution.checkpointing.timeout"),
             min_pause: self.duration("execution.checkpointing.min-pause"),
             tolerable_failures: self.integer("execution.checkpointing.tolerable-failed-checkpoints") as u32,
@@ -399,6 +410,8 @@ pub struct JobSettings {
     pub name: Option<String>,
     /// `execution.checkpointing.interval`.
     pub checkpoint_interval: Option<Duration>,
+    /// A shorter interval that applies while checkpoints are cheap.
+    pub early_checkpoint_interval: Option<Duration>,
     /// `execution.checkpointing.timeout`.
     pub checkpoint_timeout: Duration,
     /// `execution.checkpointing.min-pause`.

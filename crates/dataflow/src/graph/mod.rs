@@ -573,6 +573,12 @@ impl JobGraph {
         self.vertices.iter().any(|vertex| !vertex.committers.is_empty())
     }
 
+    /// Whether the job is unbounded, and has a [latency-sensitive](Committer::is_latency_sensitive) committer.
+    pub fn needs_early_checkpoints(&self) -> bool {
+        let mut committers = self.vertices.iter().flat_map(|vertex| &vertex.committers);
+        self.is_unbounded() && committers.any(|(_, committer)| committer.is_latency_sensitive())
+    }
+
     /// Checks the invariants that the type system cannot: valid parallelisms and unique uids.
     ///
     /// # Errors

@@ -225,6 +225,7 @@ pub fn job_config(
         lineage,
         checkpointing: CoordinatorConfig {
             interval_ms: settings.checkpoint_interval.map(ms),
+            early_interval_ms: settings.early_checkpoint_interval.map(ms),
             timeout_ms: ms(settings.checkpoint_timeout),
             min_pause_ms: ms(settings.min_pause),
             tolerable_failures: settings.tolerable_failures,

@@ -333,6 +333,7 @@ pub(crate) fn config(lineage: &str, restart: RestartStrategy) -> JobConfig {
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {
             interval_ms: Some(5),
+            early_interval_ms: None,
             timeout_ms: 60_000,
             min_pause_ms: 0,
             tolerable_failures: 0,

@@ -84,5 +84,6 @@ changes! {
     DeferredOverflows since 5, Improvement: "overflows in rows without a key that wait for their retraction",
     StandardOperators since 5, Correction: "standard results for tied ranks and LAG, temporal joins on further columns, and UNNEST of NULL rows",
     DeduplicatedEvents since 5, Improvement: "aggregates and joins that tolerate repeated change events without a setting",
+    ExactlyOnceAppends since 5, Improvement: "exactly-once delivery to Kafka without an option",
     StrictStatements since 5, Improvement: "errors for all invalid settings, and for UDFs that a built-in function hides",
 }

@@ -41,6 +41,7 @@ pub(crate) fn start_job_on(job: PlannedJob, storage: CheckpointStorage, lineage:
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {
             interval_ms: None,
+            early_interval_ms: None,
             timeout_ms: 60_000,
             min_pause_ms: 0,
             tolerable_failures: 0,

@@ -138,6 +138,7 @@ pub(super) fn run(case: &Case, destination: Destination, parallelism: usize) -> 
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {
             interval_ms: None,
+            early_interval_ms: None,
             timeout_ms: 60_000,
             min_pause_ms: 0,
             tolerable_failures: 0,

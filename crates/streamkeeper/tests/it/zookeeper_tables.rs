@@ -109,6 +109,7 @@ impl Fixture {
             allow_non_restored_state: false,
             checkpointing: CoordinatorConfig {
                 interval_ms: Some(20),
+                early_interval_ms: None,
                 timeout_ms: 60_000,
                 min_pause_ms: 0,
                 tolerable_failures: 0,

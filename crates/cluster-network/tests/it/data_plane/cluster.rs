@@ -137,6 +137,7 @@ impl Cluster {
             lineage: LINEAGE.into(),
             checkpointing: CoordinatorConfig {
                 interval_ms,
+                early_interval_ms: None,
                 timeout_ms: scenario.checkpoint_timeout * scenario.time_unit_ms,
                 min_pause_ms: interval_ms.unwrap_or(0),
                 tolerable_failures: u32::MAX,

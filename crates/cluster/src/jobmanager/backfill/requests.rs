@@ -15,7 +15,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::findings::{identify_sinks, probe_sinks};
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
@@ -179,8 +179,10 @@ impl JobManagerHandle {
         self.admit_files(&mut spec, Some(current))?;
         default_interval::apply(self.planner(), &mut spec);
         // Choosing the interval takes a plan, so spare the later steps that choice.
-        if let Some(interval) = spec.configuration.get(CHECKPOINT_INTERVAL) {
-            planned.request.spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+        for key in [CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL] {
+            if let Some(interval) = spec.configuration.get(key) {
+                planned.request.spec.configuration.insert(key.to_owned(), interval.clone());
+            }
         }
 
         let mut old_spec = current.clone();

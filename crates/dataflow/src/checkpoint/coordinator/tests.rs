@@ -2,8 +2,13 @@ use super::*;
 use crate::data::live_config::ConfigDocument;
 
 fn coordinator(tolerable_failures: u32) -> CheckpointCoordinator {
-    let config =
-        CoordinatorConfig { interval_ms: Some(100), timeout_ms: 50, min_pause_ms: 10, tolerable_failures };
+    let config = CoordinatorConfig {
+        interval_ms: Some(100),
+        early_interval_ms: None,
+        timeout_ms: 50,
+        min_pause_ms: 10,
+        tolerable_failures,
+    };
     CheckpointCoordinator::new(config, BTreeSet::from([(0, 0), (1, 0)]), 1, 0, Arc::default())
 }
 
@@ -52,6 +57,29 @@ fn idle_job_skips_checkpoints_even_if_idleness_is_reported_during_a_checkpoint()
     assert_eq!(c.step(Event::Tick, 5_000), []);
     c.set_idle(false, 6_000);
     assert_eq!(c.next_tick(), Some(6_000 + 100 / WAKE_UP_DIVISOR));
+}
+
+#[test]
+fn early_interval_applies_only_while_checkpoints_are_cheap() {
+    let config = CoordinatorConfig {
+        interval_ms: Some(10_000),
+        early_interval_ms: Some(1_000),
+        timeout_ms: 60_000,
+        min_pause_ms: 0,
+        tolerable_failures: 0,
+    };
+    let mut c = CheckpointCoordinator::new(config, BTreeSet::from([(0, 0)]), 1, 0, Arc::default());
+    assert_eq!(c.next_tick(), Some(1_000));
+
+    for (checkpoint, duration_ms, interval_ms) in
+        [(1, 50, 1_000), (2, 600, 3_000), (3, 4_000, 10_000), (4, 50, 1_000)]
+    {
+        let started_at = c.next_tick().unwrap();
+        c.step(Event::Tick, started_at);
+        c.step(Event::Acknowledged(checkpoint, (0, 0)), started_at + duration_ms);
+        c.step(Event::Written(checkpoint), started_at + duration_ms);
+        assert_eq!(c.next_tick(), Some(started_at + interval_ms));
+    }
 }
 
 #[test]

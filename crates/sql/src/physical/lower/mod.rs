@@ -45,8 +45,10 @@ mod write_ahead;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_dataflow::config::IMPLIED_INTERVAL;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
 use streamkeeper_sql_expr::expr::subset::JoinExpr;
@@ -102,11 +104,37 @@ pub(crate) fn lower(
     graph: &JobGraph,
     ctx: &EvalContext,
 ) -> Result<PhysicalPlan, SqlError> {
+    let OptimizedGenerations { jobs, config, .. } = generations;
+    if !config.features.includes(PlanChange::ExactlyOnceAppends) {
+        return lower_with(generations, graph, ctx, None);
+    }
+    if config.pacing.has_periodic_checkpoints {
+        return lower_with(generations, graph, ctx, config.checkpoint_interval);
+    }
+
+    // Only the finished plan shows whether one of its sinks implies checkpoints, which the others then use too.
+    let plan = lower_with(generations, graph, ctx, None)?;
+    let is_disabled = config.checkpoint_interval.is_some_and(|interval| interval.is_zero());
+    let mut sinks = jobs.iter().flat_map(|job| &job.sinks);
+    let could_commit = sinks.any(|(sink, _)| sink.table.capabilities().uses_commit_interval);
+    if could_commit && !is_disabled && plan.needs_checkpoints(graph) {
+        return lower_with(generations, graph, ctx, Some(IMPLIED_INTERVAL));
+    }
+    Ok(plan)
+}
+
+fn lower_with(
+    generations: &OptimizedGenerations,
+    graph: &JobGraph,
+    ctx: &EvalContext,
+    commit_interval: Option<Duration>,
+) -> Result<PhysicalPlan, SqlError> {
     let OptimizedGenerations { jobs, config, readers, .. } = generations;
     let sinks = || jobs.iter().flat_map(|job| &job.sinks);
     let serial_configs =
         Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
     let mut lowering = Lowering::new(graph, config, readers, ctx);
+    lowering.commit_interval = commit_interval;
     lowering.hosted_sink_count = sinks().filter(|(sink, _)| sink.table.jar.is_some()).count();
     lowering.plan.info.converts_database_values = sinks().any(|(sink, _)| converts_database_values(sink));
     if config.features.includes(PlanChange::RelatedTables) {
@@ -241,6 +269,8 @@ struct Lowering<'a> {
     table_reads: TableReads,
     copies: PlannedCopies,
     related_tables: RelatedTables,
+    /// The checkpoint interval, if appending sinks commit at checkpoints by default.
+    commit_interval: Option<Duration>,
     /// The number of sinks that run from JARs.
     hosted_sink_count: usize,
     /// The names of the sinks that need an undo log, but lack one at this plan version.
@@ -289,6 +319,7 @@ impl<'a> Lowering<'a> {
             table_reads: TableReads::new(config),
             copies: PlannedCopies::default(),
             related_tables: RelatedTables::default(),
+            commit_interval: None,
             hosted_sink_count: 0,
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),

@@ -365,6 +365,7 @@ impl Lowering<'_> {
                     uid: uid.clone(),
                     overwrites: sink.overwrites,
                     unnamed: sink.unnamed.clone(),
+                    commit_interval: self.commit_interval,
                 };
                 let invalid = |error: ConnectorError| {
                     SqlError::new(ErrorKind::Configuration, error.to_string()).at(sink.span)
