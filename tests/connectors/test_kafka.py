@@ -112,6 +112,23 @@ def test_compression_and_partitioning(runner):
     check(all(len(found) == 1 for found in partitions.values()) and len(partitions) == 6, f"{partitions}")
 
 
+def test_changelog_without_a_record_key_is_partitioned_by_its_primary_key(runner):
+    runner.broker.create("by-primary-key", "by-record-key")
+    numbers = "CREATE TABLE made (n BIGINT) WITH ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '500');"
+
+    def partitions(topic, **options):
+        table = runner.table(topic, "id BIGINT PRIMARY KEY NOT ENFORCED, n BIGINT", value__format="debezium-json", **options)
+        done = runner.run(f"{numbers} {table} INSERT INTO `{topic}` SELECT MOD(n, 20), COUNT(*) FROM made GROUP BY MOD(n, 20);")
+        assert done.returncode == 0, done.stderr
+        events = [(json.loads(message.value()), message.partition()) for message in runner.broker.read(topic)]
+        return {((event["after"] or event["before"])["id"], partition) for event, partition in events}
+
+    found = partitions("by-primary-key")
+    assert len(found) == 20 and len({partition for _, partition in found}) > 1
+    assert found == partitions("by-record-key", key__format="json", key__fields="id")
+    assert all(message.key() is None for message in runner.broker.read("by-primary-key"))
+
+
 def test_message_size_limits(runner):
     """Topics that take less than a batch usually has, and records that are too large."""
     rows = "CREATE TABLE made (id BIGINT, pad STRING) WITH ('connector' = 'datagen', 'number-of-rows' = '5000', 'fields.pad.length' = '180', " \

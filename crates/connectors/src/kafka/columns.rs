@@ -3,6 +3,7 @@
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::declared::{OptionSpec, choice, text};
 use streamkeeper_formats::format::Format;
+use streamkeeper_formats::json::JsonOptions;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -31,6 +32,14 @@ pub(super) struct RecordPart {
     pub(super) columns: Vec<usize>,
     /// The same columns, with the names that they have in the record.
     pub(super) fields: Vec<Field>,
+}
+
+impl RecordPart {
+    /// The primary key as `'key.format' = 'json'` encodes it, so that adding that option moves no key.
+    pub(super) fn primary_key_as_json(table: &TableDescriptor) -> Self {
+        let fields = table.primary_key.iter().map(|at| table.columns[*at].clone()).collect();
+        Self { format: Format::Json(JsonOptions::default()), columns: table.primary_key.clone(), fields }
+    }
 }
 
 #[derive(Debug, Clone)]

@@ -196,8 +196,8 @@ const OPTIONS: &[OptionSpec] = &[
     choice(
         "sink.partitioner",
         &["default", "fixed", "round-robin"],
-        "`default` hashes the key, as Kafka's own clients do, or is round-robin without a key; \
-         `fixed`: one partition per subtask",
+        "`default` hashes the key, as Kafka's own clients do, or else a changelog's PRIMARY KEY, or is \
+         round-robin; `fixed`: one partition per subtask",
     ),
     text("properties.*", "", "Kafka client properties. A warning lists those that have no effect"),
     ignored("scan.parallelism"),
@@ -540,16 +540,16 @@ fn warn_if_ineffective(options: &Options<'_>, name: &str, context: &str) {
 
 /// Warns if the changes of one primary key can reach different partitions. Kafka does not preserve order
 /// across partitions.
-fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner, columns: &Columns) {
+fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner) {
     if partitioner == Partitioner::Fixed {
         options.warn(format_args!(
             "with 'sink.partitioner' = 'fixed', rescaling moves keys to other partitions, so consumers can \
              read their changes out of order: partition by key with 'default'"
         ));
-    } else if columns.key.is_none() {
+    } else if partitioner == Partitioner::RoundRobin {
         options.warn(format_args!(
-            "records without a key are spread over the topic's partitions, so consumers can read the changes \
-             of a row out of order: set 'key.format', and 'key.fields' to the primary key"
+            "with 'sink.partitioner' = 'round-robin', consumers can read the changes of a row out of order: \
+             partition by key with 'default'"
         ));
     }
 }
@@ -648,9 +648,12 @@ fn build_sink(
             return Err(options.invalid("sink.partitioner", other, "one of default, fixed, round-robin"));
         }
     };
-    if is_upsert || (request.changelog && !table.primary_key.is_empty()) {
-        warn_of_reordering(options, partitioner, &columns);
+    let is_keyed_changelog = !table.primary_key.is_empty() && columns.value.format.is_changelog();
+    if is_upsert || (request.changelog && is_keyed_changelog) {
+        warn_of_reordering(options, partitioner);
     }
+    let has_implicit_key = is_keyed_changelog && columns.key.is_none() && partitioner == Partitioner::Default;
+    let partition_key = has_implicit_key.then(|| RecordPart::primary_key_as_json(table));
 
     let transactional_id_prefix =
         is_exactly_once(table, request, options, &settings, is_upsert)?.then(|| {
@@ -675,6 +678,7 @@ fn build_sink(
         topic,
         columns,
         partitioner,
+        partition_key,
         transactional_id_prefix,
         row_kind_column: request.changelog.then_some(table.columns.len() + request.metadata.len()),
         timestamp_column: written_column("timestamp"),

@@ -60,6 +60,8 @@ pub(super) struct KafkaSink {
     pub(super) topic: String,
     pub(super) columns: Columns,
     pub(super) partitioner: Partitioner,
+    /// What is hashed to choose the partition of a record without a key, so that a row's changes stay in order.
+    pub(super) partition_key: Option<RecordPart>,
     /// The transactional id prefix, if delivery is exactly-once.
     pub(super) transactional_id_prefix: Option<String>,
     /// The row-kind column, if there is one.
@@ -112,6 +114,7 @@ impl Sink<RecordBatch> for KafkaSink {
         let encoded_rows = |part: &RecordPart| EncodedRows::new(part);
         let mut writer = Writer {
             key: self.columns.key.as_ref().map(encoded_rows),
+            partition_key: self.partition_key.as_ref().map(encoded_rows),
             value: encoded_rows(&self.columns.value),
             sink: Self { screen: self.screen.reporting_to(context.bad_rows()), ..self.clone() },
             producer,
@@ -204,6 +207,7 @@ impl EncodedRows {
 struct Writer {
     sink: KafkaSink,
     key: Option<EncodedRows>,
+    partition_key: Option<EncodedRows>,
     value: EncodedRows,
     producer: Producer,
     subtask: usize,
@@ -484,7 +488,7 @@ impl Writer {
             _ => batch.clone(),
         };
         self.value.encode(&values, row_kind_column)?;
-        if let Some(key) = &mut self.key {
+        if let Some(key) = self.key.as_mut().or(self.partition_key.as_mut()) {
             key.encode(batch, None)?;
         }
 
@@ -518,7 +522,8 @@ impl Writer {
             let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
             let value = if is_tombstone { None } else { self.value.row(&values, value_row) };
             value_row += usize::from(!is_tombstone);
-            let mut partition = match (self.sink.partitioner, key) {
+            let hashed_key = key.or_else(|| self.partition_key.as_ref()?.row(batch, row));
+            let mut partition = match (self.sink.partitioner, hashed_key) {
                 (Partitioner::Fixed, _) => self.subtask % partition_count,
                 (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),
                 (Partitioner::Default, None) => self.next_partition,
@@ -568,7 +573,7 @@ impl Writer {
                 continue;
             }
 
-            if self.sink.partitioner == Partitioner::Default && key.is_none() {
+            if self.sink.partitioner == Partitioner::Default && hashed_key.is_none() {
                 let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
                 partition = pushed.map_err(to_operator_error)?;
                 self.next_partition = partition;
