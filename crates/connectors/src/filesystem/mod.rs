@@ -9,7 +9,7 @@
 //! - [`dead_letters`]: stores malformed records
 //! - [`file_columns`]: metadata and partition columns
 //! - [`watch`]: continuous file discovery; [`shares`]: divides it among readers
-//! - [`tail`]: lines appended to files
+//! - [`tail`]: lines appended to files; [`rotation`]: logs that are renamed and begun again
 //! - [`version`]: detects a replaced file
 //! - [`legacy`]: resumes at a position whose charset was not stored
 //! - [`sink`]: writes files that become visible exactly when their checkpoint is durable
@@ -43,6 +43,7 @@ pub(crate) mod reader;
 mod records;
 mod relocation;
 mod replay;
+mod rotation;
 mod shares;
 pub(crate) mod sink;
 pub(crate) mod source;

@@ -25,6 +25,7 @@ use streamkeeper_types::ConnectorError;
 use super::digest::{CHECKSUM_BUDGET_BYTES, FileDigest};
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
+use super::rotation::{RotationGuard, rotated_rest};
 use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, MAX_TAILS, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
@@ -69,6 +70,7 @@ pub(super) struct WatchingReader {
     /// When to list the files next, in monotonic time.
     next_discovery: Timestamp,
     monotonic_time: MonotonicTime,
+    rotation_guard: RotationGuard,
 }
 
 impl WatchingReader {
@@ -82,6 +84,7 @@ impl WatchingReader {
             restored_ranges: FileReader::new(source, context),
             next_discovery: Timestamp::MIN,
             monotonic_time: MonotonicTime::default(),
+            rotation_guard: RotationGuard::default(),
         }
     }
 
@@ -121,6 +124,7 @@ impl WatchingReader {
                 return Ok(());
             }
         };
+        self.rotation_guard.check(&files)?;
         self.shares.iter_mut().try_for_each(|share| share.add_files(&files, now_ms))
     }
 
@@ -196,11 +200,15 @@ impl MonitoredShare {
                 self.files.add_split(encode_split(&FileRange::whole(file.path.clone()))?)?;
                 self.queued_ms.push_back(self.share.record(name, now_ms));
                 self.open.insert(name, seen);
-            } else if !self.open.contains_key(&name)
-                && let Some(range) = self.check_tailed_file(name, file, now_ms)
-            {
-                self.files.add_split(encode_split(&range)?)?;
-                self.queued_ms.push_back(now_ms);
+            } else if !self.open.contains_key(&name) {
+                let ranges = self.check_tailed_file(name, file, now_ms);
+                if ranges.is_empty() {
+                    continue;
+                }
+                for range in ranges {
+                    self.files.add_split(encode_split(&range)?)?;
+                    self.queued_ms.push_back(now_ms);
+                }
                 self.share.order.grown_ms.insert(name, now_ms);
                 let checked = self.tails.get(&name);
                 let checked = checked
@@ -211,13 +219,13 @@ impl MonitoredShare {
         Ok(())
     }
 
-    /// Checks a finished file for changes, and returns the range to read.
+    /// Checks a finished file for changes, and returns the ranges to read.
     fn check_tailed_file(
         &mut self,
         name: FileNameHash,
         file: &InputFile,
         now_ms: Timestamp,
-    ) -> Option<FileRange> {
+    ) -> Vec<FileRange> {
         let path = &file.path;
         let Some((tail, since_ms)) = self.tails.get_mut(&name) else {
             // The read position is unknown, so only track whether the file changes.
@@ -226,8 +234,14 @@ impl MonitoredShare {
             if self.tails.len() < MAX_TAILS {
                 self.tails.insert(name, (tail, now_ms));
             }
-            return None;
+            return Vec::new();
         };
+        // After a rotation, the writer appends to the old log until it opens the new one.
+        if file.length == 0 && matches!(rotated_rest(path, tail), Ok(Some(_))) {
+            tail.length = None;
+            return Vec::new();
+        }
+
         let has_partial_line =
             tail.position.zip(tail.length).is_some_and(|(position, length)| position < length);
         let change = tail.current_length(path, file.length).and_then(|length| {
@@ -241,7 +255,18 @@ impl MonitoredShare {
         if matches!(change, Ok(Change::Replaced(_))) && self.known.insert(replaced_hash(name)) {
             self.share.record(replaced_hash(name), now_ms);
         }
-        match change {
+        if let Ok(Change::Replaced(range)) = &change {
+            match rotated_rest(path, tail) {
+                Ok(Some(rest)) if rest.end == Some(rest.start) => return vec![range.clone()],
+                Ok(Some(rest)) => return vec![rest, range.clone()],
+                Ok(None) => {}
+                Err(error) => {
+                    notice::warn(format_args!("cannot look for the rotated {}: {error}", path.display()))
+                }
+            }
+        }
+
+        let range = match change {
             Ok(Change::None) => None,
             Ok(Change::Grown(range) | Change::FinalLine(range)) => Some(range),
             Ok(Change::Replaced(range)) if has_partial_line => {
@@ -271,7 +296,8 @@ impl MonitoredShare {
                 tracing::warn!("cannot check {} for changes: {error}", path.display());
                 None
             }
-        }
+        };
+        Vec::from_iter(range)
     }
 
     /// Starts tailing a file that was read to its end.
@@ -542,6 +568,43 @@ mod tests {
         write("y,8\n");
         assert_eq!(read_available(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
         assert!(read_available(&mut *reader, &mut *splits, 0, 73_000).is_empty());
+    }
+
+    #[test]
+    fn rotated_log_is_read_to_its_end_and_not_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+        let mut table = source(&directory.path().join("*.log"), CsvOptions::default());
+        table.selection.interval = Some(Duration::from_secs(1));
+        write("app.log", "x,1\n");
+        let mut splits = table.enumerator(1, None).unwrap();
+        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1"]);
+
+        write("app.log.1", "x,1\nx,2\n");
+        write("app.log", "");
+        assert!(read_available(&mut *reader, &mut *splits, 0, 1_000).is_empty());
+
+        write("app.log.1", "x,1\nx,2\nx,3\n");
+        write("app.log", "x,4\n");
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 2_000), ["2", "3", "4"]);
+        assert!(read_available(&mut *reader, &mut *splits, 0, 3_000).is_empty());
+    }
+
+    #[test]
+    fn table_that_matches_a_rotated_log_fails_before_it_repeats_a_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("app.log");
+        let mut table = source(directory.path(), CsvOptions::default());
+        table.selection.interval = Some(Duration::from_secs(1));
+        std::fs::write(&log, "x,1\n").unwrap();
+        let mut splits = table.enumerator(1, None).unwrap();
+        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
+        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1"]);
+
+        std::fs::rename(&log, directory.path().join("app.log.1")).unwrap();
+        let error = reader.poll(1_000).unwrap_err().to_string();
+        assert!(error.contains("match only the current logs"), "{error}");
     }
 
     #[test]
