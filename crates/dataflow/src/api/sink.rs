@@ -12,7 +12,6 @@ use super::operator::{Operator, OperatorContext, OperatorFactory, Output};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fault;
 use crate::base::ids::CheckpointId;
-use crate::base::notice::with_commit_scope;
 use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::data::batch::Batch;
 use crate::monitoring::metrics::TaskMetrics;
@@ -236,7 +235,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             && !due.is_empty()
         {
             fault::point("before-commit");
-            with_commit_scope(|| committer.commit(&due))?;
+            committer.commit(&due)?;
             fault::point("after-commit");
         }
         if let Some(writer) = &mut self.writer {

@@ -6,7 +6,7 @@
 //! Invariant: a job reports at most [`MAX_TEXTS`] distinct texts, each one once and afterwards with a repeat
 //! count. All notices are also logged, with the job's label.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -40,8 +40,8 @@ pub enum Kind {
     Warning,
     /// Rows that are missing in the output, or were never read.
     RowsLost,
-    /// Rows of a completed checkpoint could not be committed. They can be replayed from the previous
-    /// checkpoint.
+    /// Rows of a completed checkpoint could not be committed. Only the stored notices of release 0.3.0 and
+    /// earlier have this kind.
     Uncommitted,
     /// A split without records holds back the watermark.
     HeldBack,
@@ -160,8 +160,6 @@ struct JobNotices {
 
 thread_local! {
     static CURRENT: RefCell<Option<Notices>> = const { RefCell::new(None) };
-    /// Whether this thread is committing, so that lost rows count as `Kind::Uncommitted`.
-    static IS_COMMITTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The handle for notices that belong to no job. They are only logged.
@@ -207,8 +205,7 @@ impl Notices {
 
     /// Reports lost rows for this handle's job, like [`lost`].
     pub(crate) fn lost(&self, rows: u64, text: impl fmt::Display) {
-        let kind = if IS_COMMITTING.get() { Kind::Uncommitted } else { Kind::RowsLost };
-        self.raise(kind, rows, &text.to_string());
+        self.raise(Kind::RowsLost, rows, &text.to_string());
     }
 
     fn raise(&self, kind: Kind, rows: u64, text: &str) {
@@ -237,29 +234,10 @@ impl Notices {
         unreported.into_iter().for_each(|notice| self.report_notice(notice));
     }
 
-    /// The number of reports of rows that were lost in a commit.
-    pub(crate) fn uncommitted_report_count(&self) -> u64 {
-        let raised = lock(&self.0.raised);
-        raised
-            .counts
-            .iter()
-            .filter(|((kind, _), _)| *kind == Kind::Uncommitted)
-            .map(|(_, count)| count.times)
-            .sum()
-    }
-
     /// All notices raised so far.
     pub(crate) fn all(&self) -> Vec<Notice> {
         lock(&self.0.raised).all()
     }
-}
-
-/// Runs `commit`. Rows that it reports as lost get the kind [`Kind::Uncommitted`].
-pub(crate) fn with_commit_scope<T>(commit: impl FnOnce() -> T) -> T {
-    let before = IS_COMMITTING.replace(true);
-    let result = commit();
-    IS_COMMITTING.set(before);
-    result
 }
 
 /// Counts the occurrences of each notice. It reads no clock, because the caller supplies the time.
@@ -362,14 +340,14 @@ mod tests {
             warn("of nobody");
             passed.warn("a watched file has grown");
             passed.enter();
-            with_commit_scope(|| lost(1, "timed out"));
+            lost(1, "timed out");
         });
         other.join().expect("no panic");
         assert_eq!(
             raised(&notices.all()),
             [("a watched file has grown".to_owned(), 1), ("timed out".to_owned(), 1)]
         );
-        assert_eq!(notices.all()[1].kind, Kind::Uncommitted);
+        assert_eq!(notices.all()[1].kind, Kind::RowsLost);
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl Master {
         if let Some(recorder) = &self.log_archive {
             lock(recorder).on_restore(latest.as_ref().map(|latest| &latest.manifest))?;
         }
-        let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
+        let splits = self.prepare_all(vertices, latest.as_ref())?;
         self.abort_stale_output(vertices)?;
         if self.replaces_sinks(latest.as_ref()) {
             // The replacement's duration grows with the table, so each retry would time out as well.

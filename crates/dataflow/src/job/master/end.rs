@@ -74,7 +74,7 @@ impl Master {
         let is_leader = !is_replaced && self.drain_inbox(inbox);
         if is_leader && needs_sink_cleanup {
             self.confirm_before_end();
-            self.track_lost_commits(|master| master.clean_up_sinks());
+            self.clean_up_sinks();
         }
         if is_leader && !self.pinned_checkpoints.is_empty() {
             self.publish_pinned_checkpoints();
@@ -159,7 +159,6 @@ impl Master {
                 Ok(MasterEvent::Written(checkpoint, result)) => {
                     self.update_restore_point(checkpoint, &result)
                 }
-                Ok(MasterEvent::Report(_, Report::Notice(notice))) => self.check_lost_rows_notice(&notice),
                 Ok(MasterEvent::Abandon) | Err(RecvTimeoutError::Disconnected) => {
                     return ExitOutcome::Abandoned;
                 }
@@ -191,7 +190,7 @@ impl Master {
     /// Commits the last checkpoint's output, retrying transient failures according to the restart strategy.
     fn commit_until_done(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Result<JobStatus, Error> {
         loop {
-            let Err(error) = self.track_lost_commits(Self::commit_last) else {
+            let Err(error) = self.commit_last() else {
                 return Ok(JobStatus::Finished);
             };
             let delay = if self.is_stopping() {

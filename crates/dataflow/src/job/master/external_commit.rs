@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Master;
 use crate::api::source::{ReplayFn, SplitEnumerator};
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::notice::{Notices, with_commit_scope};
+use crate::base::notice::Notices;
 use crate::base::sync::lock;
 use crate::graph::EnumeratorFactory;
 
@@ -27,7 +27,7 @@ impl Master {
         &self,
         work: impl FnOnce() -> OperatorResult<()> + Send + 'static,
     ) -> OperatorResult<()> {
-        self.run_cancellable("commit", "the sink's committer", move || with_commit_scope(work))
+        self.run_cancellable("commit", "the sink's committer", work)
     }
 
     /// Creates a source's enumerator, which may list partitions or files. Fails if the job is cancelled

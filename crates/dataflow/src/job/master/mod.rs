@@ -132,7 +132,7 @@ pub(super) struct Master {
     /// The latest completed checkpoint. Its state is read only on a restart.
     latest: Option<CheckpointId>,
     retained: Vec<CheckpointId>,
-    /// The checkpoints that are exempt from retention because rows were lost after them.
+    /// The checkpoints that are exempt from retention.
     pinned_checkpoints: Vec<CheckpointId>,
     cleaner: Arc<CheckpointCleaner>,
     /// Shared with the thread that writes a checkpoint. `None` if the job has no keyed sink.
@@ -480,10 +480,7 @@ impl Master {
             }
             // Stale reports from an earlier attempt.
             Report::RequestSplit(_) | Report::Progress(..) | Report::Finished(_) | Report::Quiet(..) => None,
-            Report::Notice(notice) => {
-                self.check_lost_rows_notice(&notice);
-                None
-            }
+            Report::Notice(_) => None,
             Report::Restoring => self.step_coordinator(Event::Restoring),
             // These reports serve monitoring only.
             Report::Running(_) | Report::Passed(..) => None,

@@ -13,9 +13,8 @@ use super::{Master, MasterEvent};
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::{Error, OperatorError};
-use crate::base::notice::{self, Notices, with_commit_scope};
+use crate::base::notice::{self, Notices};
 use crate::checkpoint::savepoint;
-use crate::executor::order::Report;
 use crate::snapshot::state::{StateSegment, items};
 
 /// How long sinks may take to commit or abort their pending output.
@@ -39,7 +38,7 @@ impl SinkCleanup {
     fn run(&self, deadline: Instant) -> Result<(), OperatorError> {
         loop {
             let Self { committer, lineage, attempt, committables, held } = self;
-            match with_commit_scope(|| committer.conclude(lineage, *attempt, committables, held)) {
+            match committer.conclude(lineage, *attempt, committables, held) {
                 Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < deadline => {
                     std::thread::sleep(CLEANUP_RETRY_DELAY);
                 }
@@ -50,13 +49,12 @@ impl SinkCleanup {
 }
 
 impl Master {
-    /// Handles the checkpoint results and notices that arrived during shutdown. Returns false if leadership
+    /// Handles the checkpoint results that arrived during shutdown. Returns false if leadership
     /// was lost.
     pub(super) fn drain_inbox(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> bool {
         while let Ok(event) = inbox.try_recv() {
             match event {
                 MasterEvent::Written(checkpoint, result) => self.update_restore_point(checkpoint, &result),
-                MasterEvent::Report(_, Report::Notice(notice)) => self.check_lost_rows_notice(&notice),
                 MasterEvent::Abandon => return false,
                 _ => {}
             }
