@@ -120,12 +120,18 @@ def test_a_cluster_does_not_start_with_an_old_version_as_its_default(binary, dir
     assert done.returncode == 2 and "Remove the key from the cluster's configuration" in done.stderr
 
 
+def test_deduplication_cannot_start_in_the_middle_of_a_changelog(job):
+    script = f"{source_tables()}{KEYED_SINK} INSERT INTO sink SELECT id, v, v FROM o"
+    assert runs(job, script), job.log.read_text()
+    assert not runs(job, NORMALIZE + script)
+    assert "could not match the retractions of earlier rows: ChangelogNormalize" in job.log.read_text()
+
+
 def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
     script = f"{source_tables()}{KEYED_SINK} INSERT INTO sink {JOIN}"
     assert runs(job, script), job.log.read_text()
-    for changed, operator in (NORMALIZE + script, "ChangelogNormalize"), (script + DEDUPLICATE, "SinkMaterializer"):
-        assert not runs(job, changed)
-        assert f"could not match the retractions of earlier rows: {operator}" in job.log.read_text()
+    assert not runs(job, script + DEDUPLICATE)
+    assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
 
     other = script.replace("sink", "other").replace("'print'", "'print', 'print-identifier' = 'other'")
     assert runs(job, other + DEDUPLICATE), job.log.read_text()
