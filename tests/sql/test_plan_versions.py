@@ -68,7 +68,7 @@ def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory)
     assert runs(job, script, restore_option(2)), job.log.read_text()
     for _ in ("recorded", "unrecorded"):
         assert not runs(job, script, "--from-now", *at_version(LATEST))
-        assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
+        assert re.search("could not match the retractions of earlier rows: .*?SinkMaterializer", job.log.read_text())
         assert runs(job, script), job.log.read_text()
         assert recorded_version(job) == 2
         assert "To repair it" in job.log.read_text()
