@@ -95,7 +95,7 @@ class CopyJob:
             "append to target": lambda: self.append("target"),
             "expire source": self.expire_read_snapshots,
             "expire target": lambda: lake.expire("target"),
-            "rewrite source": lambda: lake.rewrite("source"),
+            "rewrite source": lambda: lake.rewrite("source", is_marked=True),
             "rewrite target": lambda: lake.rewrite("target"),
             "rewrite and expire target": lambda: (lake.rewrite("target"), self.append("target"), lake.expire("target")),
             "evolve source": lambda: self.evolve("source", rng),

@@ -132,13 +132,15 @@ class Lake:
             if due:
                 table.maintenance.expire_snapshots().by_ids(due).commit()
 
-    def rewrite(self, name: str) -> None:
-        """Replaces all data files in one snapshot, as a compaction does."""
+    def rewrite(self, name: str, *, is_marked: bool = False) -> None:
+        """Replaces all data files in one snapshot, as a compaction does. PyIceberg cannot write a `replace`, so only a
+        marked snapshot differs from an overwrite."""
+        summary = {"streamkeeper.compaction": "test"} if is_marked else {}
         with self.lock:
             table = self.load(name)
             if old := [task.file for task in table.scan().plan_files()]:
                 rows = table.scan().to_arrow()
-                with table.transaction() as transaction, transaction.update_snapshot().overwrite() as overwrite:
+                with table.transaction() as transaction, transaction.update_snapshot(summary).overwrite() as overwrite:
                     for file in old:
                         overwrite.delete_data_file(file)
                     for file in _dataframe_to_data_files(table.metadata, rows, table.io):
