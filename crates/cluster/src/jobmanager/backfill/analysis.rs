@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::checkpoint::backfill::{
-    SourceProgress, has_unpublished_backfill, inheriting_operators, unneeded_operators,
+    has_unpublished_backfill, inheriting_operators, unneeded_operators,
 };
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
