@@ -68,7 +68,7 @@ def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory)
     assert runs(job, script, restore_option(2)), job.log.read_text()
     for _ in ("recorded", "unrecorded"):
         assert not runs(job, script, "--from-now", *at_version(LATEST))
-        assert re.search("could not match the retractions of earlier rows: .*?SinkMaterializer", job.log.read_text())
+        assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
         assert runs(job, script), job.log.read_text()
         assert recorded_version(job) == 2
         assert "To repair it" in job.log.read_text()
@@ -241,7 +241,7 @@ def test_a_cluster_job_keeps_its_decisions_when_it_moves_to_another_version(clus
     assert planned(cluster.submit(script))[1] != decisions
     upgraded = client("upgrade", job, "-f", "-", *at_version(LATEST), stdin=script)
     assert upgraded.returncode == 0, upgraded.stderr
-    assert planned(job) == (LATEST, decisions)
+    assert planned(job) == (LATEST, decisions | {"unchecked-events": "true"})
 
     for command in ["upgrade", job], ["run", "--detached"]:
         assert "Remove the setting" in client(*command, "-f", "-", *at_version(PREVIOUS_PLAN_VERSION), stdin=script).stderr

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::{
-    LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanInfo, PlanRecord, READERS,
+    LAST_UNRECORDED_VERSION, LATEST_VERSION, OldPlanVersion, PlanInfo, PlanRecord, READERS, UNCHECKED_EVENTS,
 };
 use streamkeeper_dataflow::snapshot::table_identity::{KnownSink, KnownSinks};
 
@@ -108,7 +108,12 @@ pub(crate) fn store_initial(spec: &mut JobSpec, pinned: Option<PlanRecord>) {
         // A shadow job computes state for the job that it upgrades.
         Some(record) if Generations::of(&record).is_shadow() => record,
         // The generations name the job's replication slots, so it retains them.
-        Some(record) => record.moved_to(LATEST_VERSION).unwrap_or(record),
+        Some(record) => {
+            let mut moved = record.moved_to(LATEST_VERSION).unwrap_or(record);
+            // A job without state reads all events, so it can deduplicate them.
+            moved.decisions.remove(UNCHECKED_EVENTS);
+            moved
+        }
         None if is_versioned(spec) => PlanRecord::default(),
         None => return,
     };

@@ -29,6 +29,13 @@ pub const SEPARATE_READERS: &str = "separate-readers";
 /// savepoint. A sink that copies the changelog gets no operator that would need its earlier rows.
 pub const CONTINUED_CHANGELOG: &str = "continued-changelog";
 
+/// The decision that marks a job which did not deduplicate change events before it moved to a newer version. It
+/// lacks the rows that deduplication would need.
+pub const UNCHECKED_EVENTS: &str = "unchecked-events";
+
+/// The first plan version that deduplicates change events by default.
+const DEDUPLICATION_VERSION: u32 = 5;
+
 /// The first plan version whose tables share readers.
 const SHARED_READERS_VERSION: u32 = 4;
 
@@ -62,6 +69,9 @@ impl PlanRecord {
         let mut decisions = self.decisions.clone();
         if self.version < SHARED_READERS_VERSION && version >= SHARED_READERS_VERSION {
             decisions.insert(SEPARATE_READERS.to_owned(), true.to_string());
+        }
+        if self.version < DEDUPLICATION_VERSION && version >= DEDUPLICATION_VERSION {
+            decisions.insert(UNCHECKED_EVENTS.to_owned(), true.to_string());
         }
         Ok(Self { version, decisions })
     }

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 
 use streamkeeper_connector_api::connector::changes_by_format;
-use streamkeeper_dataflow::snapshot::plan::CONTINUED_CHANGELOG;
+use streamkeeper_dataflow::snapshot::plan::{CONTINUED_CHANGELOG, UNCHECKED_EVENTS};
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::digest::digest;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
@@ -23,8 +23,9 @@ pub(crate) fn can_deduplicate(table: &Table, config: &PlannerConfig) -> bool {
         && table.is_changelog()
         && changes_by_format(&table.options)
         && !table.primary_key.is_empty()
-        // A job from a Flink savepoint lacks the earlier rows, and would drop their retractions.
+        // These jobs lack the earlier rows, and would drop their retractions.
         && !config.plan_record.decisions.contains_key(CONTINUED_CHANGELOG)
+        && !config.plan_record.decisions.contains_key(UNCHECKED_EVENTS)
 }
 
 /// The digests of the plans whose rows an operator or a sink counts.
