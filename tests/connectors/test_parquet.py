@@ -121,7 +121,7 @@ def test_int96_time_zones(runner):
     """An INT96 is an instant, at which the machine's clocks show the time, unless they are those of UTC."""
     runner.environment["TZ"] = "Europe/Berlin"
     for name, option, hour in ("berlin", "false", 10), ("greenwich", "true", 12):
-        table = runner.table(name, "ts TIMESTAMP(3)", parquet__utc_timezone=option)
+        table = runner.table(name, "ts TIMESTAMP(3)", parquet__utc_timezone=option, parquet__write__int64__timestamp="false")
         runner.succeeds(f"{table}INSERT INTO {name} VALUES (TIMESTAMP '2024-07-01 12:00:00');")
         [row] = pq.read_table(runner.path(name)).to_pylist()
         check(row["ts"].hour == hour, f"{name}: {row}")

@@ -30,7 +30,20 @@ impl ScalarExpr {
 
 fn strict_since(function: &str) -> Option<u32> {
     match function {
-        "=" | "<>" | "<" | "<=" | ">" | ">=" | "+" | "-" | "*" | "/" | "%" | "NOT" | "LIKE" => Some(3),
+        "="
+        | "<>"
+        | "<"
+        | "<="
+        | ">"
+        | ">="
+        | "+"
+        | "-"
+        | "*"
+        | "/"
+        | "%"
+        | "NOT"
+        | "LIKE"
+        | infallible::UNCHECKED_CAST => Some(3),
         "||" | infallible::MARK => Some(4),
         id if postgres::is_strict(id) => Some(4),
         name => lookup(name)?.strict_since,

@@ -37,7 +37,8 @@ pub(crate) enum OnError {
     /// Return NULL, as TRY_CAST does.
     Null,
     /// Like `Fail`, but a timestamp outside the range of its type becomes the nearest end of that range. A
-    /// comparison with a timestamp inside the range then has the correct result.
+    /// comparison with a timestamp inside the range then has the correct result. An integer outside its range
+    /// becomes an arbitrary one.
     Saturate,
 }
 

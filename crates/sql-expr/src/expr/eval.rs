@@ -22,6 +22,7 @@ use super::budget::{self, Frame};
 use super::cast::OnError;
 use super::conditional::{compile_and_or, compile_case, compile_in};
 use super::functions::{Kernel, kernel};
+use super::infallible::UNCHECKED_CAST;
 use super::infer::FunctionError;
 use super::tree::operands;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, error_values};
@@ -238,6 +239,12 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
         ScalarExpr::Cast { input, data_type, try_cast } => {
             compile_cast(input, data_type, if *try_cast { OnError::Null } else { OnError::Fail }, ctx)?
         }
+        ScalarExpr::Call { function: UNCHECKED_CAST, args, .. } => match &args[0] {
+            ScalarExpr::Cast { input, data_type, .. } => {
+                compile_cast(input, data_type, OnError::Saturate, ctx)?
+            }
+            folded => compile(folded, ctx)?,
+        },
         ScalarExpr::User { function, args, data_type } => Arc::new(UserExpr {
             function: Arc::clone(function),
             args: args.iter().map(|arg| compile(arg, ctx)).collect::<Result<_, _>>()?,

@@ -14,6 +14,7 @@ use super::types::is_string;
 use super::{ScalarExpr, postgres};
 
 pub(super) const MARK: &str = "$INFALLIBLE";
+pub(super) const UNCHECKED_CAST: &str = "$UNCHECKED_CAST";
 
 /// Marks an expression, if that makes it infallible.
 pub fn marked(expr: ScalarExpr) -> ScalarExpr {
@@ -24,9 +25,16 @@ pub fn marked(expr: ScalarExpr) -> ScalarExpr {
     typed_call(MARK, vec![expr], data_type)
 }
 
+/// Marks a cast between integer types, so that a value out of range yields an arbitrary one instead of an error. This
+/// suits a lookup key whose matches are checked again. Unlike TRY_CAST, it retains the uids of released plans.
+pub fn unchecked_cast(cast: ScalarExpr) -> ScalarExpr {
+    let data_type = cast.data_type().clone();
+    typed_call(UNCHECKED_CAST, vec![cast], data_type)
+}
+
 /// The operand of a mark.
 pub fn marked_operand(expr: &ScalarExpr) -> Option<&ScalarExpr> {
-    let ScalarExpr::Call { function: MARK, args, .. } = expr else { return None };
+    let ScalarExpr::Call { function: MARK | UNCHECKED_CAST, args, .. } = expr else { return None };
     args.first()
 }
 
@@ -42,6 +50,7 @@ pub(super) fn is_total(expr: &ScalarExpr) -> bool {
         ScalarExpr::Call {
             function:
                 MARK
+                | UNCHECKED_CAST
                 | "IS TRUE"
                 | "IS NOT TRUE"
                 | "IS FALSE"

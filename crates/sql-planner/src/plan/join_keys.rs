@@ -7,6 +7,7 @@
 //! satisfy the residual conditions.
 
 use streamkeeper_sql_expr::expr::error_values::selects_errors;
+use streamkeeper_sql_expr::expr::infallible::unchecked_cast;
 use streamkeeper_sql_expr::expr::types::{is_approximate, is_integer};
 use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
 use streamkeeper_sql_expr::spec::JoinKind;
@@ -97,7 +98,7 @@ pub fn lookup_keys(conditions: Vec<ScalarExpr>, left_column_count: usize) -> Opt
 
 /// Moves the cast in `left = CAST(column AS wider integer)` to the left operand. Returns the right column's
 /// position and the condition `CAST(left AS column type) = column`. The new condition is weaker, because the
-/// cast wraps on overflow.
+/// cast has an arbitrary result on overflow.
 pub(crate) fn narrowed_equality(
     condition: &ScalarExpr,
     left_column_count: usize,
@@ -317,5 +318,5 @@ fn move_cast_to_left_key([left, right]: &[ScalarExpr; 2]) -> Option<[ScalarExpr;
     if !matches!(**column, ScalarExpr::Column { .. }) || bytes(column.data_type())? > bytes(data_type)? {
         return None;
     }
-    Some([cast(left.clone(), column.data_type().clone(), false).ok()?, (**column).clone()])
+    Some([unchecked_cast(cast(left.clone(), column.data_type().clone(), false).ok()?), (**column).clone()])
 }

@@ -31,9 +31,23 @@ pub(crate) fn source_rows(inputs: &[(&Plan, Copies)], arguments: &[usize]) -> Ve
 
 /// The columns that are most likely to hold a bad value: those of the innermost expressions that can fail.
 pub(crate) fn suspect_columns<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Vec<usize> {
+    let expressions = Vec::from_iter(expressions);
+    let columns = innermost_columns(expressions.iter().copied(), ScalarExpr::can_fail);
+    // An overflow is the least likely cause.
+    if columns.is_empty() {
+        innermost_columns(expressions, ScalarExpr::can_fail_or_overflow)
+    } else {
+        columns
+    }
+}
+
+fn innermost_columns<'a>(
+    expressions: impl IntoIterator<Item = &'a ScalarExpr>,
+    is_suspect: fn(&ScalarExpr) -> bool,
+) -> Vec<usize> {
     let mut columns = Vec::new();
-    for expr in expressions.into_iter().filter(|expr| expr.can_fail_or_overflow()) {
-        let inner = suspect_columns(expr.children());
+    for expr in expressions.into_iter().filter(|expr| is_suspect(expr)) {
+        let inner = innermost_columns(expr.children(), is_suspect);
         columns.extend(if inner.is_empty() { expr.columns() } else { inner });
     }
     columns

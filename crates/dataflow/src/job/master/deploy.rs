@@ -320,8 +320,9 @@ impl Master {
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {
                 let mut committables = items(segments, uid, COMMITTABLES.0);
-                // The user may also give up lost output when a new run resumes from the job's own checkpoint.
-                let may_drop_output = attempt == 0 && self.config.allow_non_restored_state;
+                // The user may also give up expired output when a new run resumes from the job's own checkpoint.
+                let may_drop_output =
+                    attempt == 0 && self.config.allow_non_restored_state && committer.expires();
                 if may_drop_output || restored.is_some_and(|manifest| manifest.origin.is_some()) {
                     self.commit_savepoint_output(committer, std::mem::take(&mut committables))
                         .map_err(fail)?;

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Decimal128Array, Float32Array, Float64Array};
+use arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, Decimal128Array, Float32Array, Float64Array, make_array,
+};
 use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -24,6 +26,10 @@ pub(super) fn cast(
     let result = cast_or_null(array, &from.kind, to)?;
     if on_error == OnError::Null || result.null_count() == array.null_count() {
         return Ok(result);
+    }
+
+    if on_error == OnError::Saturate {
+        return Ok(make_array(result.to_data().into_builder().nulls(array.nulls().cloned()).build()?));
     }
 
     let row = (0..array.len()).find(|row| array.is_valid(*row) && result.is_null(*row)).unwrap_or_default();
