@@ -512,8 +512,8 @@ def test_declared_avro_schema(runner, avro_table):
 
     produce(runner, "avro_declared", [avro_message(record_type("shop.Order", number="int"), {"number": 2})])
     runner.rows(declare() + "SELECT id, state FROM avro_declared;", ["1,PAID", "2,NEW"])
-    done = runner.succeeds(avro_table("avro_declared", "ID INT", "avro-confluent") + "SELECT * FROM avro_declared;")
-    assert "did you mean `id`" in done.stderr
+    done = runner.run(avro_table("avro_declared", "ID INT", "avro-confluent") + "SELECT * FROM avro_declared;")
+    assert done.returncode and "the input has `id`" in done.stderr
 
 
 @pytest.mark.parametrize(("form", "record"), [("json", '{"id": %d, "name": "%s"}'), ("csv", "%d,%s")])

@@ -92,7 +92,9 @@ class PredicateGenerator:
         casts = STRING_CASTS if isinstance(value, str) else TIME_CASTS if isinstance(value, datetime.date) else NUMBER_CASTS
         target = self.rng.choice(casts)
         # In a database, `d` and `ms` can be infinite, which is an error in a cast to nanoseconds.
-        function = "TRY_CAST" if column in ("d", "ms") and target == "TIMESTAMP(9)" else "CAST"
+        may_be_infinite = column in ("d", "ms") and target == "TIMESTAMP(9)"
+        is_wide_enough = target == "DOUBLE" or (column in ("id", "i") and target not in ("TINYINT", "DECIMAL(5, 2)"))
+        function = "TRY_CAST" if may_be_infinite or (casts is NUMBER_CASTS and not is_wide_enough) else "CAST"
         return f"{function}({column} AS {target})"
 
     def constant(self, column: str, operand: str) -> str:

@@ -165,7 +165,7 @@ class Generator:
             ],
             "decimal": [
                 lambda: f"CAST({inner('decimal')} {self.one('+', '-')} {self.literal('decimal')} AS DECIMAL(6, 2))",
-                lambda: f"CAST({inner('int')} AS DECIMAL(6, 2))",
+                lambda: f"TRY_CAST({inner('int')} AS DECIMAL(6, 2))",
             ],
             "text": [
                 lambda: f"UPPER({inner('text')})",

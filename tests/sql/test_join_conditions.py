@@ -47,7 +47,7 @@ def test_quadratic_join_names_its_condition(binary: str, tmp_path: Path) -> None
 
 
 def test_running_join_warns_if_its_keys_were_unknown(binary: str) -> None:
-    options = with_clause({"connector": "datagen", "fields.k.min": 0, "fields.k.max": 0}, number_of_rows=1500)
+    options = with_clause({"connector": "datagen", "fields.k.min": 0, "fields.k.max": 0, "fields.id.min": 0, "fields.id.max": 10**9}, number_of_rows=1500)
     runner = SqlRunner(binary, f"{BATCH} CREATE TABLE a (k INT, id INT) {options};")
     query = "SELECT COUNT(*) FROM a JOIN a b ON a.k = b.k AND a.id + b.id = 7"
 
