@@ -144,6 +144,7 @@ impl Leader {
                 self.run_blocking(order.job, move |context| start::start(context, *order, fence));
             }
             Effect::Finalize { job, master: id, external_failure, settings, savepoint, status } => {
+                let settings = settings.map(|settings| *settings);
                 let Some(master) = self.masters.take_handle(job) else { return };
                 self.run_blocking(job, move |context| {
                     match end::wait_for_outcome(master, external_failure) {

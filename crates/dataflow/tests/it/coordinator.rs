@@ -65,6 +65,7 @@ impl World {
     fn new(random: &mut Random64) -> Self {
         let config = CoordinatorConfig {
             interval_ms: random.chance(90).then(|| 1 + random.below(100) as i64),
+            early_interval_ms: None,
             timeout_ms: 1 + random.below(200) as i64,
             min_pause_ms: random.below(40) as i64,
             tolerable_failures: random.below(6) as u32,

@@ -335,7 +335,7 @@ impl Parser<'_> {
 fn whole_number(text: &[u8]) -> Option<i64> {
     const SCALE: u8 = 19;
     const UNIT: i128 = 10_i128.pow(SCALE as u32);
-    match parse_decimal(text, 38, SCALE.into())? {
+    match parse_decimal(text, 38, SCALE)? {
         Decimal::Value(value) if value % UNIT == 0 => i64::try_from(value / UNIT).ok(),
         _ => None,
     }

@@ -54,7 +54,7 @@ impl Dispatcher {
                 job: id,
                 master: job.master,
                 external_failure: job.external_failure.take(),
-                settings: job.graph.settings.clone(),
+                settings: job.graph.settings.clone().map(Box::new),
                 savepoint: job.stop_savepoint.clone(),
                 status: job.documents.status.clone(),
             });

@@ -115,7 +115,7 @@ pub(crate) enum Effect {
         master: MasterId,
         /// A failure cause from outside the job master.
         external_failure: Option<String>,
-        settings: Option<JobSettings>,
+        settings: Option<Box<JobSettings>>,
         savepoint: Option<PathBuf>,
         status: SharedStatus,
     },

@@ -43,7 +43,7 @@ fn aggregate_difference(call: &AggregateCall) -> Option<&'static str> {
     let has_integer_argument = is_integer(&call.arg_types.first()?.kind);
     match call.function {
         F::Avg if has_integer_argument => Some("AVG of integers drops the fraction"),
-        F::Sum if has_integer_argument => Some("SUM of integers wraps around on overflow"),
+        F::Sum if has_integer_argument => Some("SUM of integers fails beyond the range of their type"),
         F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp if has_integer_argument => {
             Some("STDDEV and VARIANCE of integers drop the fraction")
         }
@@ -59,9 +59,6 @@ fn collect_differences(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
     found.extend(match expr {
         ScalarExpr::Cast { input, try_cast: false, .. } => cast_difference(&input.data_type().kind, kind),
         ScalarExpr::Call { function, args, .. } => match (*function, kind) {
-            ("+" | "-" | "*", TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int) => {
-                Some("integer arithmetic wraps around on overflow")
-            }
             ("/", TypeKind::Decimal { scale: ..16, .. }) => Some("a decimal quotient has fewer digits"),
             ("+" | "-" | "FLOOR" | "CEIL", TypeKind::TimestampLtz(_)) => {
                 Some("days of a TIMESTAMP_LTZ ignore daylight saving time")
@@ -94,15 +91,6 @@ fn collect_differences(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
 }
 
 fn cast_difference(from: &TypeKind, to: &TypeKind) -> Option<&'static str> {
-    if !PgType::of(from).is_number() {
-        return None;
-    }
-
-    let (to_digits, to_scale) = exact_digits(to)?;
-    let fits = exact_digits(from).is_some_and(|(digits, scale)| {
-        digits - scale <= to_digits - to_scale && (scale == 0 || !is_integer(to))
-    });
-    (!fits).then_some(
-        "CAST to an integer truncates, and a number that does not fit wraps around or becomes NULL",
-    )
+    let has_fraction = PgType::of(from).is_number() && exact_digits(from).is_none_or(|(_, scale)| scale > 0);
+    (has_fraction && is_integer(to)).then_some("CAST to an integer truncates")
 }

@@ -8,8 +8,9 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::backfills::{switching_error, upgrade_request};
+use super::oracle::details_of;
 use super::session::Session;
-use super::tables::{DATABASE, details_of};
+use super::tables::DATABASE;
 use super::versions::{Defect, reduced_version, rereading_version, slots_of};
 use crate::jobmanager::backfill::phases::{Outcome, Phase};
 use crate::jobmanager::backfill::record::BackfillRecord;
