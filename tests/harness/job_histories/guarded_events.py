@@ -241,9 +241,10 @@ class GuardedEvents(Events):
                 undo.callback(self.lose_checkpoints())
 
             script = workload.script(version)
+            is_changed = verdict is Verdict.ACCEPT and version != previous
             has_log_positions = slots.items() <= workload.slot_positions().items()
             try:
-                self.restore(script, savepoint, verdict if has_log_positions else Verdict.EITHER)
+                self.restore(script, savepoint, verdict if has_log_positions else Verdict.EITHER, is_changed)
             except HistoryError as error:
                 # A restored source cannot supply a column that it has not read before.
                 reads_new_column = version != previous and "has values that the job has not read" in str(error)
@@ -267,11 +268,17 @@ class GuardedEvents(Events):
         self.cluster.note("the checkpoint directory is lost")
         return lambda: shutil.copytree(backup, directory, dirs_exist_ok=True)
 
-    def restore(self, script: str, savepoint: str, verdict: Verdict) -> None:
+    def restore(self, script: str, savepoint: str, verdict: Verdict, is_changed: bool) -> None:
         workload = self.workload
 
         def start(*flags: str) -> None:
-            self.job.start(script, "--from-savepoint", savepoint, *flags)
+            try:
+                self.job.start(script, "--from-savepoint", savepoint, *flags)
+            except Rejected:
+                if not is_changed:
+                    raise
+                # The state may not fit a changed query. Dropping it must not spare the sink its backfill.
+                self.job.start(script, "--from-savepoint", savepoint, "--allow-non-restored-state", *flags)
             self.job.await_checkpoint()
             self.job.await_upgrade()
 

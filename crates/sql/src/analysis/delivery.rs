@@ -7,7 +7,6 @@
 use streamkeeper_connector_api::table::ChangelogSupport;
 use streamkeeper_connectors::table::{sink_keys, sink_moves_rows};
 use streamkeeper_dataflow::snapshot::plan::CONTINUED_CHANGELOG;
-use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::spec::Multiplicity;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::OnConflict;
@@ -60,7 +59,7 @@ pub(crate) struct Delivery {
 /// Matches whole rows, apart from constant columns, so that a materializer keeps its state when a constant changes.
 fn identity_without_constants(plan: &Plan, key: &[usize]) -> Option<RowIdentity> {
     let Node::Calc { projection, .. } = &plan.node else { return None };
-    let is_matched = |at: &usize| key.contains(at) || !matches!(projection[*at], ScalarExpr::Literal { .. });
+    let is_matched = |at: &usize| key.contains(at) || !projection[*at].is_constant();
     let columns = Vec::from_iter((0..projection.len()).filter(is_matched));
     (columns.len() < projection.len()).then_some(RowIdentity { columns, multiplicity: Multiplicity::Many })
 }
