@@ -38,6 +38,8 @@ struct Generator {
     /// The rarity of special characters: one in this many pieces of a string is special. It applies to half
     /// of all strings.
     special_rarity: usize,
+    /// One in this many decimals has any number of digits. The others fit their type.
+    overflow_rarity: usize,
 }
 
 impl Generator {
@@ -47,6 +49,7 @@ impl Generator {
             rarity: [10, 60, 1_000][seed as usize % 3],
             shuffle_rarity: [4, 30][seed as usize % 2],
             special_rarity: 2,
+            overflow_rarity: 1,
         }
     }
 
@@ -123,6 +126,13 @@ impl Generator {
             TypeKind::TinyInt => (self.integer(2), false),
             TypeKind::SmallInt => (self.integer(4), false),
             TypeKind::Int => (self.integer(9), false),
+            TypeKind::Decimal { precision, scale } if self.random_below(self.overflow_rarity) > 0 => {
+                let whole = match usize::from(precision - scale) {
+                    0 => "0".to_owned(),
+                    digits => self.integer(digits),
+                };
+                (format!("{whole}.{}", self.digits(2)), false)
+            }
             TypeKind::Double | TypeKind::Float | TypeKind::Decimal { .. } if self.random_below(4) > 0 => {
                 let digits = self.pick(&[2, 2, 14]);
                 (format!("{}.{}", self.integer(6), self.digits(digits)), false)
@@ -553,6 +563,7 @@ fn long_regular_changelogs_are_decoded_in_groups_as_by_the_general_parser() {
         g.rarity *= 20;
         g.shuffle_rarity *= 20;
         g.special_rarity = 100;
+        g.overflow_rarity = g.rarity;
         changelog_case(g, RECORD_COUNT)
     });
     let grouped_count = GROUPED_RECORDS.take();
@@ -601,10 +612,10 @@ fn warning_of_a_rejected_change_is_not_attributed_to_the_next_one() {
     for paths in [FastPaths::All, FastPaths::Disabled] {
         fast_paths::with(paths, || {
             let mut decoder = DocumentDecoder::new(&format, &columns, &[0, 1]);
-            decoder.push(br#"{"after":{"b":"maybe","i":"x"},"op":"c"}"#).unwrap_err();
+            decoder.push(br#"{"after":{"b":true,"i":"x"},"op":"c"} more"#).unwrap_err();
             decoder.push(br#"{"after":{"b":true,"i":1},"op":"c"}"#).unwrap();
             assert!(!decoder.has_doubts());
-            decoder.push(br#"{"after":{"b":"maybe","i":1},"op":"c"}"#).unwrap();
+            decoder.push(br#"{"after":{"b":true,"i":1},"op":"c"} more"#).unwrap();
             assert!(decoder.has_doubts());
         });
     }

@@ -120,7 +120,7 @@ fn ignored_parse_error_yields_a_null_field_or_a_skipped_record() {
 }
 
 #[test]
-fn numbers_and_times_are_parsed_as_in_flink() {
+fn numbers_and_times_are_parsed_or_rejected() {
     use TypeKind as T;
     assert_eq!(
         read(&[T::Int, T::BigInt], " 1 ,+2\n-3,-9223372036854775808\n"),
@@ -135,7 +135,11 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         (T::TinyInt, "128"),
         (T::SmallInt, "40000"),
         (T::BigInt, "9223372036854775808"),
+        (T::Boolean, "maybe"),
         (T::Date, " 2013-01-02"),
+        (T::Date, "2013-02-30"),
+        (T::Timestamp(3), "2013-02-30 01:02:03"),
+        (T::Decimal { precision: 5, scale: 2 }, "123456"),
         (T::Time(0), "24:00:00"),
         (T::Timestamp(3), "2013-02-03T01:02:03"),
         (T::Timestamp(3), "2013-02-03 01:02"),
@@ -147,13 +151,13 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         assert!(output.starts_with(&format!("ERROR column `a`: '{bad}' is not ")), "{output}");
     }
 
-    assert_eq!(read(&[T::Boolean], "true\nTRUE\n1\n\"\"\n"), "+I[true] +I[true] +I[false] +I[false]");
-    assert_eq!(read(&[T::Date], "2013-02-30\n2013-01-02\n"), "+I[2013-03-02] +I[2013-01-02]");
+    assert_eq!(read(&[T::Boolean], "true\nTRUE\n1\nno\n"), "+I[true] +I[true] +I[true] +I[false]");
+    assert_eq!(read(&[T::Date], "2013-01-02\n"), "+I[2013-01-02]");
     assert_eq!(read(&[T::Time(3)], "10:11:12.5\n10:11\n"), "+I[10:11:12.500] +I[10:11]");
     assert_eq!(
         read(
             &[T::Timestamp(3)],
-            "2013-02-30 24:00:00\n2013-02-03 01:02:03.\n 2013-02-03 01:02:03.123456789 \n"
+            "2013-02-28 24:00:00\n2013-02-03 01:02:03.\n 2013-02-03 01:02:03.123456789 \n"
         ),
         "+I[2013-03-01T00:00] +I[2013-02-03T01:02:03] +I[2013-02-03T01:02:03.123]"
     );
@@ -164,8 +168,8 @@ fn numbers_and_times_are_parsed_as_in_flink() {
     assert_eq!(read(&[T::TimestampLtz(3)], "2013-02-03 01:02:03.5Z\n"), "+I[2013-02-03T01:02:03.500Z]");
 
     assert_eq!(
-        read(&[T::Decimal { precision: 5, scale: 2 }], "1.005\n1e2\n123456\n-0.005\n"),
-        "+I[1.01] +I[100.00] +I[null] +I[-0.01]"
+        read(&[T::Decimal { precision: 5, scale: 2 }], "1.005\n1e2\n-0.005\n"),
+        "+I[1.01] +I[100.00] +I[-0.01]"
     );
     assert_eq!(
         read(&[T::Double, T::Float], "1.5,1.1\nNaN,Infinity\n1e400,1d\n"),

@@ -355,14 +355,13 @@ fn lossy_conversion_to_an_inferred_type_is_an_error() {
         (TypeKind::Boolean, "yes"),
         (TypeKind::Double, "12345678901234567890"),
         (TypeKind::Timestamp(3), "2024-01-01 10:00:00.1234"),
-        (TypeKind::Date, "2024-02-30"),
     ] {
         let line = format!("{text},1\n");
-        assert!(decoded(&csv, &kind, &line), "as in Flink: {text}");
+        assert!(decoded(&csv, &kind, &line), "declared: {text}");
         assert!(!decoded(&csv.clone().exact(false), &kind, &line), "{text}");
     }
 
     let line = "{\"x\": 1.5, \"y\": 1}\n";
-    assert!(decoded(&json, &TypeKind::BigInt, line));
+    assert!(!decoded(&json, &TypeKind::BigInt, line));
     assert!(!decoded(&json.clone().exact(false), &TypeKind::BigInt, line));
 }

@@ -45,7 +45,8 @@ fn fields_are_found_by_name_and_read_by_type() {
         "+I[1, x, 2013-01-02T03:04:05] +I[null, null, null] +I[7, 5, null]"
     );
 
-    assert_eq!(read(&columns[..1], "{\"a\":1.5}\n{\"a\":-1e2}\n"), "+I[1] +I[-100]");
+    assert_eq!(read(&columns[..1], "{\"a\":1.0}\n{\"a\":-1e2}\n"), "+I[1] +I[-100]");
+    assert_eq!(read(&columns[..1], "{\"a\":1.5}\n"), "ERROR column `a`: 1.5 is not an INT");
     assert_eq!(read(&[field("A", T::Int)], "{\"a\":1}\n"), "+I[null]");
     assert_eq!(read(&columns[..1], "{\"a\":1,\"a\":2}\n"), "+I[1]");
 
@@ -57,13 +58,13 @@ fn fields_are_found_by_name_and_read_by_type() {
     assert_eq!(read(&[field("a", string())], "{\"a\":\"\\ud83d\\u0041\"}"), "+I[\u{fffd}A]");
 
     assert_eq!(
-        read(&[field("a", T::Boolean)], "{\"a\":\"true\"}\n{\"a\":1}\n{\"a\":\"x\"}\n"),
-        "+I[true] +I[false] +I[false]"
+        read(&[field("a", T::Boolean)], "{\"a\":\"true\"}\n{\"a\":1}\n{\"a\":\"no\"}\n"),
+        "+I[true] +I[true] +I[false]"
     );
 
     let numbers = [field("a", T::Double), field("b", T::Decimal { precision: 5, scale: 2 })];
     assert_eq!(
-        read(&numbers, "{\"a\":1,\"b\":1.005}\n{\"a\":\"2.5\",\"b\":\"3\"}\n{\"a\":1e400,\"b\":123456}\n"),
+        read(&numbers, "{\"a\":1,\"b\":1.005}\n{\"a\":\"2.5\",\"b\":\"3\"}\n{\"a\":1e400}\n"),
         "+I[1.0, 1.01] +I[2.5, 3.00] +I[Infinity, null]"
     );
     assert_eq!(read(&[field("a", T::Varbinary(9))], "{\"a\":\"Zm9v\"}\n"), "+I[[102, 111, 111]]");
@@ -88,7 +89,7 @@ fn decoding_a_record_does_not_depend_on_the_previous_one() {
         r#"{"a":1,"b":"x","c":2}"#,
         r#"{"a":12345678901234567,"b":"","c":1234567890123456789}"#,
         r#"{"a":3,"z":{"a":7},"b":"a text that is longer than four words","c":4}"#,
-        r#"{"a":-5,"b":"an \"escape\"","c":6.9}"#,
+        r#"{"a":-5,"b":"an \"escape\"","c":6.0}"#,
         r#"{"a": 7, "b": "y", "c": 8}"#,
         r#"{"a" : 9 , "b" : null , "c" : "10" }"#,
         r#"{"c":11,"b":12,"a":13}"#,
@@ -346,19 +347,14 @@ fn malformed_lines_are_errors_or_skipped() {
     let array = "[{\"a\":1},5,{\"a\":[]},{\"a\":3},{\"a\":x},{\"a\":4}]\n{\"a\":5}";
     assert_eq!(read_with(&int, ignore.clone(), array), "+I[1] +I[null] +I[3] +I[5]");
 
-    // Values that Flink misreads cause a warning.
     let columns = [field("a", T::Boolean), field("b", T::Decimal { precision: 3, scale: 1 })];
+    assert_eq!(read(&columns, "{\"a\":\"maybe\"}"), "ERROR column `a`: \"maybe\" is not a BOOLEAN");
+    assert_eq!(read(&columns, "{\"b\":123}"), "ERROR column `b`: 123 is not a DECIMAL(3, 1)");
+
     let mut decoder = JsonDecoder::new(JsonOptions::default(), &columns, &[0, 1]);
-    decoder.decode(b"{\"a\":\"yes\"}\n{\"b\":123} x\n{\"a\":1}", true, usize::MAX, 9).unwrap();
+    decoder.decode(b"{\"b\":12} x\n{\"a\":1}", true, usize::MAX, 9).unwrap();
     let parse_warnings: Vec<_> = decoder.take_doubts().into_iter().map(|(_, about)| about.reason).collect();
-    assert_eq!(
-        parse_warnings,
-        [
-            "column `a`: \"yes\" is not a BOOLEAN and becomes FALSE, as in Flink",
-            "column `b`: 123 is not a DECIMAL(3, 1) and becomes NULL, as in Flink",
-            "`x` after a record is ignored, as in Flink",
-        ]
-    );
+    assert_eq!(parse_warnings, ["`x` after a record is ignored, as in Flink"]);
 
     let mut decoder = JsonDecoder::new(ignore, &two, &[1, 0, 1]);
     decoder.decode(text.as_bytes(), true, usize::MAX, 99).unwrap();

@@ -24,13 +24,18 @@ fn column(index: usize, kind: TypeKind) -> ScalarExpr {
 }
 
 /// Evaluates `expr` on all rows but the first, so that the columns have an offset.
-fn evaluate(expr: &ScalarExpr, columns: &[ArrayRef]) -> ArrayRef {
+/// Returns `None` if a row fails.
+fn evaluate_checked(expr: &ScalarExpr, columns: &[ArrayRef]) -> Option<ArrayRef> {
     let batch = RecordBatch::try_from_iter(columns.iter().map(|column| ("c", Arc::clone(column)))).unwrap();
     let batch = batch.slice(1, batch.num_rows() - 1);
-    let values = compile(expr, &EvalContext::default()).unwrap().eval(&batch).unwrap();
+    let values = compile(expr, &EvalContext::default()).unwrap().eval(&batch).ok()?;
     let values = values.into_array(batch.num_rows()).unwrap();
     assert_eq!(*values.data_type(), expr.data_type().to_arrow(), "{expr}");
-    values
+    Some(values)
+}
+
+fn evaluate(expr: &ScalarExpr, columns: &[ArrayRef]) -> ArrayRef {
+    evaluate_checked(expr, columns).unwrap_or_else(|| panic!("{expr} fails"))
 }
 
 fn texts(expr: &ScalarExpr, columns: &[ArrayRef]) -> Vec<String> {
@@ -76,7 +81,9 @@ proptest! {
         });
 
         let operands = [0, 1].map(|at| column(at, TypeKind::Decimal { precision: precisions[at], scale: scales[at] }));
-        let decimals = |expr: &ScalarExpr| evaluate(expr, &columns).as_primitive::<Decimal128Type>().iter().collect::<Vec<_>>();
+        let decimals = |expr: &ScalarExpr| {
+            evaluate_checked(expr, &columns).map(|values| values.as_primitive::<Decimal128Type>().iter().collect::<Vec<_>>())
+        };
         let result_type = |expr: &ScalarExpr| match expr.data_type().kind {
             TypeKind::Decimal { precision, scale } => (precision, scale),
             _ => unreachable!(),
@@ -84,14 +91,20 @@ proptest! {
 
         for (name, op) in [("+", '+'), ("-", '-'), ("*", '*')] {
             let expr = call(name, operands.to_vec()).unwrap();
-            let expected_value = |row| apply(op, (value(row, 0)?, scales[0].into()), (value(row, 1)?, scales[1].into()), result_type(&expr));
-            prop_assert_eq!(decimals(&expr), rows[1..].iter().map(expected_value).collect::<Vec<_>>(), "{}", expr);
+            let expected_value = |row| match (value(row, 0), value(row, 1)) {
+                (Some(a), Some(b)) => apply(op, (a, scales[0].into()), (b, scales[1].into()), result_type(&expr)).map(Some),
+                _ => Some(None),
+            };
+            prop_assert_eq!(decimals(&expr), rows[1..].iter().map(expected_value).collect::<Option<Vec<_>>>(), "{}", expr);
         }
 
         let rounded = call("ROUND", vec![operands[0].clone(), literal_int(2)]).unwrap();
         let (precision, scale) = result_type(&rounded);
-        let round = |row| rescale(value(row, 0)?, scales[0].into(), scale.into()).filter(|v| fits(*v, precision));
-        prop_assert_eq!(decimals(&rounded), rows[1..].iter().map(round).collect::<Vec<_>>());
+        let round = |row| match value(row, 0) {
+            Some(v) => rescale(v, scales[0].into(), scale.into()).filter(|v| fits(*v, precision)).map(Some),
+            None => Some(None),
+        };
+        prop_assert_eq!(decimals(&rounded), rows[1..].iter().map(round).collect::<Option<Vec<_>>>());
         let text = cast(operands[0].clone(), streamkeeper_types::schema::DataType::string(), false).unwrap();
         let format = |row| or_null(value(row, 0).map(|v| decimal_text(v, scales[0].into())));
         prop_assert_eq!(texts(&text, &columns), rows[1..].iter().map(format).collect::<Vec<_>>());

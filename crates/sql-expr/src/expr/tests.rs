@@ -32,13 +32,13 @@ fn decimal_type(precision: u8, scale: u8) -> TypeKind {
     TypeKind::Decimal { precision, scale }
 }
 
-/// The expected results are those of Flink 2.3.0.
+/// The expected results are those of Flink 2.3.0, except that an overflow is an error.
 #[test]
 fn arithmetic_matches_flink() {
     let int = literal_int;
     let op = |name: &str, a, b| run(&call(name, vec![a, b]).unwrap());
 
-    assert_eq!(op("+", int(i32::MAX), int(1)), "INT NOT NULL => -2147483648");
+    assert!(op("+", int(i32::MAX), int(1)).contains("out of range for INT"));
     assert_eq!(op("/", int(-7), int(2)), "INT NOT NULL => -3");
     assert!(op("/", int(7), int(0)).starts_with("error: division by zero in 7 / 0"));
     assert_eq!(op("MOD", literal_bigint(1007), int(123)), "INT NOT NULL => 23");
@@ -54,7 +54,9 @@ fn arithmetic_matches_flink() {
     assert_eq!(op("%", typed_value(decimal_type(2, 1), "7.5"), int(2)), "DECIMAL(2, 1) NOT NULL => 1.5");
 
     let wide = "99999999999999999999999999999999999999";
-    assert_eq!(op("+", typed_value(decimal_type(38, 0), wide), int(1)), "DECIMAL(38, 0) NOT NULL => NULL");
+    assert!(
+        op("+", typed_value(decimal_type(38, 0), wide), int(1)).contains("out of range for DECIMAL(38, 0)")
+    );
     assert_eq!(op("<", typed_value(TypeKind::Double, "NaN"), int(1)), "BOOLEAN NOT NULL => FALSE");
 }
 

@@ -105,7 +105,7 @@ fn unnest_of_a_row_array_emits_the_row_fields() {
     list.append(true);
 
     let rows = unnest(Field::new("a", data_type), Arc::new(list.finish()), &fields, false, false);
-    assert_eq!(rows, ["+I[0, 1, a]"], "as in Flink, a NULL element of type ROW is skipped");
+    assert_eq!(rows, ["+I[0, 1, a]", "+I[0, null, null]"], "a NULL element is a row of NULLs");
 }
 
 #[test]

@@ -82,14 +82,14 @@ impl Table {
 const EQUALITIES: &[&str] = &[
     "a.i = b.n",
     "a.n = b.i",
-    "b.i + 1 = a.n",
+    "b.i - 1 = a.n",
     "a.s = LOWER(b.s)",
     "a.x = b.i",
     "a.x = -b.x",
     "a.d = b.i",
     "a.s IS NOT DISTINCT FROM b.s",
     "a.x IS NOT DISTINCT FROM b.x",
-    "a.s = b.s AND a.i + 1 = b.n AND a.id < b.id",
+    "a.s = b.s AND a.i - 1 = b.n AND a.id < b.id",
     "b.s IN ('1', '2') AND a.i = CAST(b.s AS INT)",
     "(a.s = b.s OR (b.s IS NULL AND a.s IS NULL))",
     "((a.x = b.x AND a.i = 1) OR (b.x = a.x AND b.d > 1))",
@@ -170,13 +170,13 @@ fn compiled_define_conditions_match_the_general_evaluator() {
     let query = "SELECT * FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a, LAST(B.id) AS b \
                  AFTER MATCH SKIP TO NEXT ROW PATTERN (A B+ C) DEFINE B AS ?)";
     let conditions = [
-        "B.i + 1 > A.i OR B.n * 2 <= A.i",
+        "B.i > A.i - 1 OR B.n * 2 <= A.i",
         "B.x <> A.x AND NOT (B.x - 1 >= A.x * A.i)",
         "B.d * 1.1 > A.d OR B.d - A.i = 0",
         "B.s < A.s OR A.s IS NULL",
         "LAST(B.i, 1) IS NULL OR (B.i >= LAST(B.i, 1) AND B.ts > FIRST(B.ts))",
         "NOT (B.n = A.i AND B.s IS NOT NULL AND B.x = A.x)",
-        "SUM(B.i) < 4 AND COUNT(B.s) < 4 OR SUM(B.x) > A.x",
+        "SUM(B.n) < 4 AND COUNT(B.s) < 4 OR SUM(B.x) > A.x",
         "AVG(B.d) >= 1.05 AND SUM(B.d) < 5 OR AVG(B.n) = 1",
         "COUNT(*) < 6 AND (MIN(B.d) < MAX(B.d) OR AVG(B.x) > 1 OR AVG(B.i) > 1)",
     ];

@@ -17,7 +17,7 @@ use crate::window::call;
 
 const OUTLIERS: [&str; 6] = ["1e17", "-1.7e308", "1e-300", "Infinity", "-Infinity", "NaN"];
 const CALLS: [&str; 6] =
-    ["SUM(x)", "AVG(x)", "VAR_POP(x)", "STDDEV_POP(x)", "SUM(DISTINCT x)", "SUM(CAST(x AS FLOAT))"];
+    ["SUM(x)", "AVG(x)", "VAR_POP(x)", "STDDEV_POP(x)", "SUM(DISTINCT x)", "SUM(TRY_CAST(x AS FLOAT))"];
 /// The results of [`CALLS`] over the values 1.5 and 3.
 const RESULTS: &str = "4.5, 2.25, 0.5625, 0.75, 4.5, 4.5";
 const COLUMNS: &str =

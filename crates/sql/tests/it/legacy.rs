@@ -78,10 +78,12 @@ fn compiled_plan_without_state_gets_the_newest_version() {
 
 #[test]
 fn restored_job_is_warned_of_the_corrections_that_it_lacks() {
-    for (version, correction) in [(0, "late firing"), (2, "floating-point sums"), (3, "-0 equals 0")] {
+    for (version, correction) in
+        [(0, "late firing"), (2, "floating-point sums"), (3, "-0 equals 0"), (4, "tied ranks")]
+    {
         restored_job(version).changes_with_warning(INSERT, correction);
     }
-    assert_eq!(info(&mut restored_job(4), INSERT).warnings().count(), 0);
+    assert_eq!(info(&mut restored_job(LATEST_VERSION), INSERT).warnings().count(), 0);
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn sink_enforces_not_null_even_if_the_source_declares_it() {
 
 /// The expected rows are those of Flink 2.3.0 at parallelism 1.
 #[test]
-fn temporal_joins_of_files_match_flink() {
+fn temporal_joins_of_files_use_the_version_at_the_time_of_the_row() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -169,7 +169,7 @@ fn temporal_joins_of_files_match_flink() {
         (
             "values",
             "LEFT JOIN versions FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = r.currency AND o.rate = r.rate",
-            "a, b,1 c,3 d, e,1 f,",
+            "a, b,1 c,3 d, e, f,",
         ),
         (
             "condition",

@@ -17,7 +17,7 @@ const SIZE_MS: i64 = 8 * SLIDE_MS;
 fn columns() -> Vec<Field> {
     vec![
         field("k", TypeKind::BigInt),
-        field("i", TypeKind::Int),
+        field("i", TypeKind::BigInt),
         field("x", TypeKind::Double),
         field("d", TypeKind::Decimal { precision: 6, scale: 2 }),
         Field::new("s", DataType::string()),

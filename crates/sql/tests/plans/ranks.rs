@@ -1,4 +1,4 @@
-//! A bounded SELECT has standard ranks. Wherever Flink's streaming ranks remain, the planner warns.
+//! Ranks follow the SQL standard in every destination.
 
 use std::sync::Arc;
 
@@ -34,24 +34,24 @@ fn bounded_select_ranks_as_batch_mode_does() {
 }
 
 #[test]
-fn rank_by_event_time_is_standard_in_a_table_and_warns_in_a_changelog() {
+fn rank_by_event_time_is_standard_in_a_table_and_in_a_changelog() {
     let case =
         Case::new(TABLE, "SELECT r FROM (SELECT id, RANK() OVER (ORDER BY ts) r FROM ride) WHERE id = 12");
     assert_eq!(run(&case, Destination::Table, 1).unwrap().rows(), ["14"]);
 
     let changelog = run(&case, Destination::Changelog, 1).unwrap();
-    assert_eq!(changelog.rows(), ["15"]);
-    assert!(changelog.warns_of_ranks());
+    assert_eq!(changelog.rows(), ["14"]);
+    assert!(!changelog.warns_of_ranks());
 }
 
 #[test]
-fn unbounded_rank_warns_unless_it_is_in_the_postgres_dialect() {
+fn unbounded_rank_needs_no_warning() {
     let table = "CREATE TABLE t (score INT) WITH ('connector' = 'datagen')";
     let query = "SELECT RANK() OVER (ORDER BY score) FROM t";
-    for (query, warns) in [(query.to_owned(), true), (format!("POSTGRES '{query}'"), false)] {
+    for query in [query.to_owned(), format!("POSTGRES '{query}'")] {
         let case = Case::new(table, &query);
         let mut session = case.session(1).unwrap();
         plan(&case, &mut session, Destination::Table, Arc::default()).unwrap();
-        assert_eq!(session.take_warnings().concat().contains("For standard ranks"), warns, "{query}");
+        assert!(!session.take_warnings().concat().contains("For standard ranks"), "{query}");
     }
 }

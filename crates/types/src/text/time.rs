@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_are_parsed_as_by_the_smart_resolver_of_java() {
+    fn only_timestamps_of_the_calendar_are_parsed() {
         let parse = |text: &str| {
             let (days, nanos) = parse_timestamp(text.as_bytes(), TimestampFormat::Sql, false)?;
             to_epoch(days, nanos, 1000)
@@ -214,8 +214,8 @@ mod tests {
         assert_eq!(parse("1970-01-01 00:00:00.5"), Some(500));
         assert_eq!(parse("1969-12-31 23:59:59.999999999"), Some(-1));
         assert_eq!(parse("1970-01-01 24:00:00"), Some(86_400_000));
-        assert_eq!(parse("2013-02-30 00:00:00"), parse("2013-02-28 00:00:00"));
         for bad in [
+            "2013-02-30 00:00:00",
             "1970-01-01T00:00:00",
             "1970-01-01 00:00",
             "1970-13-01 00:00:00",
