@@ -69,7 +69,7 @@ pub(crate) struct RunArgs {
     job_id: Option<String>,
     /// Restore from this savepoint or checkpoint directory; from one of Flink's, only the Kafka offsets.
     /// Requires a script with one job.
-    #[arg(short = 's', long, value_name = "PATH")]
+    #[arg(short = 's', long, value_name = "PATH", group = "restore")]
     from_savepoint: Option<PathBuf>,
     /// Backfill all keyed sinks of a restored job, or a changed materialized table, even if that loses rows.
     #[arg(long, conflicts_with = "from_now")]
