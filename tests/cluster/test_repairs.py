@@ -76,7 +76,7 @@ def savepoint_in(output):
 
 def repair(job, how, options=""):
     if how == "stop":
-        job.run("--from-savepoint", savepoint_in(job.command("stop JOB")), "-p", "3")
+        job.run("--from-savepoint", savepoint_in(job.command("stop JOB")), "-p", "3", *options.split())
     elif how == "cancel":
         job.command(re.search(r"`(streamkeeper upgrade.*?)`", job.command("cancel JOB"))[1] + options)
     else:

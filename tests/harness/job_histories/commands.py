@@ -217,8 +217,9 @@ class InsertJob:
     def cancel(self) -> None:
         output_of(self.attempt("cancel", self.id, has_succeeded=self.has_ended))
 
-    def rerun(self) -> None:
-        self.id = output_of(self.attempt("rerun", self.id, has_succeeded=self.follow_successor)).get("jobid", self.id)
+    def rerun(self, *flags: str) -> None:
+        result = self.attempt("rerun", self.id, *flags, has_succeeded=self.follow_successor)
+        self.id = output_of(result).get("jobid", self.id)
 
     def stop(self) -> None:
         self.savepoint = output_of(self.attempt("stop", self.id, has_succeeded=self.has_ended)).get("location")
@@ -300,7 +301,8 @@ class TableJob(InsertJob):
     def upgrade(self, script: str, *options: str) -> list[str]:
         return self.change(script, *options)
 
-    def rerun(self) -> None:
+    def rerun(self, *flags: str) -> None:
+        assert not flags, "RESUME has no flags"
         self.execute("-e", "ALTER MATERIALIZED TABLE sink RESUME")
 
     def stop(self) -> None:

@@ -256,9 +256,18 @@ class GuardedEvents(Events):
 
         # The failed restore must have left the sinks as the cancelled job knows them.
         self.count("restore whose log position is gone, or that reads a further column")
-        workload.script(previous)
+        script = workload.script(previous)
         self.job.id = cancelled_id
-        self.job.rerun()
+        try:
+            self.job.rerun()
+        except Rejected:
+            if not self.has_irreplaceable_ledger():
+                raise
+            # The cluster cannot know that the failed run wrote nothing, and a backfill would lose rows.
+            self.job.rerun("--from-now")
+            self.job.await_checkpoint()
+            self.allow_rereading()
+            self.job.upgrade(script, "-d", *self.reread_options(previous))
 
     def lose_checkpoints(self) -> Callable[[], Path]:
         """Returns a function that recovers them."""
