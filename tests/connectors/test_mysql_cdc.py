@@ -475,7 +475,8 @@ def test_many_tables_share_connections_and_are_not_read_again_when_one_is_added(
     # A second snapshot would overwrite the mark in the copy.
     database.ask("".join(f"UPDATE copies.{name} SET v = 'marked'; INSERT INTO {name} VALUES (2, 'b');" for name in names))
     with copying_all(names[1:]) as job:
-        wait_for(lambda: all(copy.endswith("2b") for copy in copies()[1:]), "the changes are not copied", job)
+        # The rows of the added table reach the copy through two subtasks, in any order.
+        wait_for(lambda: all("," in copy for copy in copies()[1:]), "the changes are not copied", job)
         assert copies() == ["1marked", *["1marked,2b"] * (len(names) - 2), "1a,2b"]
 
 
