@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde::Serialize;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_text::one_line;
 
@@ -118,7 +119,8 @@ impl AuditLogWriter {
             RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(RETENTION, MAX_RETAINED_FILES);
         let rejected_log =
             RotatingFile::open(&rejected_log_path(path), *max_bytes, *kept).inspect_err(|error| {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "rejected requests are recorded in this log instead, because {} cannot be written: \
                  {error}",
                     rejected_log_path(path).display()
@@ -155,7 +157,7 @@ impl AuditLogWriter {
         // Serialization cannot fail: every field is representable in JSON.
         let line = one_line(&serde_json::to_string(&line).unwrap_or_default()).into_owned() + "\n";
         let file = if is_rejected { self.rejected_log.as_ref() } else { Some(&self.accepted_log) };
-        let Some(file) = file else { return tracing::warn!("refused: {}", line.trim_end()) };
+        let Some(file) = file else { return warn!(Unreviewed, "refused: {}", line.trim_end()) };
 
         let mut file = lock(file);
         if let Err(error) = file.append(line.as_bytes()) {

@@ -17,6 +17,7 @@ use ring::signature::{
     ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
 };
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_tls::reload::Reloadable;
 
@@ -175,7 +176,7 @@ impl OidcProvider {
             match self.fetch_keys().await {
                 Ok(keys) => (state.keys, state.last_response_at) = (keys, Some(Instant::now())),
                 Err(reason) => {
-                    tracing::warn!("cannot fetch the JWKS from {}: {reason}", self.issuer);
+                    warn!(Unreviewed, "cannot fetch the JWKS from {}: {reason}", self.issuer);
                     if state.keys.is_empty() {
                         return Err(format!("Cannot fetch the JWKS of {}: {reason}.", self.issuer));
                     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::{Request, header};
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::client::{Client, ClientSettings, trusting, whole};
 use streamkeeper_net::response::ResponseClass;
 
@@ -161,7 +162,8 @@ fn run_command(
         let writer = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
             match input.write_all(payload.as_bytes()) {
                 Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                    tracing::warn!(
+                    warn!(
+                        Unreviewed,
                         "cannot write the whole alert message to the command's standard input: {error}"
                     )
                 }

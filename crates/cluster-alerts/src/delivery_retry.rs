@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 
 use super::deliver::DeliveryError;
@@ -78,7 +79,8 @@ impl DeliveryRetry {
 
         if self.error.as_ref() != Some(&reason) {
             let consequence = if is_done { "the other recipients got it" } else { "retrying" };
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot deliver alert message {message_id} to {receiver}: {reason}; {consequence}"
             );
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_tls::Settings as TlsSettings;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -513,7 +514,7 @@ async fn accept_loop(shared: Weak<ExchangeState>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection from another TaskManager");
+                warn!(Unreviewed, %error, "cannot accept a connection from another TaskManager");
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -529,7 +530,7 @@ async fn accept_loop(shared: Weak<ExchangeState>, listener: TcpListener) {
                     tracing::debug!(%from, "a data exchange connection was closed before the handshake");
                     return;
                 }
-                tracing::warn!(%from, %error, "rejected a data exchange connection");
+                warn!(Unreviewed, %from, %error, "rejected a data exchange connection");
             }
             drop(permit);
         });

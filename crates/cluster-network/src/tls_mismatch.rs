@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
+use streamkeeper_diagnostics::warn;
 
 /// The same warning is not repeated within this time.
 const SUPPRESSION_WINDOW: Duration = Duration::from_secs(600);
@@ -98,7 +99,7 @@ pub fn warn(peer: impl std::fmt::Display, reason: &str) {
     let text = format!("cannot communicate with {peer}: {reason}");
     if should_log(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now())
     {
-        tracing::warn!("{text}");
+        warn!(Unreviewed, "{text}");
     }
 }
 

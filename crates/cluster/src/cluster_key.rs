@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_coordination::Cluster;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, State};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -55,7 +56,8 @@ impl ClusterKey {
             {
                 Ok(key) => cache.key = key,
                 Err(error) => {
-                    tracing::warn!(
+                    warn!(
+                        Unreviewed,
                         "cannot load the cluster key, so processes may fail to authenticate each other: \
                      {error}"
                     )

@@ -2,15 +2,19 @@
 
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 /// Warns of possible duplicates if this writer was restarted: the previous attempt's last rows may be
 /// replayed.
 pub(crate) fn warn_after_restart(context: &OperatorContext, remedy: &str) {
     if context.attempt > 0 && context.subtask == 0 {
-        notice::warn(format_args!(
-            "{} is at-least-once and has restarted: any rows that it wrote after the last checkpoint are \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "{} is at-least-once and has restarted: any rows that it wrote after the last checkpoint are \
              duplicated. To avoid that, {remedy}",
-            context.name
-        ));
+                context.name
+            ),
+        );
     }
 }

@@ -29,6 +29,7 @@ use streamkeeper_dataflow::data::batch::Rows;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory, table_bytes};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -164,7 +165,10 @@ impl Reloader {
                 // Keep serving the cache, which still has a complete copy from the last reload.
                 Err(error) if is_complete && error.is_recoverable() && !has_emitted.get() => {
                     if is_up_to_date {
-                        tracing::warn!("{error}; using the cached rows of `{name}` until it can be reloaded");
+                        warn!(
+                            Unreviewed,
+                            "{error}; using the cached rows of `{name}` until it can be reloaded"
+                        );
                     }
                     is_up_to_date = false;
                 }

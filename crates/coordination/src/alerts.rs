@@ -5,6 +5,7 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{Stat, WatchMode};
 use tokio::sync::watch;
 
@@ -53,7 +54,7 @@ impl AlertDocument {
         let version = found.as_ref().map(|(_, stat)| stat.version);
         let state = found.and_then(|(text, _)| {
             let read = document::decode(&text);
-            read.inspect_err(|reason| tracing::warn!("ignoring and replacing {path}: {reason}")).ok()
+            read.inspect_err(|reason| warn!(Unreviewed, "ignoring and replacing {path}: {reason}")).ok()
         });
         Ok(Some((Self { cluster: cluster.clone(), guard, version }, state)))
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use crate::cluster::Cluster;
 use crate::error::Error;
 
@@ -56,7 +58,7 @@ impl Cluster {
 
         if self.blocking_errors().record(operation, error.to_string()) {
             let location = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
-            tracing::warn!("cannot {operation} at {location}: {error}; retrying");
+            warn!(Unreviewed, "cannot {operation} at {location}: {error}; retrying");
         }
 
         match error {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, Stat, WatchMode};
 
 use crate::cluster::Cluster;
@@ -501,7 +502,7 @@ impl Catalog {
             }
 
             if before.problems.get(&path) != Some(&reason) {
-                tracing::warn!("ignoring catalog/{path}; its previous content stays in effect: {reason}");
+                warn!(Unreviewed, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
             }
             catalog.problems.insert(path, reason);
         }
@@ -518,7 +519,7 @@ impl SubtreeView for Catalog {
             Some((database, object)) => self.observe_object((database.to_owned(), object.to_owned()), found),
         };
         if let Some(reason) = problem {
-            tracing::warn!("ignoring catalog/{path}; its previous content stays in effect: {reason}");
+            warn!(Unreviewed, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
             self.problems.insert(path.to_owned(), reason);
         }
     }

@@ -7,6 +7,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 
 use crate::error::{Error, Result};
 use crate::packed;
@@ -43,7 +44,7 @@ pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
         });
     }
     if text.len() > WARN_BYTES {
-        tracing::warn!("{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
+        warn!(Unreviewed, "{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
     }
     Ok(text)
 }

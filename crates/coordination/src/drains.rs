@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Stat, WatchMode};
 
 use crate::cluster::Cluster;
@@ -41,7 +42,7 @@ impl SubtreeView for Drains {
     fn observe(&mut self, _: &str, found: Option<(&[u8], &Stat)>) {
         match found.map_or_else(|| Ok(Self::default()), |(text, _)| decode(text)) {
             Ok(drains) => *self = drains,
-            Err(reason) => tracing::warn!("ignoring the content of the `drains` znode: {reason}"),
+            Err(reason) => warn!(Unreviewed, "ignoring the content of the `drains` znode: {reason}"),
         }
     }
 }

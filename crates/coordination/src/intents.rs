@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError};
 
 use crate::cluster::Cluster;
@@ -48,7 +49,7 @@ impl Cluster {
             };
             match read(&path, &text) {
                 Ok(value) => drop(intents.insert(name, Versioned { value, version: stat.version })),
-                Err(error) => tracing::warn!("{error}"),
+                Err(error) => warn!(Unreviewed, "{error}"),
             }
         }
         Ok(intents)

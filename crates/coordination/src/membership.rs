@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, SpawnedTask, Stat, WatchMode, spawn};
 use tokio::sync::watch;
 
@@ -274,8 +275,10 @@ impl SubtreeView for TaskManagers {
                 let member = Versioned { value, version: stat.version };
                 self.members.insert(path.to_owned(), Arc::new(member));
             }
-            Ok(value) => tracing::warn!("ignoring taskmanagers/{path}: its document has the id {}", value.id),
-            Err(reason) => tracing::warn!("ignoring taskmanagers/{path}: {reason}"),
+            Ok(value) => {
+                warn!(Unreviewed, "ignoring taskmanagers/{path}: its document has the id {}", value.id)
+            }
+            Err(reason) => warn!(Unreviewed, "ignoring taskmanagers/{path}: {reason}"),
         }
     }
 }

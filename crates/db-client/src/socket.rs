@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt::{self, AbortHook};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_net::liveness::{ACK_TIMEOUT, set_ack_timeout};
 use streamkeeper_net::stream::{self, Stream};
 
@@ -35,7 +36,10 @@ pub(crate) fn abort_on_cancellation(
     let socket = socket.try_clone()?;
     let handle = AbortHandle(AssertUnwindSafe(Arc::new(move || {
         if let Err(error) = cancel_statement() {
-            notice::warn(format_args!("cannot cancel the statement of a cancelled task: {}", error.message));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("cannot cancel the statement of a cancelled task: {}", error.message),
+            );
             if error.code.is_some() {
                 // The server has refused, so the statement still runs. The task must wait for it.
                 return;

@@ -1,6 +1,7 @@
-//! Error codes and redaction for the messages of all layers, from the SQL parser to the runtime.
+//! Error codes, kinds of warnings and redaction for the messages of all layers, from the SQL parser to the runtime.
 //!
 //! - [`CodedError`]: an error message with its code
+//! - [`WarningKind`] and [`warn!`]: the reasons for which a warning may stand in for an error
 //! - [`sql_state`]: classifies an error by its SQLSTATE code
 //! - [`secret`]: redacts secrets from quoted text; [`sql_options`]: replaces those in the option lists of SQL
 
@@ -8,5 +9,7 @@ mod coded_error;
 pub mod secret;
 pub mod sql_options;
 pub mod sql_state;
+mod warning;
 
 pub use coded_error::CodedError;
+pub use warning::{Warning, WarningKind};

@@ -12,6 +12,7 @@ use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, Ht
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 use object_store::{ClientOptions, ObjectStore};
+use streamkeeper_diagnostics::warn;
 pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
@@ -141,7 +142,7 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
     let (overrides, vendor) = login.map(|login| (login.settings, login.vendor)).unwrap_or_default();
     let settings = settings.with_overrides(name, overrides);
     for (setting, why) in settings.ineffective_settings(name) {
-        tracing::warn!("s3.{setting} has no effect for bucket `{name}`: {why}");
+        warn!(Unreviewed, "s3.{setting} has no effect for bucket `{name}`: {why}");
     }
     s3_client_builder(name, &settings, vendor, &environment).and_then(build_s3_client)
 }

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use crate::protocol::{Request, RequestError, Response};
 
 /// Maximum size of a request.
@@ -79,7 +81,7 @@ fn accept_connections(listener: &TcpListener, token: &Arc<str>, calls: &Sender<C
             std::thread::Builder::new().name("program-requests".into()).spawn(serve)
         });
         if let Err(error) = accepted {
-            tracing::warn!("cannot accept a connection from the program: {error}");
+            warn!(Unreviewed, "cannot accept a connection from the program: {error}");
             std::thread::sleep(ACCEPT_RETRY_DELAY);
         }
     }

@@ -14,6 +14,7 @@ use streamkeeper_connector_api::jar::{
     CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, ObjectKind, StoredObject,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 
 use crate::catalog_table::{encode_column, encode_table};
 use crate::protocol::{Frame, Payload, PayloadReader, tag};
@@ -150,9 +151,9 @@ impl JarCatalog {
         let mut worker = match running.take() {
             Some(worker) if !worker.has_failed() => worker,
             _ => {
-                tracing::warn!(
-                    "the JVM of catalog `{}` has failed, so the catalog is opened again",
-                    self.name
+                warn!(
+                    Unreviewed,
+                    "the JVM of catalog `{}` has failed, so the catalog is opened again", self.name
                 );
                 self.start_worker()?.0
             }

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_diagnostics::warn;
 
 use crate::protocol::{Frame, tag};
 use crate::secrets::Secrets;
@@ -154,7 +155,7 @@ fn forward_log(log: PipeReader, secrets: &Secrets) {
     let mut log = BufReader::new(log);
     let mut line = Vec::new();
     while log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-        tracing::warn!("connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
+        warn!(Unreviewed, "connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
         line.clear();
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -123,7 +124,7 @@ impl ReportedWarnings {
     /// Logs a record's warning with the file's path, once per kind.
     pub fn tell(&self, warning: ParseWarning, path: &Path, about: &RecordError) {
         if self.is_new(warning) {
-            tracing::warn!("{}: {}", path.display(), about.reason);
+            warn!(Unreviewed, "{}: {}", path.display(), about.reason);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Without a defined mapping, any such value would fail the job.
 
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_text::calendar::days_from_civil;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::text::time::{parse_time, to_epoch};
@@ -90,10 +91,13 @@ impl InfinityMode {
                     (_, false) => "the minimum of its type",
                 };
                 let text = String::from_utf8_lossy(text.strip_suffix(b"Z").unwrap_or(text));
-                notice::warn(format_args!(
-                    "column `{name}` has {text}, which is read as {becomes}; set '{MODE_OPTION}' to \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "column `{name}` has {text}, which is read as {becomes}; set '{MODE_OPTION}' to \
                      change this"
-                ));
+                    ),
+                );
                 (self == Self::Limit).then(|| time_limit(column, is_max))
             }
         };

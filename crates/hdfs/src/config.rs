@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hadoop_native::config::Configuration;
+use streamkeeper_diagnostics::warn;
 
 const DEFAULT_PORT: u16 = 8020;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -187,7 +188,8 @@ fn umask(properties: &HashMap<String, String>) -> u32 {
     const UMASK_KEY: &str = "fs.permissions.umask-mode";
     let Some(text) = properties.get(UMASK_KEY) else { return 0o022 };
     u32::from_str_radix(text, 8).unwrap_or_else(|_| {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "using 077 for the Hadoop property {UMASK_KEY}, because `{text}` is not an octal number"
         );
         0o077
@@ -205,7 +207,7 @@ fn positive_number<T: TryFrom<u64>>(properties: &HashMap<String, String>, key: &
 
     let converted = number.and_then(|number| T::try_from(number).ok());
     if converted.is_none() {
-        tracing::warn!("ignoring the Hadoop property {key}, because `{text}` is not a valid number");
+        warn!(Unreviewed, "ignoring the Hadoop property {key}, because `{text}` is not a valid number");
     }
     converted
 }

@@ -14,6 +14,7 @@ use hadoop_native::HadoopError;
 use hadoop_native::rpc::{RpcCallError, RpcConnection, RpcConnectionSettings};
 use hadoop_native::security::user;
 use prost::Message;
+use streamkeeper_diagnostics::warn;
 use tokio::runtime::Handle;
 
 use crate::channel::Channel;
@@ -124,7 +125,7 @@ impl Client {
 
     pub(crate) fn exclude(&self, node: &DatanodeInfo, cause: &io::Error) {
         if !self.is_excluded(node) {
-            tracing::warn!("excluding {node} of hdfs://{}: {cause}", self.authority());
+            warn!(Unreviewed, "excluding {node} of hdfs://{}: {cause}", self.authority());
         }
         self.failed_nodes().insert(node, Instant::now(), self.config.exclusion_time);
     }

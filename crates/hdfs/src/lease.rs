@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
@@ -219,6 +220,6 @@ pub(crate) async fn renew_leases(client: Arc<Client>) {
     }
     match client.namenode.call("renewLease", RenewLeaseRequest { client_name: client.name.clone() }).await {
         Ok(()) => *renewed_at = Instant::now(),
-        Err(error) => tracing::warn!("cannot renew the leases in hdfs://{}: {error}", client.authority()),
+        Err(error) => warn!(Unreviewed, "cannot renew the leases in hdfs://{}: {error}", client.authority()),
     }
 }

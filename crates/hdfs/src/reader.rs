@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use hadoop_native::HadoopError;
 use prost::Message;
+use streamkeeper_diagnostics::warn;
 
 use crate::channel::Operation;
 use crate::client::{Client, not_found};
@@ -156,7 +157,7 @@ impl FileReader {
             };
             // A missing or corrupt replica says nothing about the node's other blocks.
             if error.kind() == ErrorKind::InvalidData {
-                tracing::warn!("cannot read {} from {node}: {error}", located.block);
+                warn!(Unreviewed, "cannot read {} from {node}: {error}", located.block);
             } else {
                 self.client.exclude(node, &error);
             }

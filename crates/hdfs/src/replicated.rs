@@ -7,6 +7,8 @@
 
 use std::io;
 
+use streamkeeper_diagnostics::warn;
+
 use crate::channel::Operation;
 use crate::lease::LeasedFile;
 use crate::pipeline::{NodeFailure, Pipeline, Placement, Setup, Stage};
@@ -66,7 +68,10 @@ impl Recovery<'_> {
                 && let Err(error) = self.add_replacement(&mut placement).await
             {
                 let count = placement.targets.len();
-                tracing::warn!("continuing {} with {count} of {} replicas: {error}", file.path, file.width);
+                warn!(
+                    Unreviewed,
+                    "continuing {} with {count} of {} replicas: {error}", file.path, file.width
+                );
             }
 
             let generation_stamp = renewed.block.generation_stamp;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use futures_util::future::{Either, join_all, ready};
+use streamkeeper_diagnostics::warn;
 use tokio::sync::watch;
 
 use crate::erasure::Coding;
@@ -159,7 +160,10 @@ impl GroupWriter {
 
         if !self.losses.is_empty() {
             let causes = self.losses.join("; ");
-            tracing::warn!("{} lacks erasure-coded blocks until HDFS reconstructs them: {causes}", file.path);
+            warn!(
+                Unreviewed,
+                "{} lacks erasure-coded blocks until HDFS reconstructs them: {causes}", file.path
+            );
         }
         Ok(self.group)
     }

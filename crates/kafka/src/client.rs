@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
+
 use crate::api::{Request, Response};
 use crate::connection::Connection;
 use crate::messages::{self, CommittedOffset, CoordinatorType, Topic};
@@ -94,7 +96,7 @@ impl Client {
             cluster_id: None,
             connections: BTreeMap::new(),
             bootstrap_connection: None,
-            on_wait: Box::new(|reason| tracing::warn!("{reason}")),
+            on_wait: Box::new(|reason| warn!(Unreviewed, "{reason}")),
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::blocking::{Client, Method, Server};
 use streamkeeper_net::client::ClientSettings;
 use streamkeeper_net::form::encoded;
@@ -149,7 +150,7 @@ impl Tokens {
                 Ok(text)
             }
             (Err(error), Some(token)) if now < token.expires_at => {
-                tracing::warn!("{error}; using the previous token, which is still valid");
+                warn!(Unreviewed, "{error}; using the previous token, which is still valid");
                 Ok(token.text.clone())
             }
             (Err(error), _) => Err(error),

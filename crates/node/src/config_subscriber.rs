@@ -10,6 +10,7 @@ use std::time::Duration;
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::Reconfigurer;
+use streamkeeper_diagnostics::warn;
 
 use crate::live_config::{Error, LiveConfig};
 
@@ -53,7 +54,7 @@ fn subscribe_with_retries<S: Send + Sync + 'static>(
     match attempt() {
         Ok(subscription) => return Some(Box::new(subscription)),
         Err(error) => {
-            tracing::warn!(job, "cannot watch the job's configuration documents; retrying: {error}")
+            warn!(Unreviewed, job, "cannot watch the job's configuration documents; retrying: {error}")
         }
     }
 

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use streamkeeper_cluster::config::HOSTS_SECRET;
 use streamkeeper_cluster_common::process_warning::{ProcessWarning, WarningKind};
 use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private::is_open_to_others;
 
 /// Logs the warnings and returns them.
 pub(crate) fn log_all(warnings: impl IntoIterator<Item = ProcessWarning>) -> Vec<ProcessWarning> {
     let warnings = Vec::from_iter(warnings);
-    warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
+    warnings.iter().for_each(|warning| warn!(Unreviewed, "{}", warning.text));
     warnings
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use streamkeeper_coordination::config::secret::Plain;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
 use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls};
@@ -101,7 +102,7 @@ pub(crate) fn start(
         ensemble_credentials.apply_to(ensemble);
     }
     for warning in &warnings {
-        tracing::warn!("{warning}");
+        warn!(Unreviewed, "{warning}");
     }
 
     let keeper = Keeper::from_config(&config, "").map_err(|error| Error::Failed(error.to_string()))?;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use signal_hook::low_level::emulate_default_handler;
 use streamkeeper_dataflow::job::running::{before_jobs, cancel_all};
+use streamkeeper_diagnostics::warn;
 
 use crate::signals;
 
@@ -27,7 +28,8 @@ static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
 pub fn cancel_jobs_on_signal() {
     before_jobs(|| {
         if let Err(error) = signals::on_end_if_unseen(cancel_jobs_and_exit) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot install signal handlers, so jobs will not be cancelled when this process is \
              terminated: {error}"
             );

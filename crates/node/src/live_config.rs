@@ -29,6 +29,7 @@ use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEE
 use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_datastream::{ConfigSource, Follow};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
 /// Why configuration documents could not be loaded.
@@ -123,7 +124,7 @@ impl LiveConfig {
         let zookeeper = store.zookeeper().clone();
         let watcher = block_on(Watcher::start(store, names.values().cloned().collect()))?;
         for (scope, problem) in watcher.problems() {
-            tracing::warn!("configuration document {scope}: {problem}");
+            warn!(Unreviewed, "configuration document {scope}: {problem}");
         }
         Ok(Self { zookeeper, watcher, names })
     }
@@ -160,7 +161,7 @@ impl LiveConfig {
 
         // The job may have been planned with older revisions, and the watcher reports only future changes.
         if let Err(error) = job.reconfigure(Arc::new(build_snapshot(&watcher, &names))) {
-            tracing::warn!("ignoring a configuration change: {error}");
+            warn!(Unreviewed, "ignoring a configuration change: {error}");
         }
 
         let follow = move || {
@@ -180,7 +181,7 @@ impl LiveConfig {
 
                 for (scope, outcome) in &outcomes {
                     if let UpdateOutcome::Ignored(reason) = outcome {
-                        tracing::warn!("configuration document {scope}: {reason}");
+                        warn!(Unreviewed, "configuration document {scope}: {reason}");
                         report(&scope.to_string(), Err(reason));
                     }
                 }
@@ -193,7 +194,7 @@ impl LiveConfig {
                 let applied =
                     job.reconfigure(Arc::new(build_snapshot(&watcher, &names))).map_err(|e| e.to_string());
                 if let Err(error) = &applied {
-                    tracing::warn!("ignoring a configuration change: {error}");
+                    warn!(Unreviewed, "ignoring a configuration change: {error}");
                 }
 
                 for (scope, _) in changed {

@@ -24,6 +24,7 @@ use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_dataflow::base::print;
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_jvm, state_memory};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;
@@ -94,14 +95,15 @@ fn verify_kerberos_login(config: &Config) -> Result<(), Error> {
     if let Some(path) = settings.krb5_conf()
         && !std::env::var("KRB5_CONFIG").is_ok_and(|current| current == path)
     {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "the Kerberos library does not use {path}: start this program with KRB5_CONFIG={path}"
         );
     }
 
     let login = settings.login().map_err(Error::configuration)?;
     match login.filter(|login| login.keytab.is_some()).map(|login| login.verify_client()) {
-        Some(Err(error)) if error.is_transient() => tracing::warn!("{error}"),
+        Some(Err(error)) if error.is_transient() => warn!(Unreviewed, "{error}"),
         Some(Err(error)) => return Err(Error::configuration(error)),
         Some(Ok(())) | None => {}
     }
@@ -113,7 +115,7 @@ fn warn_about_jvm_options(config: &Config) {
     let ignored: Vec<&str> =
         config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
     if !ignored.is_empty() {
-        tracing::warn!("ignoring JVM options, because there is no JVM: {}", ignored.join(", "));
+        warn!(Unreviewed, "ignoring JVM options, because there is no JVM: {}", ignored.join(", "));
     }
 }
 
@@ -389,7 +391,7 @@ fn start_keeper(
     let (config, warnings) =
         streamkeeper_keeper::config::Config::from_sources(None, pairs).map_err(Error::configuration)?;
     for warning in &warnings {
-        tracing::warn!("{warning}");
+        warn!(Unreviewed, "{warning}");
     }
     let keeper = Keeper::from_config(&config, "").map_err(|error| {
         Error::failed(format!(
@@ -538,7 +540,8 @@ impl LogDestination {
         match opened {
             Ok(lease) => Ok(Self(Some(lease))),
             Err(error) if configured.is_none() => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "cannot create a log file in {}: {error}; set env.log.dir to another directory",
                     directory.display()
                 );

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET};
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
@@ -146,7 +147,8 @@ impl ZnodeOwner {
         match self.update_acls() {
             Ok(0) => true,
             Ok(changed) if *self.acl == **OPEN_ACL_UNSAFE => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "{changed} znodes below {} are open to everyone again, because the cluster no \
                      longer has users or a shared secret",
                     self.base
@@ -166,7 +168,10 @@ impl ZnodeOwner {
                 false
             }
             Err(error) => {
-                tracing::warn!("znodes below {} may still be open to everyone: {error}; retrying", self.base);
+                warn!(
+                    Unreviewed,
+                    "znodes below {} may still be open to everyone: {error}; retrying", self.base
+                );
                 false
             }
         }

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
+
 use crate::clients::{CancelKey, ClientState, Clients, Registration};
 use crate::connection::Connection;
 use crate::engine::Cluster;
@@ -105,7 +107,7 @@ impl ServerState {
                 return;
             }
             if let Err(error) = stream.and_then(|stream| self.spawn_client_thread(number, Arc::new(stream))) {
-                tracing::warn!(%error, "cannot accept a PostgreSQL client connection");
+                warn!(Unreviewed, %error, "cannot accept a PostgreSQL client connection");
                 lock(&self.unauthenticated).remove(&number);
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -112,7 +112,9 @@ impl Calc {
         let (Some(live), Some(reported)) = (&self.spec.live, &mut self.warnings) else { return };
         let expressions = live.projection.iter().flatten().chain(&live.filter);
         let current: BTreeSet<String> = expressions.flat_map(|expr| missing(expr, &self.config)).collect();
-        current.difference(reported).for_each(notice::warn);
+        current
+            .difference(reported)
+            .for_each(|text| notice::warn(streamkeeper_diagnostics::WarningKind::Unreviewed, text));
         *reported = current;
     }
 

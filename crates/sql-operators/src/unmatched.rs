@@ -5,6 +5,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
+use streamkeeper_diagnostics::WarningKind;
 
 /// The name of the counter, which a task registers at its first unmatched retraction.
 const METRIC: &str = "numUnmatchedRetractions";
@@ -35,14 +36,17 @@ impl UnmatchedRetractions {
             metrics.own.counter(METRIC).add(count);
         }
         if !self.is_explained_by_ttl {
-            notice::warn(format_args!(
-                "unmatched retractions: operator {} received updates or deletes of rows that it does not have, so \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "unmatched retractions: operator {} received updates or deletes of rows that it does not have, so \
                  the result may have stale rows; see the metric {METRIC}. If a changelog source starts after the \
                  inserts, repeats events or has incomplete old rows, declare its PRIMARY KEY and set \
                  table.exec.source.cdc-events-duplicate. If the query has non-deterministic columns, such as \
                  NOW() or CDC metadata, select the primary keys along with them",
-                self.operator
-            ));
+                    self.operator
+                ),
+            );
         }
     }
 }

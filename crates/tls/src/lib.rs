@@ -34,6 +34,7 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::SingleCertAndKey;
 use rustls::{CipherSuite, ClientConfig, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::certificates::{self, HostCheck, der};
 
 pub use self::store::{Secret, Store, StoreKind};
@@ -228,7 +229,7 @@ fn cipher_suites(names: SettingNames, configured: &[String]) -> Result<Vec<Suppo
     }
     let find_suite = |name: &String| all.iter().find(|suite| java_name(suite.suite()) == *name).copied();
     for name in configured.iter().filter(|name| find_suite(name).is_none()) {
-        tracing::warn!(suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
+        warn!(Unreviewed, suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
     }
     let suites: Vec<_> = configured.iter().filter_map(find_suite).collect();
     if suites.is_empty() {

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use streamkeeper_diagnostics::warn;
+
 /// Minimum interval between checks of the files.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -81,9 +83,9 @@ impl<T: Clone> Reloadable<T> {
             // repeated error only once.
             Err(reason) if state.last_logged_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
-                tracing::warn!(
-                    "{}: cannot reload the changed files, keeping the old ones: {reason}",
-                    self.name
+                warn!(
+                    Unreviewed,
+                    "{}: cannot reload the changed files, keeping the old ones: {reason}", self.name
                 );
                 state.last_logged_error = Some(reason);
             }

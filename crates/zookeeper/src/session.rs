@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zk_client::client::{Chroot, Servers};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use tracing::warn;
 
 use crate::connection::{Connector, SessionRequest};
 use crate::dispatcher::Dispatcher;
@@ -130,7 +130,7 @@ impl ZooKeeper {
             timeout(max_wait, task_end).await.map_err(|_| Error::Closed)
         };
         if on_runtime("close", ended).await.is_err() {
-            warn!("timed out closing the session; it will expire");
+            warn!(Unreviewed, "timed out closing the session; it will expire");
         }
     }
 

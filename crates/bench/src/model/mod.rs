@@ -17,6 +17,7 @@ use serde_json::json;
 use streamkeeper_cli::Failure;
 use streamkeeper_cli::output::print;
 use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
+use streamkeeper_diagnostics::warn;
 
 use self::election::Vote;
 use self::sheet::ModelSheet;
@@ -150,7 +151,7 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
         Some(error) if is_explicit => Err(Failure::job(error)),
         // Only warn, because the user did not request the measurement.
         Some(error) => {
-            tracing::warn!("{error}");
+            warn!(Unreviewed, "{error}");
             Ok(())
         }
         None => Ok(()),

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_keeper::config::{Config, Ensemble};
 use streamkeeper_keeper::server::Keeper;
@@ -65,7 +66,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         crate::krb5_conf::apply(path)?;
     }
     for warning in &warnings {
-        tracing::warn!("{warning}");
+        warn!(Unreviewed, "{warning}");
     }
 
     // Ignore a read error: the file was just parsed, and only the admin server needs its raw text.
@@ -75,7 +76,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         .and_then(|path| streamkeeper_text::read_file(path, u64::MAX).ok())
         .unwrap_or_default();
     let keeper = Keeper::from_config(&config, &text).map_err(Failure::job)?;
-    exposure_warnings(&keeper, &config).iter().for_each(|warning| tracing::warn!("{warning}"));
+    exposure_warnings(&keeper, &config).iter().for_each(|warning| warn!(Unreviewed, "{warning}"));
 
     let core = keeper.core().clone();
     streamkeeper_node::signals::on_end(move || core.stop())

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use serde_json::{Value, json};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 
 use super::http::FlinkHttpClient;
@@ -182,7 +183,8 @@ impl Drop for GatewaySession {
         if let Err(error) = self.request(Method::DELETE, &self.session, None) {
             let failure = Failure::from(error);
             let reason = failure.reason();
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot close the session, which stays open until the gateway expires it: {reason}"
             );
         }

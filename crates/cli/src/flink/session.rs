@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_coordination::layout::{DEFAULT_CLUSTER_ID, DEFAULT_ROOT, Layout};
 use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_sql::config::RUNTIME_MODE;
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
@@ -108,7 +109,7 @@ impl Script {
         for (statement, translated) in self.statements.iter().zip(&translated) {
             for dropped in &translated.dropped_options {
                 let location = self.location(statement.line);
-                tracing::warn!("{location}: {dropped} is omitted: Flink does not support it");
+                warn!(Unreviewed, "{location}: {dropped} is omitted: Flink does not support it");
             }
         }
         Ok(translated)
@@ -151,7 +152,7 @@ impl Script {
             match options::translate_setting(&key, &value, &self.directory) {
                 OptionTranslation::Changed(value) => drop(translated.insert(key, value)),
                 OptionTranslation::Dropped => {
-                    tracing::warn!("the configuration key '{key}' is omitted: Flink does not support it")
+                    warn!(Unreviewed, "the configuration key '{key}' is omitted: Flink does not support it")
                 }
                 _ => drop(translated.insert(key, value)),
             }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_text::one_line;
 
@@ -188,7 +189,7 @@ impl ClusterEvent {
             [subject.as_str(), reason].iter().filter(|text| !text.is_empty()).copied().collect::<Vec<_>>();
         let details = details.join(": ");
         if kind.needs_attention() {
-            tracing::warn!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
+            relay_warning!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
         } else {
             tracing::info!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
         }

@@ -20,6 +20,7 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 pub use self::event::cut;
 pub use self::event::{ClusterEvent, JournalEntry, Kind};
@@ -151,9 +152,9 @@ impl Journal {
     pub fn record(&self, entry: JournalEntry) {
         if let Err(lost) = self.try_record(entry) {
             let missed = self.0.unwritten_event_count.fetch_add(lost, Ordering::Relaxed) + lost;
-            tracing::warn!(
-                missed,
-                "events were left out of the journal file, because writes to it are too slow"
+            warn!(
+                Unreviewed,
+                missed, "events were left out of the journal file, because writes to it are too slow"
             );
         }
     }

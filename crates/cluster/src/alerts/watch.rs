@@ -30,6 +30,7 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::WatchedSubtree;
 use streamkeeper_coordination::alerts::{AlertDocument, AlertSettings};
 use streamkeeper_coordination::election::LeaderDocument;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_zookeeper::{State as Session, block_on};
 
@@ -264,7 +265,7 @@ impl AlertingThread {
             match Settings::read(&document.data) {
                 Ok(settings) => snapshot.settings = Arc::new(settings),
                 Err(reason) => {
-                    tracing::warn!("ignoring revision {revision} of the alert settings: {reason}");
+                    warn!(Unreviewed, "ignoring revision {revision} of the alert settings: {reason}");
                     snapshot.problem = Some(format!("revision {revision} is ignored: {reason}"));
                     return;
                 }
@@ -317,7 +318,7 @@ impl AlertingThread {
             let _ = events.send(AlertingEvent::Servers(sample_servers(&options)));
         });
         if let Err(error) = spawned {
-            tracing::warn!("cannot query the ZooKeeper servers: {error}");
+            warn!(Unreviewed, "cannot query the ZooKeeper servers: {error}");
         }
     }
 
@@ -345,7 +346,7 @@ impl AlertingThread {
         });
 
         if let Err(error) = spawned {
-            tracing::warn!("cannot check the checkpoint disk: {error}");
+            warn!(Unreviewed, "cannot check the checkpoint disk: {error}");
             self.disks_polled_ms = Some(now);
         }
     }
@@ -650,7 +651,7 @@ impl AlertingThread {
                     });
                     if let Err(error) = sending {
                         retry.is_busy = false;
-                        tracing::warn!("cannot start a thread to deliver an alert: {error}");
+                        warn!(Unreviewed, "cannot start a thread to deliver an alert: {error}");
                     }
                 }
             }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_diagnostics::warn;
 
 use super::{GcFinding, GcVerdict, files};
 use crate::lineage_owner::{self, LineageOwner};
@@ -42,7 +43,7 @@ pub(super) fn release(findings: &[GcFinding]) {
         if entries.is_ok_and(|entries| entries.iter().all(|(name, _)| !name.starts_with("chk-")))
             && let Err(error) = lineage_owner::release(&location)
         {
-            tracing::warn!("cannot delete {}: {error}", directory.display());
+            warn!(Unreviewed, "cannot delete {}: {error}", directory.display());
         }
     }
 }

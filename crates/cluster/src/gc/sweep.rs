@@ -8,6 +8,7 @@ use std::path::Path;
 
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
+use streamkeeper_diagnostics::warn;
 
 use super::{GcFinding, GcOptions, GcVerdict, find, remove};
 
@@ -26,7 +27,8 @@ pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     let bytes: u64 = orphans.iter().map(|finding| finding.bytes).sum();
     tracing::info!("deleted the files of {} orphaned checkpoints, {bytes} bytes", orphans.len());
     if let Some((path, reason)) = failed.iter().next() {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "cannot delete {} files of orphaned checkpoints, including {}: {reason}",
             failed.len(),
             path.display()

@@ -2,6 +2,7 @@
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::{JobFile, JobSpec};
+use streamkeeper_diagnostics::warn;
 
 use super::handle::JobManagerHandle;
 use crate::job_files::{PackedFile, files_of, set_files};
@@ -22,7 +23,10 @@ impl JobManagerHandle {
         let mut local = Vec::new();
         if spec.details.files.is_none() && self.files().max_bytes() > 0 {
             local = self.planner().local_files(spec).unwrap_or_else(|reason| {
-                tracing::warn!("job {} reads its files from their paths on each host: {reason}", spec.name);
+                warn!(
+                    Unreviewed,
+                    "job {} reads its files from their paths on each host: {reason}", spec.name
+                );
                 Vec::new()
             });
             self.files().add(&local)?;

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 /// A closure that may block.
 pub(crate) type BlockingWork = Box<dyn FnOnce() + Send>;
@@ -90,7 +91,7 @@ impl IoExecutor {
         let shared = queues.clone();
         let thread = std::thread::Builder::new().name("jobmanager-io".into()).spawn(move || serve(&shared));
         if let Err(error) = thread {
-            tracing::warn!("cannot start an I/O thread, so the work runs on the calling thread: {error}");
+            warn!(Unreviewed, "cannot start an I/O thread, so the work runs on the calling thread: {error}");
             serve(queues);
         }
     }

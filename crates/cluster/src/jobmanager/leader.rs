@@ -11,6 +11,7 @@ use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 
 use super::dispatcher::{Dispatcher, Effect, Event};
@@ -203,7 +204,7 @@ impl Leader {
             context.notify_dispatcher(Event::StorageProbed(probe.directory, results.unwrap_or_default()));
         };
         if let Err(error) = std::thread::Builder::new().name("storage-probe".into()).spawn(run) {
-            tracing::warn!("cannot probe the checkpoint storage: {error}");
+            warn!(Unreviewed, "cannot probe the checkpoint storage: {error}");
             self.context.notify_dispatcher(Event::StorageProbed(directory, ProbeResults::new()));
         }
     }
@@ -228,7 +229,7 @@ impl Leader {
             context.notify_dispatcher(Event::Dead(worker));
         };
         if let Err(error) = std::thread::Builder::new().name("probe".into()).spawn(probe) {
-            tracing::warn!("cannot probe whether a TaskManager is dead: {error}");
+            warn!(Unreviewed, "cannot probe whether a TaskManager is dead: {error}");
         }
     }
 }

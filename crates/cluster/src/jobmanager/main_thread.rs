@@ -13,6 +13,7 @@ use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::TaskManagers;
+use streamkeeper_diagnostics::warn;
 
 use super::connections::Connections;
 use super::dispatcher;
@@ -232,9 +233,9 @@ impl MainThread {
             return;
         };
         if self.presumed_dead.contains(&leader.leader) {
-            return tracing::warn!(
-                "the leader's port {} refuses connections again; check the firewall",
-                leader.rpc_address
+            return warn!(
+                Unreviewed,
+                "the leader's port {} refuses connections again; check the firewall", leader.rpc_address
             );
         }
 
@@ -407,7 +408,9 @@ impl MainThread {
                     Ok(connection) => {
                         leader.add_connection(id, number, connection.with_protocol(hello.protocol))
                     }
-                    Err(error) => tracing::warn!("cannot set up the connection of TaskManager {id}: {error}"),
+                    Err(error) => {
+                        warn!(Unreviewed, "cannot set up the connection of TaskManager {id}: {error}")
+                    }
                 }
             }
             PeerRole::Standby { id } => {
@@ -422,7 +425,7 @@ impl MainThread {
                     |_: connection::Event<FromTaskManager>| (),
                 ) {
                     Ok(connection) => self.standbys.push(connection),
-                    Err(error) => tracing::warn!("cannot set up the connection of standby {id}: {error}"),
+                    Err(error) => warn!(Unreviewed, "cannot set up the connection of standby {id}: {error}"),
                 }
             }
         }

@@ -4,6 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_diagnostics::warn;
 
 use super::handle::JobManagerHandle;
 
@@ -34,7 +35,7 @@ impl PeriodicTask {
                 if reason != last_reason
                     && let Some(reason) = &reason
                 {
-                    tracing::warn!("{failure}: {reason}");
+                    warn!(Unreviewed, "{failure}: {reason}");
                 }
                 last_reason = reason;
             }

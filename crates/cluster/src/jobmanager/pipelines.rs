@@ -18,6 +18,7 @@ use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
 use streamkeeper_dataflow::snapshot::start::Choice;
+use streamkeeper_diagnostics::warn;
 
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
@@ -166,7 +167,7 @@ impl JobManagerHandle {
     fn report_problems(&self, job: JobId, problems: Vec<String>) {
         let known = lock(&self.pipeline_problems).insert(job, problems.clone()).unwrap_or_default();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
-            tracing::warn!("job {job}: {problem}");
+            warn!(Unreviewed, "job {job}: {problem}");
             self.journal()
                 .record(JournalEntry::new(Kind::JobWarning).job(job).actor("leader").reason(problem));
         }

@@ -15,6 +15,7 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::warn;
 
 pub(super) use self::steps::{ReleaseCondition, replaced_slots};
 use self::steps::{SlotRelease, Step, check_condition, check_readers};
@@ -120,7 +121,8 @@ impl SlotReleaser {
             Step::Wait => Ok(false),
             Step::Dismiss => Ok(true),
             Step::Retain(job) => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
                 );
                 Ok(true)
@@ -138,7 +140,7 @@ impl SlotReleaser {
             return true;
         }
         if self.reported.insert(slot.to_string()) {
-            tracing::warn!("{reason} The leader keeps retrying");
+            warn!(Unreviewed, "{reason} The leader keeps retrying");
         }
         self.failed_at = Some(Instant::now());
         handle.revisit_intents(IntentKind::SlotRelease);

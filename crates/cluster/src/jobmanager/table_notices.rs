@@ -6,6 +6,7 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::warn;
 
 use super::handle::JobManagerHandle;
 use crate::tables::TableDetails;
@@ -78,7 +79,7 @@ impl JobManagerHandle {
         if self.table_details(table).is_ok_and(|details| details.jobs().all(|referenced| referenced != job))
             && let Err(error) = self.wait_for(job, |job| job.result.is_some())
         {
-            tracing::warn!("cannot wait for the end of job {job}: {error}");
+            warn!(Unreviewed, "cannot wait for the end of job {job}: {error}");
         }
     }
 

@@ -10,6 +10,7 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;
@@ -39,7 +40,7 @@ impl JobManagerHandle {
         self.revisit_intents(IntentKind::SlotRelease);
         let problems = released.unwrap_or_else(|error| vec![format!("cannot release its sources: {error}")]);
         for problem in problems {
-            tracing::warn!("job {job} of table {table}: {problem}");
+            warn!(Unreviewed, "job {job} of table {table}: {problem}");
             let entry = JournalEntry::new(Kind::Request).job(job).actor("leader").subject("release");
             self.journal().record(entry.reason(problem));
         }

@@ -24,6 +24,7 @@ use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};
@@ -161,7 +162,8 @@ impl JobManagerHandle {
         match self.cancel_unless_referenced(table, job, true) {
             Ok(true) => drop(self.wait_for(job, |job| job.result.is_some())),
             Ok(false) => {}
-            Err(error) => tracing::warn!(
+            Err(error) => warn!(
+                Unreviewed,
                 "cannot cancel job {job} of table {table} now; it will be cancelled later if it is \
                  unused: {error}"
             ),

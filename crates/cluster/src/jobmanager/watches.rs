@@ -10,6 +10,7 @@ use serde_json::Value;
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::election::{CandidateInfo, Election};
 use streamkeeper_coordination::{Cluster, Result as CoordinationResult, WatchedSubtree};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{SpawnedTask, spawn};
 use tokio::sync::mpsc;
 
@@ -135,7 +136,7 @@ async fn forward_snapshots<T, F>(
                     }
                     match subtree.changed().await {
                         Ok(updated) => snapshot = updated,
-                        Err(error) => break tracing::warn!("{error}; re-establishing the watch"),
+                        Err(error) => break warn!(Unreviewed, "{error}; re-establishing the watch"),
                     }
                 }
             }

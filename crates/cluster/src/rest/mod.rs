@@ -77,6 +77,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_dataflow::monitoring::process::ProcessMeter;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::http::{self, Limits};
 use tokio::sync::oneshot;
 
@@ -149,11 +150,12 @@ impl RestListener {
                 self.metrics_listeners.push(bound.listener);
             }
             Err(Error::Bind { address, reason, .. }) => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "the Prometheus reporter cannot listen on {address}: {reason}; change its `port`"
                 );
             }
-            Err(error) => tracing::warn!("the Prometheus reporter cannot listen: {error}"),
+            Err(error) => warn!(Unreviewed, "the Prometheus reporter cannot listen: {error}"),
         }
     }
 

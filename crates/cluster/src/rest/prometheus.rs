@@ -20,6 +20,7 @@ use axum::middleware::map_request;
 use serde_json::{Value, json};
 use streamkeeper_cluster_alerts::rules::ALL_RULES;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{Metrics as ZooKeeperMetrics, State, Status};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
@@ -64,7 +65,7 @@ pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
     if view.is_leader {
         match api.handle.table_reports() {
             Ok(tables) => tables.iter().for_each(|table| page.add_table(table)),
-            Err(error) => tracing::warn!("the metrics omit the materialized tables: {error}"),
+            Err(error) => warn!(Unreviewed, "the metrics omit the materialized tables: {error}"),
         }
     }
 

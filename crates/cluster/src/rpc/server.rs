@@ -14,6 +14,7 @@ use std::time::Duration;
 use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::monotonic_ms;
 use streamkeeper_cluster_network::tls_mismatch::{self, TlsSide};
+use streamkeeper_diagnostics::warn;
 
 use super::frame;
 use super::message::{Hello, PeerRole, Welcome};
@@ -121,7 +122,7 @@ impl Server {
 
                 if let Err(error) = std::thread::Builder::new().name("rpc-greet".into()).spawn(run_handshake)
                 {
-                    tracing::warn!("cannot start an RPC handshake: {error}");
+                    warn!(Unreviewed, "cannot start an RPC handshake: {error}");
                 }
             }
         };

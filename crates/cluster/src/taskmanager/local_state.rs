@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 
 /// Copies of a job that does not run here are deleted after this long.
@@ -48,7 +49,8 @@ impl LocalState {
         self.is_enabled.unwrap_or_else(|| is_remote(checkpoints)).then_some(())?;
         let claimed = self.claimed_directory.get_or_init(|| {
             let warn = |error: &io::Error| {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "cannot store local copies of state in {}: {error}; restores read the checkpoint \
                      directory. Set taskmanager.state.local.root-dirs to another directory",
                     self.root.display()
@@ -114,7 +116,7 @@ pub(super) fn discard(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!("cannot delete the local state in {}: {error}", directory.display());
+        warn!(Unreviewed, "cannot delete the local state in {}: {error}", directory.display());
     }
 }
 

@@ -39,6 +39,7 @@ use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_dataflow::transport::network::Network;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{Options, State, ZooKeeper, block_on};
 use tokio::sync::watch;
 
@@ -253,7 +254,7 @@ impl TaskManager {
                 Err(reason) => break reason,
             }
         };
-        tracing::warn!("shutting down before all jobs have moved: {reason}");
+        warn!(Unreviewed, "shutting down before all jobs have moved: {reason}");
         false
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::{Registration, TaskManagerDocument};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{SpawnedTask, State, spawn};
 use tokio::sync::watch;
 
@@ -84,7 +85,7 @@ pub(super) fn follow(
                 match changed {
                     Ok(latest) => snapshot = latest,
                     Err(error) => {
-                        tracing::warn!("{error}; re-establishing the watch");
+                        warn!(Unreviewed, "{error}; re-establishing the watch");
                         break;
                     }
                 }

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
@@ -21,11 +22,14 @@ impl IndexContents {
     /// Warns if the name stands for several indexes, as after a rollover. Document ids are unique only within each.
     pub(super) fn warn_of_several_indexes(&self) {
         match self.request(&Method::GET, "_field_caps?fields=_id", "") {
-            Ok(Some(response)) if response["indices"].get(1).is_some() => notice::warn(format_args!(
-                "'{}' is an alias of several indexes, but updates and deletes reach only its write index, so a key \
+            Ok(Some(response)) if response["indices"].get(1).is_some() => notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "'{}' is an alias of several indexes, but updates and deletes reach only its write index, so a key \
                  can have several documents. Write to a single index",
-                self.index
-            )),
+                    self.index
+                ),
+            ),
             Ok(_) => {}
             // Writing needs no privilege for this request, and reports an outage itself.
             Err(error) => tracing::debug!("cannot inspect the index: {error}"),

@@ -19,6 +19,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
 use streamkeeper_net::backoff::Backoff;
@@ -171,7 +172,7 @@ impl Writer {
                 return Err(OperatorError::recoverable(format!("cannot write to {server}: {reason}")));
             }
             if attempts > 0 {
-                tracing::warn!("cannot write to {server}: {reason}; retrying");
+                warn!(Unreviewed, "cannot write to {server}: {reason}; retrying");
             }
             interrupt::sleep(backoff.delay_at_least(if is_exponential { attempts } else { 0 }, retry_after))?;
             attempts += 1;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::sink::{Committable, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 
 use super::contents::StaleFiles;
@@ -134,7 +135,8 @@ impl PendingFile {
                 return Err(OperatorError::missing(format!("{names}: directory {directory} is missing")));
             }
             None if self.last => {}
-            _ if !self.marked => tracing::warn!(
+            _ if !self.marked => warn!(
+                Unreviewed,
                 "{names}: assuming that it was removed after it was committed; the checkpoint is \
                  from a version without commit markers"
             ),

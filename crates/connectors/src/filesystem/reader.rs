@@ -15,6 +15,7 @@ use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::tag::is_growing;
@@ -359,7 +360,7 @@ impl FileReader {
             .compare(&stored())
             .map_err(|reason| OperatorError::fatal(format!("{path}: {reason}")))?;
         for (_, warning) in warnings.iter().filter(|(kind, _)| self.reported_warnings.is_new(*kind)) {
-            tracing::warn!("{path}: {warning}");
+            warn!(Unreviewed, "{path}: {warning}");
         }
         Ok(())
     }

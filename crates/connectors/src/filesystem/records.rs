@@ -10,6 +10,7 @@ use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePo
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::charset::CharsetRemedy;
 use streamkeeper_formats::codec::{
     Decoder, ParseWarning, RecordError, ReportedWarnings, invalid_text_reason,
@@ -282,7 +283,7 @@ impl OpenSplit {
 
             for (warning, details) in self.decoder.take_doubts() {
                 if self.reported_warnings.is_new(warning) {
-                    tracing::warn!("{}: {}", self.location(details.offset, buffer), details.reason);
+                    warn!(Unreviewed, "{}: {}", self.location(details.offset, buffer), details.reason);
                 }
             }
 
@@ -351,7 +352,7 @@ impl OpenSplit {
         }
         self.ignored_records += 1;
         if self.reported_warnings.is_new(ParseWarning::Charset) {
-            tracing::warn!("{}: {reason}; the record is skipped", self.location(0, buffer));
+            warn!(Unreviewed, "{}: {reason}; the record is skipped", self.location(0, buffer));
         }
         Ok(used)
     }

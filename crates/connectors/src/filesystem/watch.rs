@@ -18,6 +18,7 @@ use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_formats::file::files::InputFile;
 use streamkeeper_formats::file::zip;
 use streamkeeper_types::ConnectorError;
@@ -120,7 +121,7 @@ impl WatchingReader {
             Ok(files) => files,
             // The failure may be transient, so retry at the next interval.
             Err(error) => {
-                tracing::warn!("cannot list new files: {error}");
+                warn!(Unreviewed, "cannot list new files: {error}");
                 return Ok(());
             }
         };
@@ -260,9 +261,10 @@ impl MonitoredShare {
                 Ok(Some(rest)) if rest.end == Some(rest.start) => return vec![range.clone()],
                 Ok(Some(rest)) => return vec![rest, range.clone()],
                 Ok(None) => {}
-                Err(error) => {
-                    notice::warn(format_args!("cannot look for the rotated {}: {error}", path.display()))
-                }
+                Err(error) => notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("cannot look for the rotated {}: {error}", path.display()),
+                ),
             }
         }
 
@@ -270,30 +272,37 @@ impl MonitoredShare {
             Ok(Change::None) => None,
             Ok(Change::Grown(range) | Change::FinalLine(range)) => Some(range),
             Ok(Change::Replaced(range)) if has_partial_line => {
-                notice::warn(format_args!(
-                    "{} was replaced while its last line was unterminated: that line was not read, \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "{} was replaced while its last line was unterminated: that line was not read, \
                      and the new file is read from its first line",
-                    path.display()
-                ));
+                        path.display()
+                    ),
+                );
                 Some(range)
             }
             Ok(Change::Replaced(range)) => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "{} was replaced since it was read, and is read again from its first line",
                     path.display()
                 );
                 Some(range)
             }
             Ok(Change::NotResumable) => {
-                notice::warn(format_args!(
-                    "{} has changed since it was read, and is not read again: write new data into new files",
-                    path.display()
-                ));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "{} has changed since it was read, and is not read again: write new data into new files",
+                        path.display()
+                    ),
+                );
                 None
             }
             // Only log the error, because the file may have just been deleted.
             Err(error) => {
-                tracing::warn!("cannot check {} for changes: {error}", path.display());
+                warn!(Unreviewed, "cannot check {} for changes: {error}", path.display());
                 None
             }
         };

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_types::schema::Field;
 
@@ -119,7 +120,7 @@ impl Table {
             Err(error) => Err(error.to_string()),
         };
         Ok(parsed.unwrap_or_else(|reason| {
-            tracing::warn!("skipping the earlier metadata file {file}: {reason}");
+            warn!(Unreviewed, "skipping the earlier metadata file {file}: {reason}");
             None
         }))
     }
@@ -127,7 +128,7 @@ impl Table {
     /// Deletes files that no snapshot refers to. After a failure they remain as orphans.
     pub(super) fn remove_unused<'a>(&self, files: impl IntoIterator<Item = &'a String>) {
         if let Err(error) = files.into_iter().try_for_each(|file| self.storage.remove(file)) {
-            tracing::warn!("cannot delete an unused file: {error}");
+            warn!(Unreviewed, "cannot delete an unused file: {error}");
         }
     }
 

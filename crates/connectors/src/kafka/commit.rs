@@ -9,6 +9,7 @@ use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_kafka::Code;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::settings::Settings;
@@ -227,10 +228,13 @@ impl KafkaCommitter {
             Ok(open) => open,
             Err(error) => {
                 // Brokers before 3.0 cannot list transactions.
-                notice::warn(format_args!(
-                    "cannot list lingering transactions ({error}): read_committed consumers may \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "cannot list lingering transactions ({error}): read_committed consumers may \
                      block until they time out"
-                ));
+                    ),
+                );
                 return Ok(());
             }
         };
@@ -295,7 +299,7 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
         }
     };
     if let Err(error) = std::thread::Builder::new().name("kafka-left".into()).spawn(abort) {
-        tracing::warn!("cannot start a thread to look for open transactions: {error}");
+        warn!(Unreviewed, "cannot start a thread to look for open transactions: {error}");
     }
 }
 

@@ -15,6 +15,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::client::{Client, OffsetQuery, TopicStatus};
 use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
@@ -99,7 +100,7 @@ impl TopicContents {
     }
 
     fn new_client(&self) -> Client {
-        Client::new(self.settings.clone()).on_wait(|reason| notice::warn(reason))
+        Client::new(self.settings.clone()).on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason))
     }
 
     /// The offsets of the retained records, for each partition that has any.
@@ -192,7 +193,7 @@ impl TopicContents {
                 }
                 Some(Event::Failed(error)) => return Err(to_operator_error(error)),
                 Some(Event::Waits(reason)) => {
-                    notice::warn(reason);
+                    notice::warn(WarningKind::Unreviewed, reason);
                     continue;
                 }
                 Some(Event::Partitions(_) | Event::Identified(..) | Event::Begun(..)) => continue,

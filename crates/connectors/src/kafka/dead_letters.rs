@@ -5,6 +5,7 @@
 use streamkeeper_dataflow::api::bad_rows::DeadLetterQueue;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::records::Record;
@@ -86,7 +87,8 @@ impl DeadLetterQueue for DeadLetterProducer {
         let producer = match producer {
             Some(producer) => producer,
             none => {
-                let client = Client::new(target.settings.clone()).on_wait(|reason| notice::warn(reason));
+                let client = Client::new(target.settings.clone())
+                    .on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason));
                 none.insert(Producer::of(client, &target.topic).map_err(failed)?)
             }
         };

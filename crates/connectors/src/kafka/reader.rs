@@ -15,6 +15,7 @@ use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_kafka::client::{Client, EARLIEST, Partition};
 use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
@@ -134,16 +135,20 @@ impl KafkaSource {
     /// startup mode's offset.
     fn initial_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
         let notices = Notices::current();
-        let mut client = Client::new(self.settings.clone()).on_wait(move |reason| notices.warn(reason));
+        let mut client = Client::new(self.settings.clone())
+            .on_wait(move |reason| notices.warn(WarningKind::Unreviewed, reason));
         let mut partitions = self.topics.partitions(&mut client).map_err(to_operator_error)?;
         if let (true, Topics::Pattern(pattern)) = (partitions.is_empty(), &self.topics) {
             let reason = format!("no topic name fully matches {pattern}");
             let Some(interval) = self.discovery_interval else {
                 return Err(OperatorError::recoverable(reason));
             };
-            notice::warn(format_args!(
-                "{reason} yet; checking every {interval:?} ('scan.topic-partition-discovery.interval')"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{reason} yet; checking every {interval:?} ('scan.topic-partition-discovery.interval')"
+                ),
+            );
             return Ok(Vec::new());
         }
 
@@ -319,21 +324,27 @@ impl Reader {
                         lost,
                         format!("{topic_partition}: offset {from} is out of range; {reset}"),
                     ),
-                    Err(_) => notice::warn(format!(
-                        "{topic_partition}: the log was truncated before offset {from}, or never reached it; {reset}"
-                    )),
+                    Err(_) => notice::warn(
+                        WarningKind::Unreviewed,
+                        format!(
+                            "{topic_partition}: the log was truncated before offset {from}, or never reached it; {reset}"
+                        ),
+                    ),
                 }
             }
             Event::Gone(topic_partition) => {
-                notice::warn(format!(
-                    "{topic_partition} was deleted, and is no longer read: if a partition with this number is \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format!(
+                        "{topic_partition} was deleted, and is no longer read: if a partition with this number is \
                      created again, restart the job from scratch"
-                ));
+                    ),
+                );
                 if let Some(partition) = self.partitions.remove(&topic_partition) {
                     self.finished_splits.push_back(partition.id);
                 }
             }
-            Event::Waits(reason) => notice::warn(reason),
+            Event::Waits(reason) => notice::warn(WarningKind::Unreviewed, reason),
         }
         Ok(())
     }
@@ -371,9 +382,10 @@ impl Reader {
         }
         if self.last_recreated_topic != Some(topic_id) {
             self.last_recreated_topic = Some(topic_id);
-            notice::warn(format!(
-                "topic '{topic}' was deleted and recreated: reading it from its first record"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format!("topic '{topic}' was deleted and recreated: reading it from its first record"),
+            );
         }
         (partition.topic_id, partition.next) = (Some(topic_id), EARLIEST);
         partition.epoch = None;

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::base::{fault, notice};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::records::{Batch, Marker, ProducerId, batches};
@@ -91,15 +92,21 @@ impl<'a> EndedTransaction<'a> {
 
         if let Err(error) = self.copy_records(&mut producer) {
             if let Err(abort_error) = producer.abort() {
-                tracing::warn!("cannot abort the copy of transaction '{}': {abort_error}", self.pending.id);
+                warn!(
+                    Unreviewed,
+                    "cannot abort the copy of transaction '{}': {abort_error}", self.pending.id
+                );
             }
             return Err(error);
         }
         fault::point("after-resend");
-        notice::warn(format_args!(
-            "a transaction on topic '{}' has timed out, so its records were sent again",
-            self.topic
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "a transaction on topic '{}' has timed out, so its records were sent again",
+                self.topic
+            ),
+        );
         Ok(true)
     }
 

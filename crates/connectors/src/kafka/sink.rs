@@ -18,6 +18,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::client::Client;
@@ -104,7 +105,8 @@ impl Sink<RecordBatch> for KafkaSink {
             );
         }
 
-        let client = Client::new(self.settings.clone()).on_wait(|reason| notice::warn(reason));
+        let client = Client::new(self.settings.clone())
+            .on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason));
         let producer = Producer::of(client, &self.topic).map_err(to_operator_error)?;
         let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
             abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);
@@ -251,11 +253,14 @@ impl Writer {
             return self.release(withheld, None);
         }
 
-        notice::warn(format_args!(
-            "the replacement of topic '{}' is committed in parts, so consumers see some rows missing until it is \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "the replacement of topic '{}' is committed in parts, so consumers see some rows missing until it is \
              complete. A longer 'properties.transaction.timeout.ms' permits a larger transaction",
-            self.sink.topic
-        ));
+                self.sink.topic
+            ),
+        );
         let max_age = self.sink.settings.transaction_timeout / 2;
         let mut began_at = Instant::now();
         withheld.drain(|record| {
@@ -441,11 +446,14 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if let Err(error) = self.producer.abort() {
-            notice::warn(format_args!(
-                "cannot abort the transaction on topic '{}' ({error}): read_committed consumers \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "cannot abort the transaction on topic '{}' ({error}): read_committed consumers \
                  block until it times out or the job resumes",
-                self.sink.topic
-            ));
+                    self.sink.topic
+                ),
+            );
         }
     }
 }

@@ -16,6 +16,7 @@ use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_kafka::client::{Client, EARLIEST, LATEST, OffsetQuery, Partition};
 use streamkeeper_kafka::settings::Reset;
 use streamkeeper_kafka::{Error, TopicId, TopicPartition};
@@ -242,11 +243,14 @@ fn group_offsets(
     }
 
     if let (Some(first), Some(group)) = (recreated.first(), group) {
-        notice::warn(format!(
-            "topic '{}' was deleted and recreated since group '{group}' committed its offsets: \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format!(
+                "topic '{}' was deleted and recreated since group '{group}' committed its offsets: \
              reading it from its first record",
-            first.place.topic
-        ));
+                first.place.topic
+            ),
+        );
         found.extend(offsets(client, &recreated, OffsetQuery::Earliest)?);
     }
 

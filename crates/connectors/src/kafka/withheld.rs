@@ -17,6 +17,7 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_kafka::producer::Producer;
 
 use crate::spool::Spool;
@@ -149,7 +150,10 @@ impl WithheldRecords {
     fn spill_chunk(&mut self) {
         let bytes_before = self.chunks.len();
         if let Err(error) = self.chunks.push(&self.last_chunk) {
-            notice::warn(format_args!("Kafka records are sent before their checkpoint: {error}"));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("Kafka records are sent before their checkpoint: {error}"),
+            );
             self.is_full = true;
         }
         self.last_chunk.clear();

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::transport::channel::Signal;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_zookeeper::{Error, EventType, Watch, WatchEvent, WatchMode, ZooKeeper};
 use tokio::sync::mpsc::Sender;
 
@@ -139,7 +140,7 @@ impl ZNodeWatcher {
         };
         let effect =
             if self.reads_once { "the table is empty" } else { "its rows are emitted once it is created" };
-        self.notices.warn(format!("{missing}: {effect}"));
+        self.notices.warn(WarningKind::Unreviewed, format!("{missing}: {effect}"));
         Ok(())
     }
 

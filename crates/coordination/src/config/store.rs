@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, ZooKeeper};
 
 use super::Scope;
@@ -95,11 +96,11 @@ impl ConfigStore {
         match Document::decode(&text) {
             Ok(document) if document.revision == revision => Ok(Some(document)),
             Ok(document) => {
-                tracing::warn!("{path} is ignored: it holds revision {}", document.revision);
+                warn!(Unreviewed, "{path} is ignored: it holds revision {}", document.revision);
                 Ok(None)
             }
             Err(reason) => {
-                tracing::warn!("{path} is ignored: {reason}");
+                warn!(Unreviewed, "{path} is ignored: {reason}");
                 Ok(None)
             }
         }

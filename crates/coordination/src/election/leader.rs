@@ -1,5 +1,6 @@
 //! Leader retrieval: reads and watches the document in `leader/epoch`, which identifies the current leader.
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{Stat, WatchMode};
 
 use super::CandidateInfo;
@@ -18,7 +19,7 @@ impl SubtreeView for Option<LeaderDocument> {
                     *self = Some(new);
                 }
             }
-            Err(reason) => tracing::warn!("ignoring leader/epoch: {reason}"),
+            Err(reason) => warn!(Unreviewed, "ignoring leader/epoch: {reason}"),
         }
     }
 }

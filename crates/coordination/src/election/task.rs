@@ -7,6 +7,7 @@ use std::pin::Pin;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Serialize;
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{
     CreateMode, Error as ZkError, Multi, SpawnedTask, State, Status, Watch, WatchMode, spawn,
 };
@@ -152,7 +153,7 @@ impl Election {
     /// so it is safe even if that process is alive.
     pub fn depose(&self, leader: &str) {
         if self.commands.try_send(leader.to_owned()).is_err() {
-            tracing::warn!("cannot depose {leader}: too many such requests are queued");
+            warn!(Unreviewed, "cannot depose {leader}: too many such requests are queued");
         }
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{Stat, WatchMode};
 
 use super::document::{Assignment, CheckpointPointer, Desired, JobResult, JobSpec, JobStatus};
@@ -62,7 +63,7 @@ impl Job {
                 self.problems.remove(&part);
             }
             Err(reason) => {
-                tracing::warn!("ignoring a job's {part}; its previous content stays in effect: {reason}");
+                warn!(Unreviewed, "ignoring a job's {part}; its previous content stays in effect: {reason}");
                 self.problems.insert(part, reason);
             }
         }

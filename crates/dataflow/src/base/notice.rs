@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::{WarningKind, relay_warning};
 
 use super::error::OperatorError;
 use super::sync::lock;
@@ -104,12 +105,12 @@ pub fn show(f: &mut impl fmt::Write, kind: Kind, text: &str, times: u64, rows: u
 }
 
 /// Raises a warning for the current thread's job.
-pub fn warn(text: impl fmt::Display) {
-    Notices::current().warn(text);
+pub fn warn(kind: WarningKind, text: impl fmt::Display) {
+    Notices::current().warn(kind, text);
 }
 
 /// Raises a warning for the current thread's job, and counts the rows that it concerns.
-pub fn warn_of_rows(rows: u64, text: &str) {
+pub fn warn_of_rows(_kind: WarningKind, rows: u64, text: &str) {
     Notices::current().raise(Kind::Warning, rows, text);
 }
 
@@ -129,10 +130,13 @@ const IDLE_TIMEOUT_ADVICE: &str =
 
 /// Warns that event time waits for idle splits. The whole source may be idle, so this raises no alert.
 pub(crate) fn warn_of_idle_splits(source: &str, splits: &str) {
-    warn(format!(
-        "windows wait for rows from {splits} of {source}. To let event time advance without idle partitions, \
+    warn(
+        WarningKind::Speed,
+        format!(
+            "windows wait for rows from {splits} of {source}. To let event time advance without idle partitions, \
          set {IDLE_TIMEOUT_ADVICE}"
-    ));
+        ),
+    );
 }
 
 /// Warns that a split of this source holds back the watermark.
@@ -187,7 +191,7 @@ impl Notices {
     }
 
     /// Raises a warning for this handle's job, like [`warn`].
-    pub fn warn(&self, text: impl fmt::Display) {
+    pub fn warn(&self, _kind: WarningKind, text: impl fmt::Display) {
         self.raise(Kind::Warning, 0, &text.to_string());
     }
 
@@ -216,7 +220,7 @@ impl Notices {
             let logged = Notice { text: truncate(text).to_owned(), ..notice.clone() };
             match kind.is_loss() {
                 true => tracing::error!(target: LOG_TARGET, job, "{logged}"),
-                false => tracing::warn!(target: LOG_TARGET, job, "{logged}"),
+                false => relay_warning!(target: LOG_TARGET, job, "{logged}"),
             }
             self.report_notice(notice);
         }
@@ -337,8 +341,8 @@ mod tests {
         notices.enter();
         let passed = Notices::current();
         let other = std::thread::spawn(move || {
-            warn("of nobody");
-            passed.warn("a watched file has grown");
+            warn(WarningKind::Retry, "of nobody");
+            passed.warn(WarningKind::Growth, "a watched file has grown");
             passed.enter();
             lost(1, "timed out");
         });

@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk::delete_objects;
 use streamkeeper_files::explain;
 
@@ -49,7 +50,7 @@ impl CheckpointStorage {
         with_claimed: bool,
     ) {
         if let Err(error) = self.delete_unreferenced(expired, retained, closed, with_claimed) {
-            tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
+            warn!(Unreviewed, "cannot delete old checkpoints; `gc` will find them: {error}");
         }
     }
 
@@ -104,7 +105,7 @@ impl CheckpointStorage {
         })?;
         for origin in origins.into_iter().flatten().filter(|origin| with_claimed && origin.claimed) {
             if let Err(error) = super::import::dispose(&origin) {
-                tracing::warn!("cannot delete {}, which was claimed: {error}", origin.path.display());
+                warn!(Unreviewed, "cannot delete {}, which was claimed: {error}", origin.path.display());
             }
         }
 
@@ -139,7 +140,8 @@ impl CheckpointStorage {
 
     pub(super) fn delete_all(&self, paths: Vec<Path>) {
         if let Err(error) = self.runtime.block_on(delete_objects(&*self.store, paths)) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot delete files of old checkpoints in {}: {}",
                 self.location,
                 explain(&error)
@@ -157,7 +159,9 @@ impl CheckpointStorage {
                 let objects = found.objects.iter().map(|object| &object.location);
                 objects.filter(|path| is_selected(path)).for_each(|path| self.delete_object(path));
             }
-            Err(e) => tracing::warn!(checkpoint, "cannot list the old checkpoint's objects: {}", explain(&e)),
+            Err(e) => {
+                warn!(Unreviewed, checkpoint, "cannot list the old checkpoint's objects: {}", explain(&e))
+            }
         }
     }
 
@@ -181,7 +185,7 @@ impl CheckpointStorage {
     pub(super) fn delete_object(&self, path: &Path) {
         match self.runtime.block_on(self.store.delete(path)) {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-            Err(e) => tracing::warn!("cannot delete {path} of an old checkpoint: {}", explain(&e)),
+            Err(e) => warn!(Unreviewed, "cannot delete {path} of an old checkpoint: {}", explain(&e)),
         }
     }
 }

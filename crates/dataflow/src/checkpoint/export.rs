@@ -5,6 +5,8 @@
 
 use std::path::Path;
 
+use streamkeeper_diagnostics::warn;
+
 use super::import::copy_checkpoint;
 use super::location::CheckpointLocation;
 use super::savepoint;
@@ -26,7 +28,7 @@ pub fn export(from: &CheckpointLocation, to: &Path, ends_job: bool) -> Result<()
         if let Err(error) =
             CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_log(&manifest, to)
         {
-            tracing::warn!("cannot retain the undo log that follows the savepoint: {error}");
+            warn!(Unreviewed, "cannot retain the undo log that follows the savepoint: {error}");
         }
 
         RestorePoint::set_outlived(&mut manifest, !ends_job);

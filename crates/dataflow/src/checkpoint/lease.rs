@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 
 /// The lock file, in the directory of the lineage.
@@ -43,7 +44,8 @@ impl Lease {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => tracing::warn!(
+            Err(TryLockError::Error(error)) => warn!(
+                Unreviewed,
                 "cannot lock {}: {error}; a run that resumes from these checkpoints will fence this one instead of forking",
                 path.display()
             ),

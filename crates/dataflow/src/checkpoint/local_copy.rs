@@ -14,6 +14,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use streamkeeper_diagnostics::warn;
 
 use crate::base::ids::CheckpointId;
 use crate::base::sync::lock;
@@ -129,7 +130,8 @@ impl LocalCopies {
     /// Logs the first use of a copy, or deletes a corrupt one.
     fn report_check(&self, object: &str, is_intact: bool) {
         if !is_intact {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "the local copy of {object} is incomplete or corrupt; reading the checkpoint directory"
             );
             self.remove_object(object);
@@ -142,14 +144,15 @@ impl LocalCopies {
         if let Err(error) = fs::remove_file(self.directory.join(name))
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!("cannot delete {name} in {}: {error}", self.directory.display());
+            warn!(Unreviewed, "cannot delete {name} in {}: {error}", self.directory.display());
         }
     }
 
     fn warn(&self, error: &io::Error) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             let directory = self.directory.display();
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot store a local copy of state in {directory}: {error}; a restore will download it"
             );
         }

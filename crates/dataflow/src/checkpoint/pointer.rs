@@ -12,6 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion};
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::{disk, explain};
 
 use super::lease::{self, Lease};
@@ -169,7 +170,8 @@ impl CheckpointStorage {
         let probe = format!("{location}/_conditional-{}", self.ownership.writer);
         match disk::enforces_write_conditions(probe.as_ref()) {
             Ok(true) => {}
-            Ok(false) => tracing::warn!(
+            Ok(false) => warn!(
+                Unreviewed,
                 "the object store of {location} ignores conditional writes, so fencing is not atomic: make \
                  sure that this process has exited before you resume its run"
             ),

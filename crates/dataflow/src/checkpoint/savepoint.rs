@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::{is_absolute, is_remote};
 
@@ -61,7 +62,11 @@ pub(super) fn exempt_from_expiry(path: &Path) {
     if is_taken_by_upgrade(path)
         && let Err(error) = write_mark(path, IMPORT_MARK_FILE)
     {
-        tracing::warn!("the next upgrade of its job will delete the savepoint {}: {error}", path.display());
+        warn!(
+            Unreviewed,
+            "the next upgrade of its job will delete the savepoint {}: {error}",
+            path.display()
+        );
     }
 }
 
@@ -126,7 +131,7 @@ pub(crate) fn abandon(path: &str) {
         _ => remove_state(&path),
     };
     if let Err(e) = removed {
-        tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
+        warn!(Unreviewed, "cannot delete the incomplete savepoint {}: {e}", path.display());
     }
 }
 
@@ -139,7 +144,7 @@ pub(crate) fn abandon_state(path: &str, writer: &str) {
     });
     match removed {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
+            warn!(Unreviewed, "cannot delete the incomplete savepoint {}: {e}", path.display());
         }
         // Try to remove the directory. That fails harmlessly while it holds files of other writers.
         _ => drop(disk::remove_directory(path)),

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use object_store::{ObjectStoreExt, PutPayload};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::explain;
 
 use super::lease::{self, LOCK_FILE, Lease};
@@ -179,7 +180,7 @@ impl CheckpointStorage {
         for checkpoint in garbage.iter().chain(needed) {
             let Some(directory) = self.file_system_path(&format!("chk-{checkpoint}")) else { break };
             if let Err(error) = remove_partial_files(&directory) {
-                tracing::warn!("cannot delete the unfinished files in {}: {error}", directory.display());
+                warn!(Unreviewed, "cannot delete the unfinished files in {}: {error}", directory.display());
             }
         }
         self.delete_but_for(garbage, needed.iter().copied(), false);

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::warn;
 
 use super::hosted::HostedTask;
 use super::order::{Deployment, Report};
@@ -415,7 +416,7 @@ impl ExecutorLoop {
 
             log.span(&operator, task).in_scope(|| match &failure {
                 None => tracing::info!("task exited"),
-                Some(error) => tracing::warn!("task failed: {error}"),
+                Some(error) => warn!(Unreviewed, "task failed: {error}"),
             });
             notices.flush();
             send_event(TaskEvent::Exited { task, failure });

@@ -1,6 +1,8 @@
 //! Moves the *fences* of the local tasks when a checkpoint completes. A [fence](crate::graph::fence) holds
 //! back a region's upstream operators until the restored in-flight rows are replayed.
 
+use streamkeeper_diagnostics::warn;
+
 use super::ExecutorLoop;
 use crate::base::ids::CheckpointId;
 use crate::graph::fence;
@@ -26,7 +28,7 @@ impl ExecutorLoop {
         let manifest = match self.setup.storage.manifest(checkpoint) {
             Ok(manifest) => manifest,
             Err(error) => {
-                tracing::warn!("cannot check whether the in-flight rows are replayed; retrying: {error}");
+                warn!(Unreviewed, "cannot check whether the in-flight rows are replayed; retrying: {error}");
                 return;
             }
         };

@@ -45,6 +45,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::{WarningKind, warn};
+
 use self::activity::{Activity, IdleListener};
 use self::cancellation::CancellationConfig;
 use self::hosted::{BarrierPause, CancellationOutcome, HostedTask};
@@ -603,11 +605,14 @@ impl ExecutorLoop {
              (task.cancellation.timeout): it is stuck in a call, and was abandoned"
         );
         let (_, name) = self.describe_task(task);
-        self.notices.warn(format_args!(
-            "{name} on {}: {why}. Its memory is freed when the call returns, or when the process is \
+        self.notices.warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "{name} on {}: {why}. Its memory is freed when the call returns, or when the process is \
              restarted",
-            self.setup.worker.id
-        ));
+                self.setup.worker.id
+            ),
+        );
         OperatorError::recoverable(why)
     }
 
@@ -633,7 +638,7 @@ impl ExecutorLoop {
                 self.report(Report::Exited(id, Some(error)));
             } else {
                 let (_, name) = self.describe_task(id);
-                tracing::warn!("{name} was cancelled {} s ago and has not stopped yet", elapsed.as_secs());
+                warn!(Unreviewed, "{name} was cancelled {} s ago and has not stopped yet", elapsed.as_secs());
             }
             self.tasks.insert(subtask, task);
         }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::warn;
+
 use super::ExecutorLoop;
 use super::order::Deployment;
 use crate::api::bad_rows::peers::{PeerHistories, PeerSetup};
@@ -16,7 +18,7 @@ impl ExecutorLoop {
     pub(super) fn connect_histories(&self, deployment: &Deployment) -> Option<Arc<PeerHistories>> {
         let started = PeerHistories::start(self.peer_setup(deployment)?);
         if let Err(error) = &started {
-            tracing::warn!("dead letters may lack their source positions: cannot start a thread: {error}");
+            warn!(Unreviewed, "dead letters may lack their source positions: cannot start a thread: {error}");
         }
         started.ok().map(Arc::new)
     }

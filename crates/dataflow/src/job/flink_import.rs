@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_diagnostics::warn;
+
 use super::JobConfig;
 use crate::api::source::ENUMERATOR;
 use crate::base::error::Error;
@@ -36,14 +38,14 @@ impl FlinkRestore {
             self.checked_plan(graph, job.allow_non_restored_state)?;
         let location = self.directory.display();
         if !lost.is_empty() {
-            tracing::warn!(
+            warn!(Unreviewed,
                 target: LOG_TARGET,
                 "the job continues without this state in Flink's {location}: {}",
                 abbreviated_list(&lost)
             );
         }
         if !fresh.is_empty() {
-            tracing::warn!(
+            warn!(Unreviewed,
                 target: LOG_TARGET,
                 "Flink's {location} has no offsets for these Kafka sources, which start as their \
                  'scan.startup.mode' says: {}",

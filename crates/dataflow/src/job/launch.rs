@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use super::local_decision::LocalStart;
 use super::{JobConfig, JobHandle, open, start};
 use crate::base::error::Error;
@@ -110,7 +112,7 @@ pub fn launch_with_reset(
         if let Some(warning) =
             storage.event_time_warning(manifest.checkpoint, Some(reset), SystemClock.now_ms())?
         {
-            tracing::warn!("{warning}");
+            warn!(Unreviewed, "{warning}");
         }
         storage.reset_event_time(manifest.checkpoint, reset)?;
     }
@@ -176,7 +178,8 @@ fn resume_or_fork(
     let fork = fork?;
     let fork_directory =
         settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.lineage));
-    tracing::warn!(
+    warn!(
+        Unreviewed,
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
         path.display(),
         fork_directory.map_or_else(|| "memory".into(), |directory| directory.display().to_string())

@@ -32,6 +32,8 @@ use std::time::Duration;
 pub use self::launch::launch_with_reset;
 pub use self::launch::{job_config, launch};
 pub use self::local::start;
+use streamkeeper_diagnostics::warn;
+
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{check_next_version, commit_checkpoint, fit_next_version};
@@ -569,7 +571,8 @@ fn check_compatible(
 
     let reasons = reasons.join("; ");
     if !empty.tolerated.is_empty() && (reasons.is_empty() || allow_non_restored_state) {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
             empty.tolerated.join("; ")
         );
@@ -578,7 +581,8 @@ fn check_compatible(
         return Ok(());
     }
     if allow_non_restored_state {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "{location} does not fully match the job, which continues with the remaining state: {reasons}"
         );
         return Ok(());

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::counter::Counter;
 use crate::base::notice;
 use crate::base::sync::lock;
@@ -130,16 +132,22 @@ impl UserMetrics {
         if let Some(existing) = metrics.get(name) {
             let is_same_type = std::mem::discriminant(existing) == std::mem::discriminant(&new);
             if !is_same_type {
-                notice::warn(format_args!(
-                    "metric `{name}` is not reported: it is already registered with another type"
-                ));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "metric `{name}` is not reported: it is already registered with another type"
+                    ),
+                );
             }
             return is_same_type.then(|| existing.clone());
         }
         if metrics.len() >= MAX_USER_METRICS {
-            notice::warn(format_args!(
-                "metric `{name}` is not reported: a task can have at most {MAX_USER_METRICS} user-defined metrics"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "metric `{name}` is not reported: a task can have at most {MAX_USER_METRICS} user-defined metrics"
+                ),
+            );
             return None;
         }
         metrics.insert(name.to_owned(), new.clone());

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use crate::base::sync::lock;
 
 /// How long a cancelled task may take to end its calls by itself.
@@ -55,7 +57,7 @@ impl AbortHooks {
             }
         };
         if let Err(error) = std::thread::Builder::new().name("task-abort".into()).spawn(run) {
-            tracing::warn!("cannot abort the calls of a cancelled task: {error}");
+            warn!(Unreviewed, "cannot abort the calls of a cancelled task: {error}");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::warn;
 
 use super::backlog::JobBacklog;
 use super::ledger::{Ledger, next_need};
@@ -73,7 +74,8 @@ impl StateMemory {
         if let Err(error) = super::directory::prepare(&directory)
             && limit < usize::MAX
         {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot write to the spill directory {}: {error}. State stays in memory until it is repaired; or set io.tmp.dirs to another one",
                 directory.display()
             );

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::Schema;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::table_events::{TableEvent, TableEvents};
 use super::{SPLITS, decode_split};
@@ -77,11 +78,14 @@ impl TableRouter {
             if alignment.group == group {
                 aligned.push((index, Arc::clone(&self.scan_watermarks[index])));
             } else {
-                notice::warn(format_args!(
-                    "a table is not aligned with watermark group '{}', because it shares its reader with a \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "a table is not aligned with watermark group '{}', because it shares its reader with a \
                      table of group '{group}'. Use one group for all tables of a database",
-                    alignment.group
-                ));
+                        alignment.group
+                    ),
+                );
             }
         }
         aligned

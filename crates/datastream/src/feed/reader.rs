@@ -15,6 +15,7 @@ use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::buffer::{MAX_RETAINED, Retention, Stop};
 use super::{SPLIT_ID, Shared};
@@ -72,10 +73,13 @@ impl<T> FeedReader<T> {
             Retention::RequestCheckpoint if retained >= MAX_RETAINED / 2 => self.request_checkpoint(now_ms),
             Retention::AwaitCheckpoint if is_full && !self.has_warned => {
                 self.has_warned = true;
-                notice::warn(format_args!(
-                    "from_iterator pauses until the next checkpoint, because it retains at most {MAX_RETAINED} records for a \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "from_iterator pauses until the next checkpoint, because it retains at most {MAX_RETAINED} records for a \
                      restart. For more throughput, lower execution.checkpointing.interval"
-                ));
+                    ),
+                );
             }
             _ => {}
         }

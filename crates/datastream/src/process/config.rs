@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_diagnostics::WarningKind;
 
 /// A revision of a live configuration document. It dereferences to `T`, and clones share the value.
 #[derive(Debug)]
@@ -101,7 +102,10 @@ impl LiveConfig {
             (Err(error), Some(last)) => {
                 let last = self.last_valid[last].1.downcast_ref::<Config<T>>().cloned();
                 if let Some(last) = &last {
-                    notice::warn(format_args!("{error}. The job continues with revision {}", last.revision));
+                    notice::warn(
+                        WarningKind::Unreviewed,
+                        format_args!("{error}. The job continues with revision {}", last.revision),
+                    );
                     self.cache.push((document.to_owned(), Box::new(last.clone())));
                 }
                 return Ok(last);

@@ -13,6 +13,7 @@ use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::data::key_group::key_group;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::layout::Layout;
 use super::migration::{self, Selection};
@@ -244,9 +245,10 @@ impl<K: Key + Sync> StateBackend<K> {
             Ok(())
         };
         match (load(), skipped) {
-            (Ok(()), Some(skipped)) => {
-                notice::warn(format_args!("{skipped}. The state is read by field names"))
-            }
+            (Ok(()), Some(skipped)) => notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("{skipped}. The state is read by field names"),
+            ),
             (Err(error), Some(skipped)) if !error.is_recoverable() => {
                 return Err(OperatorError::fatal(format!("{skipped}. Without the migration: {error}")));
             }

@@ -11,6 +11,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::codec::{self, DroppedFields};
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::fingerprint::{describe, schema};
 use super::schema::{Schema, parse, read};
@@ -219,10 +220,13 @@ impl StateDecoder {
         }
 
         for field in &dropped.names[reported_count..] {
-            notice::warn(format_args!(
-                "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it. If it was \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it. If it was \
                  renamed, add #[serde(alias = \"{field}\")] and restore from the same checkpoint again"
-            ));
+                ),
+            );
         }
         Ok(entry)
     }

@@ -16,6 +16,7 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::spill::KeyedRestore;
 use super::{Layout, TimeDomain};
@@ -119,9 +120,12 @@ impl UnclaimedStates {
                  drop it"
             }
         };
-        notice::warn(format_args!(
-            "the checkpoint has state `{name}` that operator `{operator}` does not declare. {outcome}"
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "the checkpoint has state `{name}` that operator `{operator}` does not declare. {outcome}"
+            ),
+        );
         !is_internal && !self.policy.should_drop()
     }
 
@@ -159,9 +163,10 @@ impl CarriedState {
         // having been read, because declaring keyed state also claims it.
         let is_replaced = self.kind != StateKind::Keyed && writer.is_declared(name, self.kind);
         if is_replaced && !self.is_replaced.swap(true, Ordering::Relaxed) {
-            notice::warn(format_args!(
-                "state `{name}` is overwritten without having been read in initialize_state"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("state `{name}` is overwritten without having been read in initialize_state"),
+            );
         }
 
         if self.is_replaced.load(Ordering::Relaxed)

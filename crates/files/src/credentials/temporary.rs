@@ -15,6 +15,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::blocking::{Body, Request, Uri, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_net::form::encoded;
@@ -327,7 +328,7 @@ impl TemporaryCredentials {
             // Keep using the cached credentials, because the failure may be transient: a profile file may be
             // mid-write, or the endpoint down.
             (Err(error), Some(last)) => {
-                tracing::warn!("the credentials for S3 cannot be renewed: {error}");
+                warn!(Unreviewed, "the credentials for S3 cannot be renewed: {error}");
                 CachedCredential { fetched_at: Instant::now(), ..last }
             }
             (Err(error), None) => return Err(error),

@@ -10,6 +10,7 @@ use std::{fmt, io};
 use serde_json::{Value, json};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_net::failure::FailureKind;
@@ -207,7 +208,7 @@ impl Registry {
         for pause in RETRY_DELAYS_MS {
             match self.request_once(path, body) {
                 Err(error) if error.is_recoverable() && started_at.elapsed() < REQUEST_TIMEOUT => {
-                    tracing::warn!("{error}; retrying");
+                    warn!(Unreviewed, "{error}; retrying");
                 }
                 result => return result,
             }

@@ -12,6 +12,7 @@ use arrow::compute::{cast, take};
 use arrow::datatypes::{ByteArrayType, DataType as ArrowType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 /// Converts an array to the Arrow representation of a SQL type, if there is one.
 ///
@@ -88,7 +89,10 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
                 TimeUnit::Nanosecond => 1_000_000,
             };
             if values.iter().flatten().any(|value| value % per_milli != 0) {
-                notice::warn("durations are truncated to milliseconds, the highest precision of INTERVAL");
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    "durations are truncated to milliseconds, the highest precision of INTERVAL",
+                );
             }
             Arc::new(match unit {
                 TimeUnit::Second => values.unary::<_, Int64Type>(|value| value.saturating_mul(1_000)),

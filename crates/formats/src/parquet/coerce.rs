@@ -14,6 +14,7 @@ use arrow::datatypes::{
 };
 use arrow::error::ArrowError;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::local::LocalClock;
@@ -120,7 +121,10 @@ pub(super) fn coerce(
             let ticks = reinterpret(array, &ArrowType::Int64)?;
             let per_milli = units_per_second(*unit) / 1_000;
             if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {
-                notice::warn("TIME values are truncated to milliseconds, the highest precision of that type");
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    "TIME values are truncated to milliseconds, the highest precision of that type",
+                );
             }
             let millis = |value: i64| i32::try_from(value / per_milli).ok();
             convert_values::<Int64Type, Time32MillisecondType>(&ticks, to, millis)

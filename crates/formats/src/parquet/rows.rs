@@ -15,6 +15,7 @@ use parquet::errors::ParquetError;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
@@ -260,10 +261,13 @@ impl ParquetRows {
                 )));
             }
             if range.is_truncated_by(unit) {
-                notice::warn(format_args!(
-                    "column `{name}`: INT96 timestamps are truncated to the precision of the inferred type \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "column `{name}`: INT96 timestamps are truncated to the precision of the inferred type \
                      (nanoseconds only cover the years 1678 to 2261)"
-                ));
+                    ),
+                );
             }
         }
         Ok(())

@@ -4,6 +4,7 @@
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::Field;
 
@@ -198,9 +199,12 @@ impl ProtobufEncoder {
 fn enum_number(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
     let first = || {
         names.first().inspect(|(_, name)| {
-            notice::warn(format_args!(
-                "format 'protobuf': a value that is not in its enum is written as {name}, as in Flink"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "format 'protobuf': a value that is not in its enum is written as {name}, as in Flink"
+                ),
+            );
         })
     };
     found.or_else(first).map_or(0, |(number, _)| i64::from(*number) as u64)

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
+
 use super::fetch::run_fetcher;
 use super::truncation::validate_positions;
 use super::{Discover, Event, MissingResource, Position, Shared, State};
@@ -370,7 +372,7 @@ fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPa
             if let Err(error) = thread.spawn(move || run_fetcher(&thread_state, leader)) {
                 active_fetchers.remove(&leader);
                 position.invalidate_leader();
-                tracing::warn!("cannot start a thread to read Kafka: {error}");
+                warn!(Unreviewed, "cannot start a thread to read Kafka: {error}");
             }
         }
     }

@@ -4,6 +4,8 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::warn;
+
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
 use super::{install, names};
@@ -143,7 +145,7 @@ fn lock_file(file: File, dir: &Path, path: PathBuf) -> Result<File> {
         Ok(()) => Ok(file),
         Err(Errno::WOULDBLOCK) => Err(StorageError::InUse(dir.into())),
         Err(Errno::NOTSUP | Errno::NOSYS | Errno::NOLCK) => {
-            tracing::warn!(path = %path.display(), "this file system does not support file locks; make sure that only one server uses the \
+            warn!(Unreviewed, path = %path.display(), "this file system does not support file locks; make sure that only one server uses the \
              directory");
             Ok(file)
         }

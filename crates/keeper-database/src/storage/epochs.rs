@@ -4,6 +4,8 @@
 use std::io::{self, Read};
 use std::path::Path;
 
+use streamkeeper_diagnostics::warn;
+
 use super::dirs::DataDirs;
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
@@ -57,7 +59,8 @@ pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> 
 
     let epochs = Epochs { current: stored.current.max(log_epoch), ..stored };
     if epochs != stored {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             from = stored.current,
             to = epochs.current,
             "the server stopped before it recorded the epoch of its newest transaction"

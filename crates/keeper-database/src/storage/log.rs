@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use adler2::Adler32;
+use streamkeeper_diagnostics::warn;
 
 use super::disk::{Disk, DiskFile};
 use super::error::{Context, Result, StorageError};
@@ -172,7 +173,7 @@ impl TxnLog {
         if let Some(mut open) = self.file.take() {
             // Only zeros follow the last entry, so the truncation needs no sync.
             if let Err(error) = open.file.set_len(open.end_offset) {
-                tracing::warn!(path = %open.path.display(), %error, "cannot release the preallocated space");
+                warn!(Unreviewed, path = %open.path.display(), %error, "cannot release the preallocated space");
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use adler2::Adler32;
+use streamkeeper_diagnostics::warn;
 
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
@@ -166,7 +167,7 @@ impl LogReader {
     /// be called before anything is written to the directory.
     pub fn repair(&self) -> Result<()> {
         for TornTail { path, good_end, offset, what } in &self.torn {
-            tracing::warn!(
+            warn!(Unreviewed,
                 path = %path.display(), offset, what,
                 "the transaction log ends in an entry that was never committed; truncating it"
             );
@@ -227,7 +228,7 @@ impl LogReader {
 
         if !continues {
             self.gaps += 1;
-            tracing::warn!(path = %file.path.display(), offset = at, "transaction 0x{zxid:x} comes after 0x{last:x}");
+            warn!(Unreviewed, path = %file.path.display(), offset = at, "transaction 0x{zxid:x} comes after 0x{last:x}");
         }
         // Skip duplicates, because a ZooKeeper follower may log a transaction twice.
         let is_new = zxid > self.after_zxid && (is_first || zxid > self.last_zxid);

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
+
 use super::dirs::DataDirs;
 use super::disk::Disk;
 use super::error::{Result, StorageError};
@@ -127,7 +129,7 @@ fn recover_without_snapshot(
         reader.repair()?;
         snapshot::write(&*disk, &dirs.snapshots, &base.snapshot.tree.freeze(), &[], options.compression)?;
     } else {
-        tracing::warn!("there are transaction logs and no snapshot: snapshot.trust.empty permits it");
+        warn!(Unreviewed, "there are transaction logs and no snapshot: snapshot.trust.empty permits it");
     }
     replay(disk.clone(), dirs, options, base, i64::MAX)?.repair_and_sync(&*disk)
 }
@@ -392,7 +394,8 @@ impl DigestCheck {
         }
         if let Some(SnapshotDigest { zxid, .. }) = self.snapshot {
             let last = tree.last_zxid();
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "the snapshot may hold parts of transactions up to 0x{zxid:x}, and the log ends with 0x{last:x}"
             );
         }

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use adler2::Adler32;
+use streamkeeper_diagnostics::warn;
 
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
@@ -204,7 +205,7 @@ fn read_contents(
     }
 
     if undefined > 0 {
-        tracing::warn!(undefined, "the snapshot has znodes whose ACLs are defined only in the log");
+        warn!(Unreviewed, undefined, "the snapshot has znodes whose ACLs are defined only in the log");
     }
     Ok((sessions, loader))
 }

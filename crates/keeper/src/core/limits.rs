@@ -4,6 +4,7 @@
 //! in its socket. A single request that exceeds a limit is rejected with an error. As a last resort, the
 //! connection is closed.
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::tree::TxnResult;
 use streamkeeper_zk_client::jute::Reader;
 use streamkeeper_zk_client::proto::numbers::op;
@@ -173,7 +174,7 @@ impl Core {
         let rejected = limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
             && self.proposed_large_bytes + bytes > limits.large_request_bytes;
         if rejected {
-            tracing::warn!(bytes, "closed a client connection: too many large requests are in progress");
+            warn!(Unreviewed, bytes, "closed a client connection: too many large requests are in progress");
             self.counters.large_requests_rejected += 1;
             self.close(id);
         }
@@ -223,7 +224,7 @@ impl Core {
     pub(super) fn close_slow_client(&mut self, id: ConnectionId) {
         self.counters.slow_clients_closed += 1;
         if let Some(connection) = self.connections.get(&id) {
-            tracing::warn!(peer = %connection.peer, "closed the connection of a client that does not read its notifications");
+            warn!(Unreviewed, peer = %connection.peer, "closed the connection of a client that does not read its notifications");
         }
         self.close(id);
     }

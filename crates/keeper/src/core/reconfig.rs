@@ -1,6 +1,7 @@
 //! Validates a `reconfig` request and computes the resulting membership, like ZooKeeper's
 //! `PrepRequestProcessor`.
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zk_client::proto::Reconfiguration;
 
 use super::*;
@@ -15,7 +16,7 @@ impl Core {
     pub(super) fn requested_membership(&self, request: &Request, zxid: i64) -> Option<Result<String, Code>> {
         let Request::Reconfig(change) = request else { return None };
         Some(self.validate_reconfig(change, zxid).inspect_err(|code| {
-            tracing::warn!(?change, %code, "rejected a reconfiguration of the ensemble");
+            warn!(Unreviewed, ?change, %code, "rejected a reconfiguration of the ensemble");
         }))
     }
 

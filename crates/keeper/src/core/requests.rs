@@ -1,6 +1,8 @@
 //! Handles incoming packets: the connect request, and the requests after it. Each request is served
 //! immediately, proposed, or queued after earlier writes of its session.
 
+use streamkeeper_diagnostics::warn;
+
 use super::responses::frame_into;
 use super::*;
 
@@ -39,7 +41,7 @@ impl Core {
         }
         if is_new && self.read_only {
             if !std::mem::replace(&mut self.logged_session_rejection, true) {
-                tracing::warn!("rejecting all new sessions: the disk is full");
+                warn!(Unreviewed, "rejecting all new sessions: the disk is full");
             }
             return self.close(id);
         }

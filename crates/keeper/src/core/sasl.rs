@@ -1,5 +1,6 @@
 //! Handles SASL packets, like Apache's `ZooKeeperServer.processSasl`.
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zk_client::acl::Id;
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::{Code, RequestHeader};
@@ -38,7 +39,7 @@ impl Core {
                 self.respond_to_sasl(id, header, 0, reply.token.as_deref());
             }
             Err(error) => {
-                tracing::warn!(peer = %connection.peer, %error, "SASL authentication of a client failed");
+                warn!(Unreviewed, peer = %connection.peer, %error, "SASL authentication of a client failed");
                 self.counters.auth_failed += 1;
                 let required = authentication.requires_sasl();
                 if settings.allow_failed && !required {

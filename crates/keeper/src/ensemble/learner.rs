@@ -1,6 +1,7 @@
 //! The learner's (follower's or observer's) side of the Zab protocol: it accepts the leader's epoch,
 //! synchronizes, and then logs and applies the leader's transactions.
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
 use streamkeeper_keeper_database::txns::Txns;
 use streamkeeper_keeper_database::zxid;
@@ -226,7 +227,8 @@ impl Learner {
             Packet::Trunc(to) if self.phase == Phase::EpochAcked && !self.may_truncate_to(to, common) => {
                 // Reconnect to request a snapshot. Retain the local state until it arrives, so that no
                 // committed transaction is lost.
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     to = format_args!("0x{to:x}"),
                     "truncating the log would not result in the leader's history; requesting a snapshot"
                 );
@@ -236,7 +238,8 @@ impl Learner {
                 self.dial(common);
             }
             Packet::Trunc(to) if self.phase == Phase::EpochAcked => {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     from = format_args!("0x{:x}", self.received_zxid),
                     to = format_args!("0x{to:x}"),
                     "truncating transactions that were never committed"

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::txns::Txns;
 
 use super::common::CommonPeerState;
@@ -63,7 +64,7 @@ pub(super) fn admit(
     common: &mut CommonPeerState,
 ) -> bool {
     if info.config_version > common.servers.current.version {
-        tracing::warn!(server = info.id, "rejected a learner that has a newer configuration");
+        warn!(Unreviewed, server = info.id, "rejected a learner that has a newer configuration");
         common.effects.push(Effect::HangUp(link));
         return false;
     }
@@ -147,7 +148,7 @@ pub(super) fn on_other_packet(
         packet => {
             let what = common.protocol_violation(format!("{packet:?}"));
             let server = learners.remove(&link).map(|learner| learner.info.id);
-            tracing::warn!(server, what, "a learner sent an unexpected packet");
+            warn!(Unreviewed, server, what, "a learner sent an unexpected packet");
             common.effects.push(Effect::HangUp(link));
         }
     }
@@ -167,7 +168,7 @@ pub(super) fn disconnect_timed_out(learners: &mut Learners, common: &mut CommonP
         let timed_out = now_ms - learner.last_packet_ms > limit_ms
             || learner.awaited_ack.is_some_and(|(_, since_ms)| now_ms - since_ms > sync_ms);
         if timed_out {
-            tracing::warn!(server = learner.info.id, "a learner timed out");
+            warn!(Unreviewed, server = learner.info.id, "a learner timed out");
             effects.push(Effect::HangUp(*link));
         }
         !timed_out

@@ -5,6 +5,7 @@ mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::epochs::Epochs;
 
 use self::unreachable::LeaderDials;
@@ -206,7 +207,7 @@ impl Peer {
     /// Sets whether the oracle allows this server to continue alone. Pass `false` if it was not consulted.
     pub(crate) fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
-            tracing::warn!("the oracle allows this server to continue without the other one");
+            warn!(Unreviewed, "the oracle allows this server to continue without the other one");
         }
         self.common.servers.oracle = self.common.servers.oracle.map(|_| permits);
     }
@@ -241,9 +242,9 @@ impl Peer {
         if let Err(reason) = self.handle_event(event) {
             match &self.role {
                 PeerRole::Learning(learner) => {
-                    tracing::warn!(leader = learner.leader(), reason, "disconnecting from the leader");
+                    warn!(Unreviewed, leader = learner.leader(), reason, "disconnecting from the leader");
                 }
-                _ => tracing::warn!(reason, "stepping down as leader"),
+                _ => warn!(Unreviewed, reason, "stepping down as leader"),
             }
             self.look_for_leader();
         }
@@ -449,7 +450,7 @@ impl Peer {
             if let PeerRole::Leading(leader) = &mut self.role
                 && let Err(reason) = leader.on_learner_info(link, info, &mut self.common)
             {
-                tracing::warn!(reason, "stepping down as leader");
+                warn!(Unreviewed, reason, "stepping down as leader");
                 self.disconnect_waiting_learners();
                 return self.look_for_leader();
             }

@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mio::Waker;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::epochs::{self, Epochs};
 use streamkeeper_keeper_database::storage::{
     Compression, DataDirs, Disk, RealDisk, RecoverOptions, RecoveredState, StorageError, TxnLog,
@@ -263,11 +264,11 @@ impl DurableLog {
                     purged_zxid.store(since, Ordering::Relaxed);
                     tracing::info!(files, "removed old snapshots and logs");
                 }
-                Err(error) => tracing::warn!(%error, "cannot remove old snapshots and logs"),
+                Err(error) => warn!(Unreviewed, %error, "cannot remove old snapshots and logs"),
             }
         });
         if let Err(error) = spawned {
-            tracing::warn!(%error, "cannot start a thread to remove old files");
+            warn!(Unreviewed, %error, "cannot start a thread to remove old files");
         }
     }
 
@@ -436,7 +437,8 @@ fn write_log(
             metrics.slow_syncs += u64::from(slow);
         }
         if slow {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 ms = log.last_sync().as_millis() as u64,
                 "slow fsync of the transaction log is delaying clients"
             );
@@ -463,7 +465,7 @@ fn write_log(
         if close_signal.is_some()
             && let Err(error) = log.roll()
         {
-            tracing::warn!(%error, "cannot close the transaction log");
+            warn!(Unreviewed, %error, "cannot close the transaction log");
         }
     }
 }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mio::net::TcpListener;
 use mio::{Interest, Poll, Token, Waker};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::StorageError;
 use streamkeeper_keeper_database::tree::Tree;
 
@@ -353,7 +354,8 @@ impl EventLoop {
         let zxid = self.replica.core.last_proposed_zxid() + 1;
         tree.set_last_zxid(zxid);
         self.replica.log.install(&tree, &sessions)?;
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             zxid = format_args!("0x{zxid:x}"),
             znodes = tree.len(),
             "replaced all data with a snapshot"

@@ -21,6 +21,7 @@ use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobStatus, Reconfigurer};
 use streamkeeper_datastream::{Error, PipelineExecutor, StreamExecutionEnvironment, StreamGraph};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::settings::{configure, is_setting};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -178,14 +179,15 @@ fn submit(
             Err(ClusterError::Coordination(error @ CoordinationError::JobEnded { .. })) => {
                 tracing::info!("{error}; it will not be run again");
             }
-            Err(ClusterError::Coordination(CoordinationError::JobExists { .. })) => tracing::warn!(
+            Err(ClusterError::Coordination(CoordinationError::JobExists { .. })) => warn!(
+                Unreviewed,
                 "job {id} ({}) already exists with a different configuration, which it keeps; cancel \
                  the job first to change it",
                 spec.name
             ),
             Err(error @ ClusterError::InvalidJob { .. }) => return Err(Error::InvalidJob(error.to_string())),
             Err(error) => {
-                tracing::warn!("job {id} ({}) cannot be submitted yet: {error}", spec.name);
+                warn!(Unreviewed, "job {id} ({}) cannot be submitted yet: {error}", spec.name);
                 match stop_signal.recv_timeout(RETRY_DELAY) {
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(false),

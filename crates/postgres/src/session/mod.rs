@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_pg_catalog::{Error, Type};
 use streamkeeper_sql::session::{DdlMode, Transaction as Writes};
 use streamkeeper_sql_parser::parser::{Effect, parse_statement};
@@ -222,7 +223,7 @@ impl Session {
             Some(transaction) => transaction.has_failed = true,
             None => {
                 if let Err(cause) = self.roll_back() {
-                    tracing::warn!("cannot restore the search path after a rollback: {}", cause.message);
+                    warn!(Unreviewed, "cannot restore the search path after a rollback: {}", cause.message);
                 }
             }
         }

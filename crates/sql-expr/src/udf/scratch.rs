@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
 use tempfile::TempDir;
 
 /// Minimum age of a directory that counts as abandoned. The owner of a newer one may not have locked it yet.
@@ -51,7 +52,7 @@ pub(super) fn remove_abandoned(parent: &Path, prefix: &str, min_age: Duration) {
         if let Some(_lock) = lock_if_abandoned(&entry, min_age)
             && let Err(error) = std::fs::remove_dir_all(entry.path())
         {
-            tracing::warn!("cannot remove {}: {error}", entry.path().display());
+            warn!(Unreviewed, "cannot remove {}: {error}", entry.path().display());
         }
     }
 }

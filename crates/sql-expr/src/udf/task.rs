@@ -14,6 +14,7 @@ use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
 use crate::expr::{EvalError, budget};
@@ -184,7 +185,10 @@ impl Lease {
             return;
         }
         if let Err(failure) = self.request(b'X', &[]) {
-            notice::warn(format_args!("a UDF failed in close(): {}", EvalError::from(failure)));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("a UDF failed in close(): {}", EvalError::from(failure)),
+            );
         }
         if !self.has_failed {
             self.pool.put_back(self.worker);

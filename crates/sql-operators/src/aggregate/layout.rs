@@ -16,6 +16,7 @@ use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use streamkeeper_sql_expr::spec::AggregateCall;
 
@@ -191,6 +192,7 @@ impl Layout {
             // state of a DISTINCT call, and not only its write times.
             if stored.len() > empty.len() + 1 {
                 notice::warn(
+                    WarningKind::Unreviewed,
                     "an aggregation was restored without its state TTL or with an older plan version, so its \
                      DISTINCT results are recomputed without the values that have expired. To retain the \
                      results, restore with the same plan version and a very long TTL",

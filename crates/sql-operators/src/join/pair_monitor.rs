@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use streamkeeper_diagnostics::warn;
+
 /// Fewer pairs than this take too little time to be worth a warning.
 const MIN_PAIRS: u64 = 2_000_000;
 const MAX_PAIRS_PER_ROW: u64 = 200;
@@ -24,7 +26,8 @@ impl PairMonitor {
         let pairs = self.tested_pairs.fetch_add(count as u64, Ordering::Relaxed);
         let is_quadratic = pairs >= MIN_PAIRS && pairs / MAX_PAIRS_PER_ROW > self.input_rows;
         if is_quadratic && !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "a join has tested {condition} on {pairs} pairs for {} input rows, so its time grows \
                  quadratically; add an equality that fewer rows share",
                 self.input_rows

@@ -21,6 +21,7 @@ use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, Tabl
 use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, Version};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::alignment::{AlignmentEvent, ShardAligner};
 use super::first_write::await_shard;
@@ -148,10 +149,13 @@ impl BatchSender {
                 Err(error @ ShardError::Unfit(_)) => return Err(reader.to_operator_error(&error)),
                 Err(error) => {
                     if self.should_continue() {
-                        notice::warn(format_args!(
-                            "{}. The job waits until the table is available",
-                            reader.to_operator_error(&error)
-                        ));
+                        notice::warn(
+                            WarningKind::Unreviewed,
+                            format_args!(
+                                "{}. The job waits until the table is available",
+                                reader.to_operator_error(&error)
+                            ),
+                        );
                     }
                     self.send(Message::Unavailable);
                     std::thread::sleep(RETRY_DELAY);

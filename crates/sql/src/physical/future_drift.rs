@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::zone::Zone;
 
 /// How far ahead of the clock a row may move the watermark.
@@ -39,6 +40,6 @@ impl FutureDriftLimit {
         for watermark in watermarks.to_mut().iter_mut().filter(|watermark| **watermark > limit) {
             *watermark = MIN_WATERMARK;
         }
-        notice::warn_of_rows(excess_count as u64, &self.warning);
+        notice::warn_of_rows(WarningKind::Unreviewed, excess_count as u64, &self.warning);
     }
 }

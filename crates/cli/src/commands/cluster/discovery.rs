@@ -23,6 +23,7 @@ use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT,
     is_of_zookeeper_client,
 };
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
 use super::client::Client;
@@ -73,7 +74,7 @@ impl LeaderDiscovery {
 
         let Some(lookup) = leader_unless_slow(cluster) else {
             let address = cluster.rest_address().unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
-            tracing::warn!("ZooKeeper does not respond; trying {address} (rest.address) instead");
+            warn!(Unreviewed, "ZooKeeper does not respond; trying {address} (rest.address) instead");
             return unconfirmed(address);
         };
 
@@ -85,7 +86,7 @@ impl LeaderDiscovery {
             )),
             // Fall back to `rest.address`: jobs keep running without ZooKeeper, and can still be inspected.
             (Err(error), Some(address)) => {
-                tracing::warn!("{error}; trying {address} (rest.address) instead");
+                warn!(Unreviewed, "{error}; trying {address} (rest.address) instead");
                 unconfirmed(address)
             }
             (Err(error), None) => Err(Failure::job(error)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
+use streamkeeper_diagnostics::warn;
 
 use super::client::Client;
 use super::time_argument::parse_since;
@@ -64,7 +65,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
         let response = match client.get(&events_path(job.as_deref(), since, limit)) {
             // With `--follow`, keep polling through a leader failover.
             Err(failure) if has_polled && failure.code == 1 => {
-                tracing::warn!("{}", failure.message);
+                warn!(Unreviewed, "{}", failure.message);
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
@@ -75,7 +76,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
             for missing in response["missing"].as_array().into_iter().flatten() {
                 let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
                 let reason = missing["reason"].as_str().unwrap_or_default();
-                tracing::warn!("the journal of {jobmanager} is unavailable: {reason}");
+                warn!(Unreviewed, "the journal of {jobmanager} is unavailable: {reason}");
             }
             if !args.follow && response["events"].as_array().is_none_or(Vec::is_empty) {
                 return print("No events.\n");

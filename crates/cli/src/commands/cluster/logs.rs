@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use streamkeeper_diagnostics::warn;
 
 use super::client::Client;
 use super::{ClusterTarget, configuration, job_ids};
@@ -92,7 +93,8 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     let words = args.of.iter().map(|word| expand_job_prefix(&client, word)).collect::<Result<Vec<_>, _>>()?;
     let (job, process) = split_selectors(&words)?;
     if args.stdout && job.is_some() {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "only lines that contain the job's ID are shown; for the rows of a print sink, use \
              `logs TASKMANAGER --stdout`"
         );
@@ -107,7 +109,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
         match new_lines {
             Ok(new_lines) => lines.extend(new_lines),
             // With several processes, only warn about one whose log cannot be read.
-            Err(failure) if has_multiple_sources => tracing::warn!("{}: {}", source.name, failure.message),
+            Err(failure) if has_multiple_sources => warn!(Unreviewed, "{}: {}", source.name, failure.message),
             Err(failure) => return Err(failure),
         }
     }
@@ -139,7 +141,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
                     lines.extend(new_lines.into_iter().filter(|line| !must_reopen || line.time > latest_time))
                 }
                 // Only warn, because the process may be reachable again at the next poll.
-                Err(failure) => tracing::warn!("{}: {}", source.name, failure.message),
+                Err(failure) => warn!(Unreviewed, "{}: {}", source.name, failure.message),
             }
         }
         if has_leader_changed {

@@ -8,6 +8,7 @@ use streamkeeper_cluster::Planner;
 use streamkeeper_cluster::config::HOSTS_SECRET;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_node::hosts::Hosts;
 use streamkeeper_node::roles::{ClusterProcess, Error, on_signal, say};
 use streamkeeper_node::sql::{SqlPlanner, postgres};
@@ -99,7 +100,8 @@ pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
         if let Some((location, rest_url)) = generated_secret.zip(process.rest_url())
             && let Err(error) = local_secrets::record(location, &rest_url, &args.hosts)
         {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "commands will not find the secret ({error}): pass them --set {HOSTS_SECRET}={location}"
             );
         }

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config, RECOVERY_PATH};
 use streamkeeper_dataflow::job::trigger::Reply;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_mirror::{
     Controller, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
 };
@@ -100,7 +101,7 @@ pub(super) fn run(
     }
     let control = ControlSocket::bind(directory.path()).inspect_err(|error| {
         let path = directory.path().display();
-        tracing::warn!("`verify` is unavailable: cannot create a socket in {path}: {error}");
+        warn!(Unreviewed, "`verify` is unavailable: cannot create a socket in {path}: {error}");
     });
     let mut mirror = LocalMirror {
         pipeline,
@@ -176,7 +177,7 @@ impl LocalMirror<'_> {
         else {
             return Err(Failure::job(format!("mirror {} failed in {cause}", self.pipeline.definition.name)));
         };
-        tracing::warn!("the job restarts with new SQL, after it failed in {cause}");
+        warn!(Unreviewed, "the job restarts with new SQL, after it failed in {cause}");
         Ok(next)
     }
 

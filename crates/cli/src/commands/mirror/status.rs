@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
+use streamkeeper_diagnostics::warn;
 
 use crate::output::numbers::count;
 use crate::output::progress::WaitIndicator;
@@ -37,7 +38,7 @@ impl StatusPrinter {
     /// Warns of the problems that are new.
     pub(super) fn problems(&mut self, problems: Vec<String>) {
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            self.indicator.suspend(|| tracing::warn!("{problem}"));
+            self.indicator.suspend(|| warn!(Unreviewed, "{problem}"));
         }
         self.problems = problems;
     }

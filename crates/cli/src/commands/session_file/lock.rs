@@ -7,6 +7,8 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use streamkeeper_diagnostics::warn;
+
 use super::undo::UndoDirectory;
 
 /// Releasing an exclusive lock rolls back the table files, unless the statement was saved.
@@ -63,7 +65,8 @@ impl StatementLock {
 impl Drop for StatementLock {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.undo.as_ref().map(UndoDirectory::resolve) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot clean up the session's table files, so the next statement will retry: {error}"
             );
         }

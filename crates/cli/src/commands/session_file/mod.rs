@@ -14,6 +14,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::durable::sync_parent;
 use streamkeeper_node::sql::scan::pieces;
 use streamkeeper_sql::session::{Session, StatementResult};
@@ -143,7 +144,7 @@ impl SessionFile {
         let length = length(path);
         let initial_config = session.config().clone();
         for warning in replay(path, session)? {
-            tracing::warn!("{warning}");
+            warn!(Unreviewed, "{warning}");
         }
 
         // Enable table storage only after the replay, because a replayed DROP must not delete the rows of a

@@ -1,6 +1,7 @@
 //! Renders a chart as PNG, for emails, slides and chats. The font is embedded in the binary, so the output
 //! looks the same everywhere.
 
+use streamkeeper_diagnostics::warn;
 use tiny_skia::{Color, FillRule, LineJoin, Paint, Path, PathBuilder, Pixmap, Rect, Stroke, Transform};
 use ttf_parser::{Face, OutlineBuilder};
 
@@ -25,7 +26,8 @@ pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     let mut canvas = Canvas { pixmap, font, missing_glyph: None };
     drawing.elements.iter().for_each(|element| canvas.paint(element));
     if let Some(missing) = canvas.missing_glyph {
-        tracing::warn!(
+        warn!(
+            Unreviewed,
             "the PNG font has no glyph for '{missing}', which is drawn as a box: use .svg or .html \
              instead"
         );

@@ -21,6 +21,7 @@ use clap::ValueEnum;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
 use streamkeeper_sql::config::{self, MAX_RESULT_ROWS, RESULT_MODE};
 use streamkeeper_sql::session::QueryRows;
@@ -137,7 +138,8 @@ impl Settings {
     pub(crate) fn new(format: Format, width: Option<usize>, config: &Config) -> Self {
         let mode = config.get(RESULT_MODE).unwrap_or("TABLE").trim();
         if !["TABLE", "CHANGELOG", "TABLEAU"].iter().any(|valid_mode| mode.eq_ignore_ascii_case(valid_mode)) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "'{RESULT_MODE}' must be TABLE, CHANGELOG or TABLEAU, not '{mode}': showing a table"
             );
         }

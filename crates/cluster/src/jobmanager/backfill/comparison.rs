@@ -11,6 +11,7 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::queryable::{ShardError, TableLocation};
 use streamkeeper_dataflow::snapshot::sink_audit::{KeyChange, SinkAudit, StoredRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 
 use super::gate::{Comparison, Deletion, Evidence, MIN_GUARDED_ROWS, truncate};
 use super::key_sample::KeySample;
@@ -163,9 +164,9 @@ impl Comparer {
             StoredRows::Visited => sample.row_count(),
             StoredRows::Counted(count) => count,
             StoredRows::Unknown => {
-                tracing::warn!(
-                    "the connector of {} cannot tell how many rows its backfill deletes",
-                    sink.name
+                warn!(
+                    Unreviewed,
+                    "the connector of {} cannot tell how many rows its backfill deletes", sink.name
                 );
                 0
             }

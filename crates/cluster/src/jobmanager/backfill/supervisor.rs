@@ -16,6 +16,7 @@ use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{commit_checkpoint, has_pending_output};
 use streamkeeper_dataflow::snapshot::start::Choice;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 
 use super::observation::{Observation, has_recovered, observe_shadow, observe_target};
@@ -254,7 +255,8 @@ impl JobManagerHandle {
         self.schedule_releases(&unused_slots(record, outcome), &ReleaseCondition::Unused)?;
         if *outcome == Outcome::Unknown {
             for slot in record.old_slots.iter().chain(&record.new_slots) {
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
                 );
             }

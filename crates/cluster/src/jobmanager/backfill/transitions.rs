@@ -6,6 +6,7 @@
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::{Job, JobResult, JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 use super::observation::Observation;
 use super::phases::{Outcome, Phase, Step, next_step};
@@ -44,7 +45,8 @@ pub(crate) fn next_record(
         Ok(Some(phase)) => phase,
         Err(error @ Error::InvalidJob { .. }) if record.phase == Phase::Finishing => {
             let job = observed.job;
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "job {job} keeps the sink writers of its backfill until its next upgrade: {error}"
             );
             Phase::CleaningUp(Outcome::Completed)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::jobs::{DesiredState, Job, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 use super::{Dispatcher, Effect};
 use crate::jobmanager::documents::desired;
@@ -29,7 +30,7 @@ impl Dispatcher {
 
     fn apply_documents(&mut self, id: &str, documents: &Arc<Job>) {
         let Ok(id) = id.parse::<JobId>() else {
-            tracing::warn!("ignoring job `{id}`: its id is not 32 hexadecimal digits");
+            warn!(Unreviewed, "ignoring job `{id}`: its id is not 32 hexadecimal digits");
             return;
         };
         self.on_submitted(id, String::new());

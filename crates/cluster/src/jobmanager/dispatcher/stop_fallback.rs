@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_diagnostics::warn;
 
 use super::operations::OperationKind;
 use super::pending_trigger::{PendingTrigger, StopFallback};
@@ -53,7 +54,7 @@ impl Dispatcher {
                 self.cancel(id, &format!("to stop at the last checkpoint, because {obstacle}"));
             }
             (Err(reason), Obstacle::Backpressure) => {
-                tracing::warn!("the stop of job {id} keeps waiting for its savepoint: {reason}");
+                warn!(Unreviewed, "the stop of job {id} keeps waiting for its savepoint: {reason}");
                 pending.fallback = StopFallback::Unavailable;
             }
             (Err(_), Obstacle::Failed(error)) if job.all_tasks_run() => {

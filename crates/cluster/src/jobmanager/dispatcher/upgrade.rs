@@ -18,6 +18,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::savepoint::UPGRADE_SUFFIX;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_diagnostics::warn;
 
 use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
@@ -117,7 +118,7 @@ impl Dispatcher {
                     return self.upgrade_from_last_checkpoint(id, Obstacle::Failed(reason));
                 }
 
-                tracing::warn!("the upgrade of job {id} ({}) is postponed: {reason}", job.name);
+                warn!(Unreviewed, "the upgrade of job {id} ({}) is postponed: {reason}", job.name);
                 let savepoint = match step {
                     UpgradeStep::Checkpoint(savepoint) => savepoint,
                     _ => None,

@@ -21,6 +21,7 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files, job_config};
+use streamkeeper_diagnostics::warn;
 
 use super::LeaderContext;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
@@ -174,7 +175,7 @@ fn check_owner(
         // Only warn: the job already uses the lineage, and a full disk or a corrupt owner file must not stop
         // it.
         Err(error) => {
-            tracing::warn!("cannot verify the owner of {}: {error}", path.display());
+            warn!(Unreviewed, "cannot verify the owner of {}: {error}", path.display());
             Ok(())
         }
     }

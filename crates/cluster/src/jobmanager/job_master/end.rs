@@ -25,6 +25,7 @@ use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::warn;
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
@@ -397,7 +398,8 @@ impl RemainingCheckpoints {
         let location = JobCheckpointLocation { directory: directory.into(), lineage };
         let failed = |error: &dyn std::fmt::Display| {
             let lineage_path = location.directory.join(&location.lineage);
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot clean up the checkpoints of an ended job in {}: {error}",
                 lineage_path.display()
             );

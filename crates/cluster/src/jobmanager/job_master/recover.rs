@@ -5,6 +5,7 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 use super::LeaderContext;
 use crate::jobmanager::dispatcher::Event;
@@ -39,7 +40,7 @@ pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) 
             context.record(entry.reason(why));
         }
         Ok(false) | Err(StoreError::Deposed) => {}
-        Err(StoreError::Refused(error)) => tracing::warn!("cannot restore the spec of job {job}: {error}"),
+        Err(StoreError::Refused(error)) => warn!(Unreviewed, "cannot restore the spec of job {job}: {error}"),
     }
 }
 

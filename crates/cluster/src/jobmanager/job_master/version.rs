@@ -23,6 +23,7 @@ use streamkeeper_dataflow::job::{
     check_restorable_from, check_state_files, check_switch, loses_in_flight_rows,
 };
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_diagnostics::warn;
 
 use super::LeaderContext;
 use super::recover::write_upgrade_status;
@@ -202,7 +203,7 @@ fn prepare_switch(
                 }
             };
             if let Some(Err(error)) = savepoint.as_deref().map(expire_earlier_upgrades) {
-                tracing::warn!("cannot delete the savepoints of earlier upgrades of job {job}: {error}");
+                warn!(Unreviewed, "cannot delete the savepoints of earlier upgrades of job {job}: {error}");
             }
             if recovered.details.is_some() {
                 // The checkpoint has recorded the reset, which must not be repeated.
@@ -223,7 +224,10 @@ fn prepare_switch(
         }
         NextVersion::Previous(reason) => {
             let Some(previous) = recovered.previous_version() else {
-                tracing::warn!("job {job} keeps its new version, which has already completed a checkpoint");
+                warn!(
+                    Unreviewed,
+                    "job {job} keeps its new version, which has already completed a checkpoint"
+                );
                 return None;
             };
             let stored = stored_upgrade_status(&lock(status));

@@ -21,6 +21,7 @@ use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, predecessor};
@@ -254,7 +255,10 @@ impl Workers for JobWorkers {
                 return Err(OperatorError::recoverable(failure));
             }
             // REFRESH must be able to recompute a table whose checkpoints are lost.
-            notice::warn(format_args!("{failure}. They are read in the order of their names"));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("{failure}. They are read in the order of their names"),
+            );
             Ok(Vec::new())
         })
     }
@@ -270,6 +274,7 @@ impl Workers for JobWorkers {
             self.store_update(JobUpdate::new(self.job.to_string()).status(status))?;
         } else {
             notice::warn(
+                WarningKind::Unreviewed,
                 "a source has too many partitions to store its start offsets, so a failover or rerun before the \
                  first checkpoint skips records; to rule that out, start it from a timestamp",
             );

@@ -12,6 +12,7 @@ use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_diagnostics::warn;
 
 use super::super::reply::{Reply, RestError};
 use super::super::running_writes::{RESPONSE_DELAY, Write};
@@ -333,7 +334,8 @@ impl Query {
         if !std::mem::replace(&mut self.is_finished, true)
             && let Err(error) = cancel(handle, self.job)
         {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "cannot cancel job {}, which keeps running until its client heartbeat times out: {}",
                 self.job,
                 error.message

@@ -10,6 +10,7 @@ use streamkeeper_dataflow::api::results::Reply;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::order::{Order, Report};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 
 use super::{Event, TaskManagerThread};
 use crate::leader_report::UNSHARED_STORAGE_KEY;
@@ -100,7 +101,7 @@ impl TaskManagerThread {
             connection.send(&FromTaskManager::Log(request_id, reply));
         };
         if let Err(error) = std::thread::Builder::new().name("log-read".into()).spawn(read) {
-            tracing::warn!("cannot read the log: {error}");
+            warn!(Unreviewed, "cannot read the log: {error}");
         }
     }
 
@@ -178,7 +179,7 @@ impl TaskManagerThread {
 
     /// Closes a job that cannot run here, and records the cause.
     fn fail_job(&mut self, id: JobId, reason: OperatorError) {
-        tracing::warn!("giving up job {id} on this TaskManager: {reason}");
+        warn!(Unreviewed, "giving up job {id} on this TaskManager: {reason}");
         self.close(id);
         self.failed_jobs.insert(id, reason);
     }
@@ -207,7 +208,7 @@ impl TaskManagerThread {
                 self.jobs.insert(id, job);
             }
             Err(reason) => {
-                tracing::warn!("cannot run job {id} on this TaskManager: {reason}");
+                warn!(Unreviewed, "cannot run job {id} on this TaskManager: {reason}");
                 self.failed_jobs.insert(id, reason);
             }
         }

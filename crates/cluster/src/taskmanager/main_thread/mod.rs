@@ -22,6 +22,7 @@ use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::monitoring::process::ProcessMeter;
 use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::watch;
 
@@ -215,7 +216,8 @@ impl TaskManagerThread {
                 if self.link.accepts_command(attempt, epoch) {
                     self.on_command(attempt, command);
                 } else if !matches!(command, Command::Heartbeat) {
-                    tracing::warn!(
+                    warn!(
+                        Unreviewed,
                         "ignoring a command from epoch {epoch}: the current epoch is {}",
                         self.link.epoch()
                     );
@@ -311,7 +313,7 @@ impl TaskManagerThread {
         let hosted: Vec<JobId> = self.jobs.keys().chain(self.pending_jobs.keys()).copied().collect();
         let sweep = move || local.sweep(&hosted, ORPHAN_TIMEOUT);
         if let Err(error) = std::thread::Builder::new().name("local-state".into()).spawn(sweep) {
-            tracing::warn!("cannot delete orphaned local state: {error}");
+            warn!(Unreviewed, "cannot delete orphaned local state: {error}");
         }
     }
 
@@ -331,7 +333,7 @@ impl TaskManagerThread {
                 }
                 Effect::Pause(pause) => {
                     if pause {
-                        tracing::warn!("neither ZooKeeper nor a leader is reachable: pausing sources");
+                        warn!(Unreviewed, "neither ZooKeeper nor a leader is reachable: pausing sources");
                     }
                     self.jobs.values().for_each(|job| job.pause_sources(pause));
                 }
@@ -384,7 +386,7 @@ impl TaskManagerThread {
         let events = self.events.clone();
         let run = move || drop(events.send(Event::Surveyed(survey(&cluster, &tls, epoch, &leader))));
         if let Err(error) = std::thread::Builder::new().name("survey".into()).spawn(run) {
-            tracing::warn!("cannot check which JobManagers are reachable: {error}");
+            warn!(Unreviewed, "cannot check which JobManagers are reachable: {error}");
             self.surveys.on_finished(monotonic_ms());
         }
     }
@@ -401,7 +403,7 @@ impl TaskManagerThread {
         };
         match std::thread::Builder::new().name("storage-probe".into()).spawn(probe) {
             Ok(_) => self.running_storage_probes += 1,
-            Err(error) => tracing::warn!("cannot probe the checkpoint storage: {error}"),
+            Err(error) => warn!(Unreviewed, "cannot probe the checkpoint storage: {error}"),
         }
     }
 
@@ -421,7 +423,7 @@ impl TaskManagerThread {
         match Connection::open(stream, self.setup.heartbeat, &heartbeat, on_event) {
             Ok(connection) => self.connection = Some((attempt, connection.with_protocol(protocol))),
             Err(error) => {
-                tracing::warn!("cannot set up the connection to the leader: {error}");
+                warn!(Unreviewed, "cannot set up the connection to the leader: {error}");
                 let _ = self.events.send(Event::Link(link::Event::Closed(attempt)));
                 return;
             }

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::MAX_CHECKPOINT_DELAY;
 
@@ -73,10 +74,13 @@ impl CheckpointAlignment {
         };
         let what = if self.phase == Phase::Snapshot { "the initial snapshot" } else { "a transaction" };
         if !self.hides_torn_checkpoints {
-            notice::warn(format_args!(
-                "{what} of {source} {reason}: checkpoints no longer wait for its end, so readers see it in \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{what} of {source} {reason}: checkpoints no longer wait for its end, so readers see it in \
                  parts"
-            ));
+                ),
+            );
         }
         (self.has_stopped_deferring, self.waiting_since) = (true, None);
         false

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -45,7 +46,7 @@ impl DivergenceMode {
 
         let message = format!("{cause}, so the job's output may differ from the source. {RESNAPSHOT}");
         if self == Self::Warn {
-            notice::warn(message);
+            notice::warn(WarningKind::Unreviewed, message);
             return Ok(());
         }
         Err(OperatorError::fatal(format!(
@@ -65,10 +66,13 @@ impl DivergenceMode {
     /// Warns of a new column, except in a mirror, whose controller adds it to the script.
     pub(crate) fn warn_of_unread_column(self, table: impl Display, column: &str) {
         if self != Self::Suspend {
-            notice::warn(format_args!(
-                "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to \
                  the script and to the sink, and resume the job with --from-now"
-            ));
+                ),
+            );
         }
     }
 }

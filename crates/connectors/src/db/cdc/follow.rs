@@ -15,6 +15,7 @@ use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -253,7 +254,7 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
             break;
         }
         attempts += 1;
-        tracing::warn!("{error}; reconnecting");
+        warn!(Unreviewed, "{error}; reconnecting");
         std::thread::sleep(Duration::from_millis(500) * attempts);
     }
     let waker = Arc::clone(&sender.waker);

@@ -17,6 +17,7 @@ use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 use super::SNAPSHOT_ID;
 use super::alignment::{CheckpointAlignment, Phase};
@@ -194,10 +195,13 @@ impl<L: ChangeLogReader> Reader<L> {
 
         let effect = if *blocks_checkpoints { ", and checkpoints wait for it" } else { "" };
         let option = SNAPSHOT_ID.name;
-        notice::warn(format_args!(
-            "table `{name}` is suspended{effect}: {cause}. A mirror reads it again by itself; any other job must \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "table `{name}` is suspended{effect}: {cause}. A mirror reads it again by itself; any other job must \
              resume with a new '{option}'"
-        ));
+            ),
+        );
     }
 
     fn warn_of_long_reread(&mut self, now: Instant) {
@@ -210,11 +214,14 @@ impl<L: ChangeLogReader> Reader<L> {
         let awaited = unread.filter(|table| self.awaited_tables.contains(table)).take(MAX_LISTED_TABLES);
         let names = Vec::from_iter(awaited.map(|table| format!("`{}`", self.spec.tables[table].name)));
         if !names.is_empty() {
-            notice::warn(format_args!(
-                "checkpoints wait for the new snapshot of {}, which replaces the contents of a sink. If its \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "checkpoints wait for the new snapshot of {}, which replaces the contents of a sink. If its \
                  row count does not grow, check the source for locks and open transactions, and the sink",
-                names.join(", ")
-            ));
+                    names.join(", ")
+                ),
+            );
         }
     }
 
@@ -407,9 +414,9 @@ impl<L: ChangeLogReader> Reader<L> {
     /// Drops the slot of a backfill, after a checkpoint in which its tables have the job's slot.
     fn release_former_slot(&mut self) {
         let Some(options) = self.former_slot.take() else { return };
-        let release = move || L::drop_slot(&options).unwrap_or_else(|reason| tracing::warn!("{reason}"));
+        let release = move || L::drop_slot(&options).unwrap_or_else(|reason| warn!(Unreviewed, "{reason}"));
         if let Err(error) = spawn(L::NAME, release) {
-            tracing::warn!("cannot drop the replication slot of a backfill: {error}");
+            warn!(Unreviewed, "cannot drop the replication slot of a backfill: {error}");
         }
     }
 }

@@ -11,6 +11,7 @@ use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -267,7 +268,7 @@ impl KeyLookupTable for KeyLookupClient {
             match self.query_once(keys) {
                 Err(error) if error.is_recoverable() && attempt < self.key_lookup.retries => {
                     attempt += 1;
-                    tracing::warn!("{error}; retrying");
+                    warn!(Unreviewed, "{error}; retrying");
                     streamkeeper_dataflow::processing::interrupt::sleep(RETRY_DELAY * attempt)?;
                 }
                 result => return result,

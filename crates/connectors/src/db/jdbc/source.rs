@@ -18,6 +18,7 @@ use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, Spli
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -381,13 +382,16 @@ impl JdbcSource {
         let stored = self.database.describe(session.as_mut())?;
         let (remaining, resumes_by_row_count) = self.remaining_rows_sql(partition, &stored, clause);
         if resumes_by_row_count {
-            notice::warn(format_args!(
-                "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
                  requires declaring the table's PRIMARY KEY from the database, with integer, date or \
                  string columns. If rows were inserted or deleted in the meantime, some may be \
                  missing or duplicated",
-                self.database.redacted_url, self.database.table
-            ));
+                    self.database.redacted_url, self.database.table
+                ),
+            );
         }
 
         let mut columns = self.database.select(&stored, &self.columns);
@@ -434,9 +438,10 @@ impl JdbcSource {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{redacted_url} did not respond in time"),
         };
-        notice::warn(format_args!(
-            "the partitions of a table are not read from one consistent snapshot: {reason}"
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!("the partitions of a table are not read from one consistent snapshot: {reason}"),
+        );
         None
     }
 
@@ -451,10 +456,13 @@ impl JdbcSource {
                 Ok(()) => return Ok(session),
                 Err(failure) if failure.is_transient => return Err(read_error(failure)),
                 // Fall back to the current data: a snapshot expires with the session that exported it.
-                Err(_) => notice::warn(format_args!(
-                    "{redacted_url}, table {table}: a partition is read from the current data: the snapshot \
+                Err(_) => notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "{redacted_url}, table {table}: a partition is read from the current data: the snapshot \
                      of the other partitions is unavailable after a restart or on another host"
-                )),
+                    ),
+                ),
             }
         }
         let mut session = self.database.connect()?;

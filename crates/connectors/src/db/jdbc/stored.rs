@@ -2,6 +2,7 @@
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_types::schema::Field;
@@ -118,11 +119,14 @@ impl WrittenColumn {
             } else {
                 "Convert them in the query, or widen the column"
             };
-            notice::warn(format_args!(
-                "{} cannot store some values exactly, so they are rounded, truncated or padded. {remedy} \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{} cannot store some values exactly, so they are rounded, truncated or padded. {remedy} \
                  and restart the job",
-                self.description
-            ));
+                    self.description
+                ),
+            );
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::path::Path;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 
@@ -97,9 +98,10 @@ impl HadoopCatalog {
         let hint = format!("{table}/metadata/version-hint.text");
         let removed = checksum.iter().chain(obsolete).try_for_each(|file| self.storage.remove(file));
         if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
-            streamkeeper_dataflow::base::notice::warn(format_args!(
-                "the commit succeeded, but the cleanup after it failed: {error}"
-            ));
+            streamkeeper_dataflow::base::notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("the commit succeeded, but the cleanup after it failed: {error}"),
+            );
         }
     }
 }

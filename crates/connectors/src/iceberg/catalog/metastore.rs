@@ -10,6 +10,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::super::format::metadata::{Metadata, NewTable};
 use super::super::random_uuid_text;
@@ -147,7 +148,10 @@ impl<M: Metastore> MetastoreCatalog<M> {
 
     fn remove_unused(&self, file: &str) {
         if let Err(error) = self.storage.remove(file) {
-            notice::warn(format_args!("cannot delete an unused metadata file: {error}"));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("cannot delete an unused metadata file: {error}"),
+            );
         }
     }
 

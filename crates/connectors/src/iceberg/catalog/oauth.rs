@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::form;
 
 /// A token is renewed after nine tenths of its lifetime, but at most this long before it expires.
@@ -69,7 +70,7 @@ impl OAuthSession {
         let requested = Instant::now();
         let response = match (request(), valid) {
             (Err(error), Some(token)) => {
-                tracing::warn!("cannot renew the OAuth token, which is still valid: {error}");
+                warn!(Unreviewed, "cannot renew the OAuth token, which is still valid: {error}");
                 return Ok(token.value.clone());
             }
             (response, _) => response?,

@@ -11,6 +11,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_files::aws::{AwsKeys, CredentialVendor};
 
 use super::super::format::metadata::texts;
@@ -103,11 +104,14 @@ pub(super) fn table_storage(
     if !ignored.is_empty() && client.has_warned.set(()).is_ok() {
         ignored.sort_unstable();
         ignored.dedup();
-        notice::warn(format_args!(
-            "the Iceberg catalog at {} sets storage options that are not supported, and have no effect: '{}'",
-            client.uri,
-            ignored.join("', '")
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "the Iceberg catalog at {} sets storage options that are not supported, and have no effect: '{}'",
+                client.uri,
+                ignored.join("', '")
+            ),
+        );
     }
     Ok(Storage::new(scopes))
 }

@@ -5,6 +5,7 @@
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::super::format::metadata::{Metadata, Snapshot};
 use super::super::table::{Table, is_compaction};
@@ -77,11 +78,14 @@ pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
 /// Whether a read of appended rows includes a snapshot. Warns of a skipped snapshot that changes rows.
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     if is_overwrite(snapshot) {
-        notice::warn(format_args!(
-            "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
              skipped, including the rows that they add: only appends are read",
-            table.name
-        ));
+                table.name
+            ),
+        );
     }
     snapshot.operation() == "append"
 }

@@ -3,6 +3,7 @@
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::IcebergWriteTarget;
 use crate::iceberg::format::literal::{Literal, literals};
@@ -55,12 +56,15 @@ pub(super) fn warn_of_other_key(table: &Table, key_ids: &[i32]) {
 
     let identifiers = schema.identifiers.iter().filter_map(|id| schema.find(*id));
     let names: Vec<String> = identifiers.map(|column| format!("`{}`", column.name)).collect();
-    notice::warn(format_args!(
-        "Iceberg table `{}` has the key ({}), but the job declares another key or none, so it can duplicate or \
+    notice::warn(
+        WarningKind::Unreviewed,
+        format_args!(
+            "Iceberg table `{}` has the key ({}), but the job declares another key or none, so it can duplicate or \
          replace the wrong rows. Declare these columns as its PRIMARY KEY",
-        table.name,
-        names.join(", ")
-    ));
+            table.name,
+            names.join(", ")
+        ),
+    );
 }
 
 /// The index path to a column through nested structs, and the column's type.

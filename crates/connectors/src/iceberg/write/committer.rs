@@ -15,6 +15,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
@@ -103,7 +104,7 @@ impl IcebergCommitter {
         if is_stale {
             match self.target.table_ref.load(History::Heads) {
                 Ok(table) => self.state().sequence = Some((table.metadata.last_sequence, Instant::now())),
-                Err(error) => tracing::warn!("cannot load the table before a checkpoint: {error}"),
+                Err(error) => warn!(Unreviewed, "cannot load the table before a checkpoint: {error}"),
             }
         }
         let mut state = self.state();
@@ -243,7 +244,9 @@ impl IcebergCommitter {
     fn must_apply(&self, table: &Table, commit: &Commit, status: CommitStatus) -> OperatorResult<bool> {
         let name = &table.name;
         let checkpoint = commit.checkpoint;
-        let warn = |text: &str| notice::warn(format_args!("Iceberg table `{name}`: {text}"));
+        let warn = |text: &str| {
+            notice::warn(WarningKind::Unreviewed, format_args!("Iceberg table `{name}`: {text}"))
+        };
         let unknown = format!(
             "cannot tell whether checkpoint {checkpoint} was committed, because the snapshots of that time have \
              expired and the table does not list its files"
@@ -309,10 +312,13 @@ impl IcebergCommitter {
                 .find(|s| s.sequence <= sequence)
                 .is_some_and(|s| s.id != id)
         {
-            notice::warn(format_args!(
-                "Iceberg table `{name}` was rolled back while the job was running. The rows that the rollback \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{name}` was rolled back while the job was running. The rows that the rollback \
                  removed are not written again"
-            ));
+                ),
+            );
         }
 
         state.warnings.warn_of_metadata_size(&name, metadata_bytes, expires);
@@ -328,9 +334,10 @@ impl IcebergCommitter {
         // Free the table metadata first: it may be large, and snapshot expiry loads it again.
         drop((state, base));
         if may_expire && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
-            notice::warn(format_args!(
-                "the commit succeeded, but the snapshot expiry after it failed: {error}"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("the commit succeeded, but the snapshot expiry after it failed: {error}"),
+            );
         }
     }
 }
@@ -388,11 +395,14 @@ fn scoped_files<'a>(
         table_ref.commit(table, Update::AddSpec(&PartitionSpec { id, fields: Vec::new() }))?;
         return Ok(None);
     };
-    notice::warn(format_args!(
-        "Iceberg table `{}` uses several partition specs, so deletes apply to all partitions, which slows \
+    notice::warn(
+        WarningKind::Unreviewed,
+        format_args!(
+            "Iceberg table `{}` uses several partition specs, so deletes apply to all partitions, which slows \
          queries down. To end that, rewrite the older files (rewrite_data_files) and restart the job",
-        table.name
-    ));
+            table.name
+        ),
+    );
 
     let globalize = |file: &ContentFile| match is_partition_scoped(file) {
         true => ContentFile { spec: global.id, partition: Vec::new(), ..file.clone() },
@@ -433,7 +443,7 @@ impl Committer for IcebergCommitter {
                         )));
                     }
                     Err(error) if error.is_recoverable() && failures < MAX_FAILURES => {
-                        notice::warn(format_args!("{error}; retrying the commit"));
+                        notice::warn(WarningKind::Unreviewed, format_args!("{error}; retrying the commit"));
                         failures += 1;
                     }
                     Err(error) => return Err(error),

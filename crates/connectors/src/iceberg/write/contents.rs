@@ -6,6 +6,7 @@ use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::sink::Committer;
+use streamkeeper_diagnostics::warn;
 
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::random_uuid;
@@ -44,7 +45,7 @@ pub(super) fn replacement_commit(
             .open()
             .and_then(|table| unused.iter().try_for_each(|(_, file)| table.storage.remove(&file.path)));
         if let Err(error) = removed {
-            tracing::warn!("cannot delete an unused delete file: {error}");
+            warn!(Unreviewed, "cannot delete an unused delete file: {error}");
         }
     }
 

@@ -17,6 +17,7 @@ use parquet::file::statistics::Statistics;
 use parquet::schema::types::SchemaDescriptor;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::parquet::without_useless_dictionaries;
 
 use super::super::format::literal::{Literal, of_bound};
@@ -72,10 +73,13 @@ impl Layout {
             MetricsConfig::of(&table.metadata)
         };
         for property in &metrics.invalid_properties {
-            notice::warn(format_args!(
-                "Iceberg table `{}`: '{property}' is ignored: it must be none, counts, truncate(N) or full",
-                table.name
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{}`: '{property}' is ignored: it must be none, counts, truncate(N) or full",
+                    table.name
+                ),
+            );
         }
 
         let compression = match codec.to_ascii_lowercase().as_str() {

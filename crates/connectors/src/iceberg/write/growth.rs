@@ -1,6 +1,7 @@
 //! Warns of the metadata and the files that accumulate in a table without maintenance.
 
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::snapshot::PendingSnapshot;
 use super::{DELETE_OLD_METADATA, compaction, expire};
@@ -36,20 +37,26 @@ impl GrowthWarnings {
 
         if !compacts && delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
             self.warned_delete_files = delete_files;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
                  down. {remedy}"
-            ));
+                ),
+            );
         }
 
         let has_small_files = draft.snapshot.sequence.min(data_files) >= FILE_WARNING_COUNT
             && total("total-files-size") / data_files < SMALL_FILE_BYTES;
         if !compacts && has_small_files && self.warned_delete_files == 0 && !self.has_warned_of_small_files {
             self.has_warned_of_small_files = true;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {data_files} small data files, which accumulate and slow every query \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{name}` has {data_files} small data files, which accumulate and slow every query \
                  down. {remedy}"
-            ));
+                ),
+            );
         }
 
         let deletes_metadata = table
@@ -61,10 +68,13 @@ impl GrowthWarnings {
             && !self.has_warned_of_metadata_files
         {
             self.has_warned_of_metadata_files = true;
-            notice::warn(format_args!(
-                "Iceberg table `{name}` retains the metadata file of every commit. To delete old ones, set \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{name}` retains the metadata file of every commit. To delete old ones, set \
                  '{DELETE_OLD_METADATA}' = 'true'"
-            ));
+                ),
+            );
         }
     }
 
@@ -75,11 +85,14 @@ impl GrowthWarnings {
                 true => "shorten 'history.expire.max-snapshot-age-ms'".to_owned(),
                 false => format!("set '{}' = 'true'", expire::ENABLED),
             };
-            notice::warn(format_args!(
-                "Iceberg table `{name}` has {} MiB of metadata, which every commit rewrites and every query \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "Iceberg table `{name}` has {} MiB of metadata, which every commit rewrites and every query \
                  reads. To retain fewer snapshots, {remedy}, or checkpoint less often",
-                metadata_bytes >> 20
-            ));
+                    metadata_bytes >> 20
+                ),
+            );
         }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::commit::Commit;
@@ -43,10 +44,13 @@ pub(super) fn check_no_conflict(table: &Table, commit: &Commit) -> OperatorResul
     let file = base_file(table, &commit.sink);
     let Some(bytes) = table.storage.read_if_exists(&file)? else {
         // The job was started by an earlier release, which did not write this file.
-        notice::warn(format_args!(
-            "Iceberg table `{}`: INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing",
-            table.name
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "Iceberg table `{}`: INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing",
+                table.name
+            ),
+        );
         return Ok(());
     };
     let base: OverwriteBase = serde_json::from_slice(&bytes)

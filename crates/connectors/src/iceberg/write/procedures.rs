@@ -8,6 +8,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::compaction::{Compaction, CompactionOptions};
 use super::expire::{MAX_SNAPSHOTS, commit_expiry};
@@ -94,9 +95,12 @@ fn rewrite_data_files(
                     let invalid_value =
                         |reason| OperatorError::fatal(format!("'{name}' = '{value}' is invalid: {reason}"));
                     if !options.set(&name, &value).map_err(invalid_value)? {
-                        notice::warn(format_args!(
-                            "the option '{name}' = '{value}' is not supported, and has no effect"
-                        ));
+                        notice::warn(
+                            WarningKind::Unreviewed,
+                            format_args!(
+                                "the option '{name}' = '{value}' is not supported, and has no effect"
+                            ),
+                        );
                     }
                 }
             }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::history::{self, SourceHistory};
 use super::ledger::Ledger;
@@ -148,10 +149,13 @@ impl MonitorState {
             && let Some(error) = self.ledger.oldest_error()
         {
             self.has_warned = true;
-            notice::warn(format_args!(
-                "a row of an updating result has failed: {error}. No checkpoint completes until the row is \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "a row of an updating result has failed: {error}. No checkpoint completes until the row is \
                  retracted, and the job fails if it remains (table.exec.deferred-errors.timeout)"
-            ));
+                ),
+            );
         }
     }
 }
@@ -258,7 +262,10 @@ impl ErrorMonitor {
             let letters = state.ledger.take_letters();
             errors.letter_count.fetch_add(letters.len() as u64, Ordering::Relaxed);
             if !letters.is_empty() && !std::mem::replace(&mut state.has_warned, true) {
-                notice::warn(format_args!("{name} has sent bad rows to the dead-letter table"));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("{name} has sent bad rows to the dead-letter table"),
+                );
             }
 
             let origin = Origin { uid, name, stage: policy.stage, source_tables: &policy.source_tables };

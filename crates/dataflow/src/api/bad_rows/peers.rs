@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use arrow::buffer::Buffer;
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::warn;
 
 use super::history::{Candidate, CopiedSource, SourceHistory};
 use crate::base::error::{OperatorError, OperatorResult};
@@ -151,7 +152,7 @@ impl PeerHistories {
         if let Err(error) = &result
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!("cannot find the source position of a dead letter: {error}");
+            warn!(Unreviewed, "cannot find the source position of a dead letter: {error}");
         }
         result.ok()
     }

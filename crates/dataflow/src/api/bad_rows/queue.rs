@@ -5,6 +5,8 @@
 //!
 //! Invariant: the reader flushes before it emits later rows, so each record is written at least once.
 
+use streamkeeper_diagnostics::warn;
+
 use super::DEAD_LETTERS_METRIC;
 use crate::base::error::OperatorResult;
 use crate::monitoring::metrics::TaskMetrics;
@@ -48,7 +50,7 @@ impl<Q: DeadLetterQueue> TableDeadLetters<Q> {
     ) -> OperatorResult<bool> {
         let Some(queue) = &mut self.queue else { return Ok(false) };
         if let Some(error) = first_error() {
-            tracing::warn!("{error}; such records go to {}", queue.name());
+            warn!(Unreviewed, "{error}; such records go to {}", queue.name());
         }
 
         queue.add(record, reason)?;

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::explain;
 
 use super::SharedFiles;
@@ -64,7 +65,7 @@ impl SharedFiles {
 
             if let Some(file) = file.upgrade() {
                 if is_enabled && let Err(reason) = self.upload_ahead(&file) {
-                    tracing::warn!("cannot upload a state file; the next checkpoint retries: {reason}");
+                    warn!(Unreviewed, "cannot upload a state file; the next checkpoint retries: {reason}");
                 }
                 file.set_upload_pending(false);
             }

@@ -12,6 +12,7 @@ use arrow::array::RecordBatch;
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_files::{disk, explain};
 
 use super::segment::{KeyGroups, SegmentName, Writer, decode_records, name_hash};
@@ -232,9 +233,10 @@ impl SubtaskLog {
             }
             // A single failure can be a race with the removal of the empty directory.
             if attempts == 2 {
-                notice::warn(format_args!(
-                    "{message}; the sink waits until the checkpoint storage is writable"
-                ));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("{message}; the sink waits until the checkpoint storage is writable"),
+                );
             }
             interrupt::sleep(RETRY_DELAY)?;
         }
@@ -311,7 +313,7 @@ impl UndoLog for SubtaskLog {
         self.shared.on_checkpoint_complete();
         // A restored attempt deletes them too, because its predecessor may have crashed before it could.
         if let Err(error) = self.task.storage.runtime.block_on(self.delete_initial_segments()) {
-            tracing::warn!("cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
+            warn!(Unreviewed, "cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
         }
     }
 }

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::warn;
+
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, TaskId, WorkerId};
@@ -64,7 +66,7 @@ impl Master {
                 Effect::Trigger(barrier) => self.trigger(barrier, now),
                 Effect::Write(_) => self.start_checkpoint_write(),
                 Effect::Aborted(checkpoint, reason) => {
-                    tracing::warn!(checkpoint, "checkpoint aborted: {reason}");
+                    warn!(Unreviewed, checkpoint, "checkpoint aborted: {reason}");
                     self.metrics.number_of_failed_checkpoints.add(1);
                     if let Some(savepoint) = self.pending.take().and_then(|pending| pending.barrier.savepoint)
                     {
@@ -248,7 +250,7 @@ impl Master {
                 && let Err(error) =
                     lock(&recorder).on_checkpoint(&mut manifest, latest, savepoint.as_deref().map(Path::new))
             {
-                tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
+                warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
             }
 
             let write_all = || {

@@ -11,6 +11,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::{WarningKind, warn};
+
 use super::checkpoints::WriteOutcome;
 use super::lost_commits::min_retained;
 use super::{Master, StopReason};
@@ -72,7 +74,10 @@ impl Completion {
         loop {
             match self.pointer.confirm() {
                 Err(reason) if !lock(&self.observed).is_stopping => {
-                    self.notices.warn(format_args!("the job waits to commit its last checkpoint: {reason}"));
+                    self.notices.warn(
+                        WarningKind::Unreviewed,
+                        format_args!("the job waits to commit its last checkpoint: {reason}"),
+                    );
                     std::thread::sleep(CONFIRM_RETRY_DELAY);
                 }
                 result => return result,
@@ -113,7 +118,10 @@ impl Master {
     /// up in any case, because their open transactions would block other systems.
     pub(super) fn confirm_before_end(&self) {
         if let Err(reason) = self.pointer.confirm() {
-            tracing::warn!("only ZooKeeper records that the job's latest checkpoint is complete: {reason}");
+            warn!(
+                Unreviewed,
+                "only ZooKeeper records that the job's latest checkpoint is complete: {reason}"
+            );
         }
     }
 }

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::{WarningKind, warn};
+
 use super::{Master, MasterEvent, StopReason};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
@@ -181,10 +183,13 @@ impl Master {
         let names: BTreeSet<&str> =
             hanging.map(|((v, _), _)| self.graph.vertices[*v].name.as_str()).collect();
         let names: Vec<&str> = names.into_iter().collect();
-        notice::warn(format_args!(
-            "the job is ending without waiting for tasks that did not stop: {}",
-            names.join(", ")
-        ));
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "the job is ending without waiting for tasks that did not stop: {}",
+                names.join(", ")
+            ),
+        );
     }
 
     /// Commits the last checkpoint's output, retrying transient failures according to the restart strategy.
@@ -203,7 +208,7 @@ impl Master {
                 None
             };
             let Some(delay_ms) = delay else { return Err(error) };
-            tracing::warn!("{error}; retrying the commit in {delay_ms} ms");
+            warn!(Unreviewed, "{error}; retrying the commit in {delay_ms} ms");
             self.set_status(JobStatus::Restarting);
 
             let pause = Duration::from_millis(delay_ms.max(0) as u64);

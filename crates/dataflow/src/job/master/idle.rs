@@ -5,6 +5,8 @@
 //!
 //! An idle job writes nothing. The master only checks at intervals that its latest checkpoint still exists.
 
+use streamkeeper_diagnostics::warn;
+
 use super::{Master, StopReason};
 use crate::base::ids::{CheckpointId, WorkerId};
 use crate::checkpoint::coordinator::Event;
@@ -56,7 +58,7 @@ impl Master {
             references.and_then(ReferenceCheck::into_result).map_err(|error| error.to_string())
         });
         if let Err(reason) = &checked {
-            tracing::warn!("replacing the latest checkpoint of an idle job: {reason}");
+            warn!(Unreviewed, "replacing the latest checkpoint of an idle job: {reason}");
         }
         checked.is_ok()
     }

@@ -3,6 +3,8 @@
 //! Invariant: if an external system can expire uncommitted output, the previous checkpoint is retained until
 //! the latest one is committed, so that the rows can be computed again.
 
+use streamkeeper_diagnostics::warn;
+
 use super::Master;
 use crate::base::ids::CheckpointId;
 use crate::checkpoint::storage::Pointer;
@@ -41,7 +43,7 @@ impl Master {
         let kept = self.pinned_checkpoints.clone();
         let pointer = Pointer { v: crate::snapshot::manifest::VERSION, retained, kept };
         if let Err(reason) = self.pointer.publish(&pointer).and_then(|()| self.pointer.confirm()) {
-            tracing::warn!("the pinned checkpoints may be deleted: {reason}");
+            warn!(Unreviewed, "the pinned checkpoints may be deleted: {reason}");
         }
     }
 }

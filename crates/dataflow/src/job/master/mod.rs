@@ -28,6 +28,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::warn;
 
 use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::states_of;
@@ -249,7 +250,7 @@ impl Master {
         let stored_pointer = pointer.load();
         let is_pointer_readable = stored_pointer.is_ok();
         let stored_pointer = stored_pointer.unwrap_or_else(|reason| {
-            tracing::warn!("cannot determine which checkpoints are retained: {reason}");
+            warn!(Unreviewed, "cannot determine which checkpoints are retained: {reason}");
             None
         });
         let (retained, pinned) = lost_commits::initial_checkpoints(begin, stored_pointer);
@@ -271,7 +272,7 @@ impl Master {
         }
         let stored = match listed {
             Err(error) if handover.snapshot_for(&graph, begin).is_some() => {
-                tracing::warn!("continuing after the highest checkpoint id that the tasks know: {error}");
+                warn!(Unreviewed, "continuing after the highest checkpoint id that the tasks know: {error}");
                 0
             }
             listed => listed?,
@@ -424,7 +425,8 @@ impl Master {
 
     fn warn_of_stale_revisions(&self, newer: &ConfigSnapshot) {
         for (document, revision, known) in self.coordinator.snapshot().not_taken(newer) {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 document,
                 "ignoring revision {revision}, because the job already has revision {known} from \
                  another ZooKeeper or an earlier state of it; write the document again until its \
@@ -568,7 +570,10 @@ impl Master {
 
         let is_outdated = matches!(&self.restored_config, RestoredConfig::Checkpointed(config) if config != self.coordinator.snapshot());
         if is_outdated && !is_recoverable {
-            tracing::warn!("the checkpoint's live configuration is outdated; retrying with the newest one");
+            warn!(
+                Unreviewed,
+                "the checkpoint's live configuration is outdated; retrying with the newest one"
+            );
             self.restored_config = RestoredConfig::Rejected;
             return self.schedule_restart(self.regions.iter().copied().collect(), &error, 0);
         }
@@ -595,7 +600,7 @@ impl Master {
         delay_ms: i64,
     ) -> Option<StopReason> {
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
-        tracing::warn!("{error}; {what} in {delay_ms} ms");
+        warn!(Unreviewed, "{error}; {what} in {delay_ms} ms");
         self.metrics.num_restarts.add(1);
         self.workers.next_try(delay_ms);
 

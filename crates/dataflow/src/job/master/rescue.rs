@@ -8,6 +8,8 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use super::{Master, StopReason};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
@@ -39,7 +41,7 @@ impl Master {
         };
 
         if !self.rescue.is_active {
-            tracing::warn!("{reason}; the tasks are not restarted: {cause}");
+            warn!(Unreviewed, "{reason}; the tasks are not restarted: {cause}");
         }
         self.notices.warn_of_lost_files(
             self.storage.location(),

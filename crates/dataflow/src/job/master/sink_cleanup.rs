@@ -9,6 +9,8 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::{Master, MasterEvent};
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
@@ -69,9 +71,10 @@ impl Master {
             Err(error) => {
                 let what =
                     "the job's pending output (transactions, uploads, hidden files) was not cleaned up";
-                return notice::warn(format_args!(
-                    "{what}, because its last checkpoint cannot be read: {error}"
-                ));
+                return notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("{what}, because its last checkpoint cannot be read: {error}"),
+                );
             }
         };
 
@@ -172,8 +175,11 @@ impl Master {
 }
 
 fn warn_cleanup_failed(sink: &str, why: &dyn std::fmt::Display) {
-    notice::warn(format_args!(
-        "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
+    notice::warn(
+        WarningKind::Unreviewed,
+        format_args!(
+            "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
          block readers until it times out: {why}"
-    ));
+        ),
+    );
 }

@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::Master;
 use crate::api::committer::Committer;
 use crate::base::error::Error;
@@ -76,5 +78,8 @@ impl Master {
 }
 
 fn warn_abort_failed(error: &dyn std::fmt::Display) {
-    notice::warn(format_args!("the transactions of a removed sink stay open until they time out: {error}"));
+    notice::warn(
+        WarningKind::Unreviewed,
+        format_args!("the transactions of a removed sink stay open until they time out: {error}"),
+    );
 }

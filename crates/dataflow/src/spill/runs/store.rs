@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::batch::WriteBatch;
 use super::buffer::{EncodeBatch, LazyBatch, SealedBuffer};
 use super::head_start::HeadStart;
@@ -160,7 +162,10 @@ impl RunStore {
             self.shared.schedule(Activity::Merge);
             check_interrupt()?;
             if waiting_since.get_or_insert_with(Instant::now).elapsed() >= BACKPRESSURE_WARNING_DELAY {
-                notice::warn(format_args!("the job is backpressured, because {cause}"));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("the job is backpressured, because {cause}"),
+                );
                 waiting_since = None;
             }
         }

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::key_group::hash_i64;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::segments::keys_per_segment;
 use super::{MAX_LOAD_KEYS, Sample};
@@ -345,11 +346,14 @@ impl MemoryBudget {
         let memory = self.share.memory();
         let limit = memory.limit() >> 20;
         let directory = memory.directory().display();
-        notice::warn(format_args!(
-            "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
              slows access to them. If more memory is available, {}",
-            memory.remedy_for_spilling()
-        ));
+                memory.remedy_for_spilling()
+            ),
+        );
     }
 }
 

@@ -10,6 +10,8 @@ use std::net::TcpStream;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::warn;
+
 use super::stream::Stream;
 use super::{EventSender, Security, auth, dial};
 use crate::ensemble::{
@@ -139,7 +141,7 @@ impl ElectionConnections {
             }
         });
         if let Err(error) = spawned {
-            tracing::warn!(server = to, %error, "cannot open an election connection");
+            warn!(Unreviewed, server = to, %error, "cannot open an election connection");
             self.state().dialling.remove(&to);
         }
     }
@@ -203,7 +205,7 @@ impl ElectionConnections {
 
         let own_id = self.0.id;
         if greeting.id == own_id {
-            tracing::warn!(peer = %stream.peer_address()?, id = own_id, "another server has the same id as this one; each needs a unique `myid`");
+            warn!(Unreviewed, peer = %stream.peer_address()?, id = own_id, "another server has the same id as this one; each needs a unique `myid`");
             stream.shut_down();
         } else if greeting.id < own_id {
             stream.shut_down();
@@ -223,10 +225,10 @@ impl ElectionConnections {
         if self.0.security.keep_alive
             && let Err(error) = stream.keep_alive()
         {
-            tracing::warn!(server = peer_id, %error, "cannot set tcpKeepAlive on an election connection");
+            warn!(Unreviewed, server = peer_id, %error, "cannot set tcpKeepAlive on an election connection");
         }
         if let Err(error) = stream.set_tcp_user_timeout(DEAD_CONNECTION_TIMEOUT) {
-            tracing::warn!(server = peer_id, %error, "cannot set the TCP timeout of an election connection");
+            warn!(Unreviewed, server = peer_id, %error, "cannot set the TCP timeout of an election connection");
         }
 
         let next = Arc::new(NextNotification::default());
@@ -267,7 +269,7 @@ impl ElectionConnections {
             })
         });
         if let Err(error) = threads {
-            tracing::warn!(server = peer_id, %error, "cannot serve an election connection");
+            warn!(Unreviewed, server = peer_id, %error, "cannot serve an election connection");
             self.close(peer_id, generation);
         }
     }
@@ -278,7 +280,7 @@ impl ElectionConnections {
         if state.logged_warnings.len() < MAX_WARNINGS
             && state.logged_warnings.insert((server, problem.to_owned()))
         {
-            tracing::warn!(server, "another server {problem}");
+            warn!(Unreviewed, server, "another server {problem}");
         }
     }
 
@@ -317,7 +319,7 @@ impl ElectionConnections {
                     self.warn_on_config_mismatch(from, notification.config.as_deref());
                     self.0.events.send(Event::Notification(notification));
                 }
-                Err(error) => tracing::warn!(server = from, %error, "cannot decode a notification"),
+                Err(error) => warn!(Unreviewed, server = from, %error, "cannot decode a notification"),
             }
         }
     }

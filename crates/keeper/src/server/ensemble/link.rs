@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::purge::kept_since;
 use streamkeeper_keeper_database::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
 use streamkeeper_keeper_database::tree::FrozenTree;
@@ -134,7 +135,8 @@ impl Link {
         };
         self.traffic.waiting.fetch_add(1, Ordering::Relaxed);
         if self.traffic.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > MAX_QUEUED_BYTES {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 peer = self.stream.peer_address().ok().map(tracing::field::display),
                 "another server is reading too slowly"
             );

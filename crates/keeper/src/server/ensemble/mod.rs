@@ -21,6 +21,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
 use mio::{Registry, Waker};
+use streamkeeper_diagnostics::warn;
 
 use self::elections::ElectionConnections;
 pub(super) use self::link::LogFiles;
@@ -207,7 +208,7 @@ impl Network {
         let Some((listener, port)) = self.ports.get(listener) else { return };
         while let Ok((socket, peer)) = listener.accept() {
             if self.pending_handshakes.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_HANDSHAKES {
-                tracing::warn!(%peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
+                warn!(Unreviewed, %peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
                 self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
                 continue;
             }
@@ -227,7 +228,7 @@ impl Network {
                 pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             });
             if let Err(error) = spawned {
-                tracing::warn!(%peer, %error, "cannot serve another server");
+                warn!(Unreviewed, %peer, %error, "cannot serve another server");
                 self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             }
         }
@@ -266,7 +267,8 @@ impl Network {
         let permits = &self.sync_permits[kind];
         let max_syncs = self.options.max_syncs[kind];
         if Arc::strong_count(permits) > max_syncs {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 most = max_syncs,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
@@ -316,7 +318,7 @@ impl Network {
             }
         });
         if let Err(error) = spawned {
-            tracing::warn!(%error, "cannot connect to the leader or observer master");
+            warn!(Unreviewed, %error, "cannot connect to the leader or observer master");
             self.links.events.send(Event::Dialled(to, None));
         }
     }

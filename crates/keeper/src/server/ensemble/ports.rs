@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpListener;
 use mio::{Interest, Registry, Token};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::Disk;
 
 use super::super::{ServerError, StorageOptions};
@@ -181,7 +182,7 @@ fn listen(binding: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
     loop {
         match listen_once(binding) {
             Err(error) if is_transient(&error) && (tries == 0 || attempt < tries) => {
-                tracing::warn!(%error, "cannot bind the port; retrying in a second");
+                warn!(Unreviewed, %error, "cannot bind the port; retrying in a second");
                 std::thread::sleep(BIND_RETRY_DELAY);
                 attempt = attempt.saturating_add(1);
             }

@@ -5,6 +5,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::time::Instant;
 
 use mio::{Interest, Token};
+use streamkeeper_diagnostics::warn;
 
 use super::super::ServerOptions;
 use super::super::deadlines::ACCEPT_RETRY_DELAY;
@@ -32,7 +33,7 @@ impl EventLoop {
                 Err(error) => {
                     // The process is out of file descriptors, or the client has disconnected. Keep serving
                     // the other clients.
-                    tracing::warn!(%error, "cannot accept a client");
+                    warn!(Unreviewed, %error, "cannot accept a client");
                     // Schedule a retry, because connections that are already queued raise no new event.
                     self.accept_retry_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                     return;
@@ -50,7 +51,7 @@ impl EventLoop {
             ("maxCnxns", self.options.max_connections, self.connections_per_listener[usize::from(secure)]),
         ] {
             if limit > 0 && connections >= limit {
-                tracing::warn!(%address, connections, "rejected a client: too many connections for {key}={limit}");
+                warn!(Unreviewed, %address, connections, "rejected a client: too many connections for {key}={limit}");
                 return self.replica.core.count_rejected();
             }
         }
@@ -74,7 +75,7 @@ impl EventLoop {
         if let Err(error) =
             self.poll.registry().register(&mut stream, Token(FIRST_SOCKET_TOKEN + slot), interest)
         {
-            tracing::warn!(%error, "cannot register a client's socket for polling");
+            warn!(Unreviewed, %error, "cannot register a client's socket for polling");
             self.free_slots.push(slot);
             return;
         }
@@ -348,7 +349,7 @@ fn log_oversized_packet(connection: Option<&Connection>, bytes: usize, limit_byt
             limit_bytes = MAX_FIRST_PACKET_BYTES,
             "rejected a client: its first packet is too long for a connect request"
         ),
-        Some(connection) => tracing::warn!(
+        Some(connection) => warn!(Unreviewed,
             client = %connection.address(),
             session = format_args!("0x{:x}", connection.session_id),
             bytes,

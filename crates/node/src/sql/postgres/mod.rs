@@ -30,6 +30,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, RelationCache, Server,
@@ -76,7 +77,8 @@ pub fn serve(
                  security.rest.users, or keep the address at 127.0.0.1"
             )));
         }
-        (false, _, None) => tracing::warn!(
+        (false, _, None) => warn!(
+            Unreviewed,
             "the PostgreSQL protocol is served on {address} without TLS: anyone on the network path \
              can read rows and alter statements"
         ),

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_diagnostics::warn;
 
 use crate::udf::ScratchDirectory;
 use crate::udf::scratch::remove_abandoned;
@@ -120,7 +121,8 @@ impl Installation {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => None,
             Err(error) => {
                 let file = self.requirements.file.display();
-                tracing::warn!(
+                warn!(
+                    Unreviewed,
                     "cannot install {file} ('python.requirements'), so UDFs have only the packages of `{executable}`: {error}"
                 );
                 *state = State::FailedAt(Instant::now());

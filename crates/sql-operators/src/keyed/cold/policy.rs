@@ -11,6 +11,7 @@ use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::state::{ColdState, Eviction, MIN_COPY_FRACTION};
 use super::transfer::{keys_per_chunk, rebuild, wide_keys};
@@ -369,11 +370,14 @@ impl ColdState {
 pub(crate) fn warn_about_spilling(memory: &StateMemory) {
     let limit = memory.limit() >> 20;
     let directory = memory.directory().display();
-    notice::warn(format_args!(
-        "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
+    notice::warn(
+        WarningKind::Unreviewed,
+        format_args!(
+            "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
          are slower to access. If more memory is available, {}",
-        memory.remedy_for_spilling()
-    ));
+            memory.remedy_for_spilling()
+        ),
+    );
 }
 
 /// The state's size with `new_rows` new keys, plus the scratch memory that spilling needs.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::queryable::{ShardError, directory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 
 use super::PreparedWrite;
@@ -67,7 +68,7 @@ impl PreparedWrite {
                     continue;
                 }
                 Err(error) => {
-                    tracing::warn!("an interrupted transaction has lost its table `{table}`: {error}");
+                    warn!(Unreviewed, "an interrupted transaction has lost its table `{table}`: {error}");
                     false
                 }
             };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_diagnostics::warn;
 
 use super::super::database::JdbcTable;
 use super::super::dialect::{RETRY_DELAY, Session};
@@ -76,7 +77,7 @@ impl SinkConnection {
                 return Err(error);
             }
             retries += 1;
-            tracing::warn!("{error}; retrying");
+            warn!(Unreviewed, "{error}; retrying");
             interrupt::sleep(RETRY_DELAY * retries)?;
         }
     }

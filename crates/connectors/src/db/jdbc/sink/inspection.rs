@@ -2,6 +2,7 @@
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::super::dialect::Session;
 use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};
@@ -39,10 +40,10 @@ impl JdbcSink {
         let kind = match connection.shared.run(|session| self.query_kind(session)) {
             // Other databases speak the same protocols, but have other catalogs and error codes.
             Err(failure) if failure.code.is_some() && !(failure.is_transient && failure.is_certain) => {
-                notice::warn(format_args!(
-                    "cannot check the keys of table {}: {}",
-                    self.target.name, failure.message
-                ));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("cannot check the keys of table {}: {}", self.target.name, failure.message),
+                );
                 TargetKind::Unknown
             }
             kind => kind.map_err(|failure| self.database.operation_error("cannot write", failure))?,
@@ -71,11 +72,14 @@ impl JdbcSink {
             return Ok(target);
         };
         if is_hidden {
-            notice::warn(format_args!(
-                "view {}: its base tables are unknown, so a cascade between any tables can fail the job, and \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "view {}: its base tables are unknown, so a cascade between any tables can fail the job, and \
                  hidden foreign keys go unchecked. Grant SHOW VIEW, and SELECT on the base tables",
-                target.name
-            ));
+                    target.name
+                ),
+            );
         }
         target.relations = self.find_relations(connection, registry, list, &target)?;
         if target.checked.is_none() && !self.keys.is_empty() && !target.relations.neighbors.is_empty() {
@@ -120,16 +124,19 @@ impl JdbcSink {
 
         let name = &self.target.name;
         for warning in &checked.warnings {
-            notice::warn(format_args!("table {name}: {warning}"));
+            notice::warn(WarningKind::Unreviewed, format_args!("table {name}: {warning}"));
         }
         if self.related_tables.is_none()
             && let Some(ForeignKey { parent, .. }) =
                 checked.table.foreign_keys.iter().find(|key| key.cascades())
         {
-            notice::warn(format_args!(
-                "table {name}: if this job deletes rows of table {parent}, the cascade can remove newer rows. To \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "table {name}: if this job deletes rows of table {parent}, the cascade can remove newer rows. To \
                  prevent that, list both tables in '{RELATED_TABLES}' of each"
-            ));
+                ),
+            );
         }
         Ok(checked)
     }

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::boundary::{BACKLOG_FACTOR, settle};
@@ -110,10 +111,13 @@ impl SubtaskWriter {
         let mut changes = writer.waiting.values();
         if let Some(waiting) = changes.find(|waiting| waiting.since.elapsed() >= LAG_WARNING_DELAY) {
             self.has_warned_of_lag = true;
-            notice::warn(format_args!(
-                "table {}: a change waits for related tables, and no checkpoint completes meanwhile: {}",
-                self.member.table, waiting.rejection.failure.message
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "table {}: a change waits for related tables, and no checkpoint completes meanwhile: {}",
+                    self.member.table, waiting.rejection.failure.message
+                ),
+            );
         }
     }
 

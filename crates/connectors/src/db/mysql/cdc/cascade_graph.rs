@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::foreign_keys::{ForeignKey, Rule};
 use super::layout::TableLayout;
@@ -255,11 +256,14 @@ impl CascadeGraph {
 
         while let Some(key) = self.key_without_parent().cloned() {
             if let Some(obstacle) = find_obstacle(&key.parent, server)? {
-                notice::warn(format_args!(
-                    "cascades from table {} by foreign key {} are not captured, because {obstacle}, and run \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "cascades from table {} by foreign key {} are not captured, because {obstacle}, and run \
                      the job with --resnapshot",
-                    key.parent, key.name
-                ));
+                        key.parent, key.name
+                    ),
+                );
                 self.nodes
                     .iter_mut()
                     .for_each(|node| node.foreign_keys.retain(|other| other.parent != key.parent));

@@ -14,6 +14,7 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 
@@ -47,10 +48,13 @@ impl Cursor {
     fn count_attempt(&mut self, table: &Name) {
         self.attempts += 1;
         if self.attempts == WARN_AFTER_ATTEMPTS {
-            notice::warn(format_args!(
-                "the snapshot of table {table} is waiting for a moment without concurrent changes. A PRIMARY KEY \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "the snapshot of table {table} is waiting for a moment without concurrent changes. A PRIMARY KEY \
                  would avoid this wait"
-            ));
+                ),
+            );
         }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::zone::Zone;
 
@@ -273,12 +274,15 @@ impl ChangeEmitter {
         })?;
 
         if table.is_none() {
-            notice::warn(format_args!(
-                "table {} matches the pattern, but is not captured: it did not exist when the job \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "table {} matches the pattern, but is not captured: it did not exist when the job \
                  started. With 'scan.newly-added-table.enabled' = 'true', such tables are added when \
                  the job is restored",
-                name()
-            ));
+                    name()
+                ),
+            );
         }
 
         let is_needed = |table: &Table| {

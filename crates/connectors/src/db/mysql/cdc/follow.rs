@@ -7,6 +7,7 @@ use arrow::array::RecordBatch;
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::binlog_position::{Gtids, encode_gtid_set};
 use super::cascades::Cascades;
@@ -111,12 +112,15 @@ impl<'a> Session<'a> {
             && outputs[0].spec.divergence != DivergenceMode::Suspend
             && !progress.iter().any(Progress::has_started)
         {
-            notice::warn(format_args!(
-                "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
                  sink without an undo log may keep the rows that were deleted in the meantime, \
                  unless the job was started with --resnapshot",
-                outputs[0].names
-            ));
+                    outputs[0].names
+                ),
+            );
         }
         prepare_outputs(outputs, &mut progress, &mut server)?;
 

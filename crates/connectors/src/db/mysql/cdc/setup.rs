@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
@@ -338,11 +339,14 @@ fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult
 pub(super) fn warn_of_cascades(tables: &Tables, server: &mut Server) -> OperatorResult<()> {
     for Table { name, .. } in &tables.read {
         for key in server.current_definition(name)?.foreign_keys {
-            notice::warn(format_args!(
-                "cascading deletes and updates by foreign key {} in table {name} are not in the binlog, so as in \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "cascading deletes and updates by foreign key {} in table {name} are not in the binlog, so as in \
                  Flink they are not captured. A new job with '{CASCADES}' = 'true' derives them",
-                key.name
-            ));
+                    key.name
+                ),
+            );
         }
     }
     Ok(())
@@ -354,11 +358,14 @@ fn warn_of_lossy_labels(table: &Table) {
         if let Kind::Enum(labels) | Kind::Set(labels) = &column.kind
             && labels.iter().any(|label| label.contains('?'))
         {
-            notice::warn(format_args!(
-                "a label of column `{}` in table {} is read with a `?`: if that stands for an emoji, change the \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "a label of column `{}` in table {} is read with a `?`: if that stands for an emoji, change the \
                  column to VARCHAR",
-                column.name, table.name
-            ));
+                    column.name, table.name
+                ),
+            );
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
@@ -438,11 +439,14 @@ impl DdlApplier<'_> {
             };
         }
         if clauses.iter().any(|clause| { *clause }.take_any(&["CHANGE", "MODIFY", "CONVERT TO"])) {
-            notice::warn(format_args!(
-                "ALTER TABLE redefined columns of table {}: if it rounded or converted stored values, those \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "ALTER TABLE redefined columns of table {}: if it rounded or converted stored values, those \
                  changes are not captured, because the binlog does not contain them",
-                table.name
-            ));
+                    table.name
+                ),
+            );
         }
 
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
@@ -515,9 +519,12 @@ impl DdlApplier<'_> {
             return self.divergence.report(change);
         }
         if self.pattern.identical_copies.is_match(&copy.table) {
-            notice::warn(format_args!(
-                "{change}: assuming that the rows are unchanged, because the name matches '{IDENTICAL_COPIES}'"
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{change}: assuming that the rows are unchanged, because the name matches '{IDENTICAL_COPIES}'"
+                ),
+            );
             return Ok(());
         }
         Err(OperatorError::fatal(format!(

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_text::base64;
 
 use super::binlog_position::{Gtid, Offset};
@@ -340,11 +341,14 @@ impl Transactions {
         }
         self.at.offset.bytes = self.widen_offset(end);
         if self.at.gtids.take_if(|gtids| !gtid.is_some_and(|gtid| gtids.add(gtid))).is_some() {
-            notice::warn(format_args!(
-                "the transaction before {} has no GTID: from now on the job resumes by file offset, and cannot \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "the transaction before {} has no GTID: from now on the job resumes by file offset, and cannot \
                  fail over to another server",
-                self.at.offset
-            ));
+                    self.at.offset
+                ),
+            );
         }
         self.discard();
         self.count += 1;

@@ -6,6 +6,7 @@
 //! *current offset*, and its literals add that offset.
 
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::time::DAY_MS;
 use streamkeeper_types::zone::Zone;
@@ -82,11 +83,14 @@ impl ServerZone {
     /// Warns that the times of `subject` may be wrong, unless `option` is set.
     pub(crate) fn warn_if_approximate(self, subject: &str, option: &str) {
         if self.is_approximate {
-            notice::warn(format_args!(
-                "timestamps of {subject} are converted with the server's current offset {}, ignoring daylight \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "timestamps of {subject} are converted with the server's current offset {}, ignoring daylight \
                  saving time: set {option} to the server's zone",
-                format_offset(self.offset_minutes)
-            ));
+                    format_offset(self.offset_minutes)
+                ),
+            );
         }
     }
 }
@@ -124,11 +128,14 @@ impl TimeRules {
             (Kind::Timestamp, Some(zone)) if !is_instant => {
                 let now_ms = chrono::Utc::now().timestamp_millis();
                 if zone.offset_ms(now_ms) != self.server.zone.offset_ms(now_ms) {
-                    notice::warn(format_args!(
-                        "{subject} has local times in {zone}, as serverTimezone says, but the server's zone is {}. \
+                    notice::warn(
+                        WarningKind::Unreviewed,
+                        format_args!(
+                            "{subject} has local times in {zone}, as serverTimezone says, but the server's zone is {}. \
                          Remove that parameter, or declare the column as TIMESTAMP_LTZ",
-                        self.server.zone
-                    ));
+                            self.server.zone
+                        ),
+                    );
                 }
             }
             _ => {}

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::attempt::{Attempt, AttemptResult};
 use super::catalog_query::literal_name;
@@ -70,7 +71,9 @@ impl<'a> CatalogWatch<'a> {
             Ok(visible) => return visible.is_none(),
             // No warning is needed, because the replication stream itself detects an unavailable server.
             Err(error) if error.is_recoverable() => tracing::debug!("{error}"),
-            Err(error) => notice::warn(format_args!("cannot check for DDL: {error}")),
+            Err(error) => {
+                notice::warn(WarningKind::Unreviewed, format_args!("cannot check for DDL: {error}"))
+            }
         }
         self.checked_at = Instant::now();
         false

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
@@ -34,10 +35,13 @@ impl Settings {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
             if current.has_unmatched_children {
-                notice::warn(format_args!(
-                    "the rows of tables that inherit from {current} are not captured: match those tables with a \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "the rows of tables that inherit from {current} are not captured: match those tables with a \
                      pattern in 'table-name'"
-                ));
+                    ),
+                );
             }
 
             if let Some(before) = stored.table(table.oid) {
@@ -78,10 +82,13 @@ impl Settings {
         let omitted = Vec::from_iter(current.omitted.iter().cloned()).join(", ");
         let Some(before) = &stored.publication else {
             if !omitted.is_empty() {
-                notice::warn(format_args!(
-                    "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
                      'debezium.publication.name' if the tables have any"
-                ));
+                    ),
+                );
             }
             return Ok(());
         };

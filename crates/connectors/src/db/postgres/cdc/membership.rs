@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::attempt::{Attempt, AttemptResult};
@@ -99,10 +100,13 @@ impl Settings {
                 continue;
             }
             if table.parent.is_none() && !self.adds_tables {
-                notice::warn(format_args!(
-                    "table {table} matches 'table-name', but is not captured, because it did not when the job \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "table {table} matches 'table-name', but is not captured, because it did not when the job \
                      started. Set 'scan.newly-added-table.enabled' = 'true' to add such tables"
-                ));
+                    ),
+                );
                 continue;
             }
 
@@ -113,7 +117,10 @@ impl Settings {
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);
                 }
-                notice::warn(format_args!("table {table} is not captured yet: {error}"));
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("table {table} is not captured yet: {error}"),
+                );
                 continue;
             }
             added.push(table.clone());
@@ -149,11 +156,14 @@ impl Settings {
 
     pub(super) fn warn_of_partial_identity(&self, table: &TableDefinition) {
         if self.spec.mode == Mode::All && !table.has_full_identity {
-            notice::warn(format_args!(
-                "the job cannot read an UPDATE or DELETE of the new table {table} until you run ALTER TABLE {} \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "the job cannot read an UPDATE or DELETE of the new table {table} until you run ALTER TABLE {} \
                  REPLICA IDENTITY FULL",
-                table.qualified_name()
-            ));
+                    table.qualified_name()
+                ),
+            );
         }
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::catalog::{Catalog, TableDefinition};
 use super::catalog_query::query_catalogs;
@@ -95,12 +96,15 @@ impl Settings {
             match self.try_publish(&mut publisher, &statements) {
                 Ok(None) => tracing::info!("{}: {statement}", self.endpoint()),
                 Ok(Some(blocked)) if covers_all_tables => {
-                    notice::warn(format_args!(
-                        "{}: publishing only the captured tables, because FOR ALL TABLES would make UPDATE \
+                    notice::warn(
+                        WarningKind::Unreviewed,
+                        format_args!(
+                            "{}: publishing only the captured tables, because FOR ALL TABLES would make UPDATE \
                          and DELETE fail on table {}",
-                        self.endpoint(),
-                        blocked.path
-                    ));
+                            self.endpoint(),
+                            blocked.path
+                        ),
+                    );
                     covers_all_tables = false;
                 }
                 Ok(Some(blocked)) => return Err(self.blocked_error(server, &blocked, exists)),
@@ -217,11 +221,14 @@ impl Settings {
                     )));
                 }
                 Err(error) if error.is_transient => return Err(failed(error)),
-                Ok(false) | Err(_) => notice::warn(format_args!(
-                    "UPDATE and DELETE fail on table {table}: {reason}. Correct its replica identity, or remove it \
+                Ok(false) | Err(_) => notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "UPDATE and DELETE fail on table {table}: {reason}. Correct its replica identity, or remove it \
                      from publication '{}'",
-                    self.publication
-                )),
+                        self.publication
+                    ),
+                ),
             }
         }
         Ok(())
@@ -290,11 +297,14 @@ impl Settings {
             if has_code(&error, &BLOCKED_WRITE_CODES) {
                 return Ok(Some(BlockedTable { path: path.to_owned(), reason: error.message }));
             }
-            notice::warn(format_args!(
-                "{}: cannot verify that table {path} accepts UPDATE and DELETE once it is published: {}",
-                self.endpoint(),
-                error.message
-            ));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{}: cannot verify that table {path} accepts UPDATE and DELETE once it is published: {}",
+                    self.endpoint(),
+                    error.message
+                ),
+            );
         }
         Ok(None)
     }

@@ -9,6 +9,7 @@
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::catalog::TableDefinition;
@@ -154,12 +155,15 @@ impl Settings {
         }
         // A new column or pg_repack looks the same, and must not fail the job.
         if is_in_doubt {
-            notice::warn(format_args!(
-                "table {table} was rewritten, and the job cannot rule out that it was unlogged before. If it was, \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "table {table} was rewritten, and the job cannot rule out that it was unlogged before. If it was, \
                  changes are missing. {RESNAPSHOT}. The server rejects SET UNLOGGED for a table that publication \
                  '{}' names",
-                self.publication
-            ));
+                    self.publication
+                ),
+            );
         }
         Ok(())
     }

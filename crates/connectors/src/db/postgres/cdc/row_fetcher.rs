@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::stream::Stream;
@@ -74,11 +75,14 @@ impl<'a> RowFetcher<'a> {
 
             if !has_warned && started.elapsed() > WARNING_DELAY {
                 has_warned = true;
-                notice::warn(format_args!(
-                    "{}: waiting for transaction {transaction} to become visible, to read its large values. \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "{}: waiting for transaction {transaction} to become visible, to read its large values. \
                      Check that the servers in synchronous_standby_names are up",
-                    settings.endpoint()
-                ));
+                        settings.endpoint()
+                    ),
+                );
             }
             stream.keep_alive()?;
             std::thread::sleep(started.elapsed().min(MAX_POLL_INTERVAL));

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
@@ -127,7 +128,7 @@ impl Settings {
             self.publication
         );
         if self.spec.skips_snapshot {
-            notice::warn(cause);
+            notice::warn(WarningKind::Unreviewed, cause);
             return Ok(());
         }
         self.report_divergence(cause)
@@ -180,7 +181,11 @@ impl Settings {
         let mut warn_at = Instant::now() + Duration::from_secs(10);
         while !is_reached(&self.current_snapshot(connection)?) {
             if Instant::now() > warn_at {
-                tracing::warn!("{}: waiting for transactions that started before the job", self.endpoint());
+                warn!(
+                    Unreviewed,
+                    "{}: waiting for transactions that started before the job",
+                    self.endpoint()
+                );
                 warn_at += Duration::from_secs(60);
             }
             std::thread::sleep(Duration::from_millis(10));

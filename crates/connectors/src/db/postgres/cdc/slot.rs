@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::identity::Server;
@@ -115,12 +116,15 @@ impl Settings {
     /// Makes the existing slot a failover slot, or warns that the server has none.
     pub(super) fn enable_failover(&self, connection: &mut Connection, server: &Server) -> OperatorResult<()> {
         if server.version < MIN_VERSION_FOR_FAILOVER {
-            notice::warn(format_args!(
-                "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
                  a failover the job needs a new snapshot (--resnapshot)",
-                self.endpoint(),
-                server.version
-            ));
+                    self.endpoint(),
+                    server.version
+                ),
+            );
             return Ok(());
         }
 

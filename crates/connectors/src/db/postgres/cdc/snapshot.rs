@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::warn;
 
 use super::PostgresStartupMode;
 use super::attempt::{Attempt, AttemptResult, Interruption};
@@ -231,7 +232,7 @@ impl Attempt<'_> {
                 Ok(connection) => connections.push(connection),
                 Err(error) if connections.is_empty() => return Err(error.into()),
                 Err(error) => {
-                    tracing::warn!("{error}; reading the snapshot over {} connections", connections.len());
+                    warn!(Unreviewed, "{error}; reading the snapshot over {} connections", connections.len());
                     break;
                 }
             }

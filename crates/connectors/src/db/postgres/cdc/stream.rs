@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::{Buf, Bytes};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::pacing::Pacing;
@@ -117,7 +118,7 @@ impl<'a> Stream<'a> {
                 Err(failure) if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT => {
                     if !has_warned && started.elapsed() > Duration::from_secs(2) {
                         has_warned = true;
-                        notice::warn(settings.in_use_message(None));
+                        notice::warn(WarningKind::Unreviewed, settings.in_use_message(None));
                     }
                     std::thread::sleep(started.elapsed().min(Duration::from_millis(200)));
                 }

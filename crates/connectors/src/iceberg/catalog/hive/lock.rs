@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::client::{Method, RETURNED, Session};
 use super::settings::HiveSettings;
@@ -154,7 +155,7 @@ impl TableLock {
                 )));
             }
             if start.elapsed() > WARN_AFTER && !has_warned {
-                notice::warn(format_args!("the commit waits, because {cause}"));
+                notice::warn(WarningKind::Unreviewed, format_args!("the commit waits, because {cause}"));
                 has_warned = true;
             }
         }
@@ -191,7 +192,10 @@ impl TableLock {
 
     pub(super) fn release(self, session: &mut Session<'_>) {
         if let Err(error) = session.call(&UNLOCK, id_arguments(self.id)) {
-            notice::warn(format_args!("{error}; the next commit to `{}` releases the lock", self.table));
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("{error}; the next commit to `{}` releases the lock", self.table),
+            );
             abandon(self.agent);
         }
     }

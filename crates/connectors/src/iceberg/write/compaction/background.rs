@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_diagnostics::WarningKind;
 
 use super::options::{CompactionOptions, is_enabled};
 use super::{Compaction, MAX_CONFLICTS, PassOutcome};
@@ -118,10 +119,10 @@ impl BackgroundCompactor {
         });
         match spawned {
             Ok(thread) => state.thread = Some(thread),
-            Err(error) => notice::warn(format_args!(
-                "cannot start a thread to compact {}: {error}",
-                self.table_ref.description()
-            )),
+            Err(error) => notice::warn(
+                WarningKind::Unreviewed,
+                format_args!("cannot start a thread to compact {}: {error}", self.table_ref.description()),
+            ),
         }
     }
 
@@ -180,17 +181,21 @@ impl Shared {
                 Ok(PassOutcome::Conflict) => conflicts += 1,
                 Ok(_) => conflicts = 0,
                 Err(_) if self.is_cancelled.load(Ordering::Relaxed) => return,
-                Err(error) => {
-                    notice::warn(format_args!("cannot compact {name}; the next compaction retries: {error}"))
-                }
+                Err(error) => notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!("cannot compact {name}; the next compaction retries: {error}"),
+                ),
             }
 
             if conflicts >= MAX_CONFLICTS {
                 has_work_left = false;
-                notice::warn(format_args!(
-                    "the compaction of {name} keeps conflicting with another writer that rewrites the same files. \
+                notice::warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "the compaction of {name} keeps conflicting with another writer that rewrites the same files. \
                      Let only one job or engine compact the table"
-                ));
+                    ),
+                );
             }
             if is_last && (conflicts == 0 || !has_work_left) {
                 return;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 pub(super) use self::replay::rebuild_commit;
 use self::row_finder::RowFinder;
@@ -47,7 +48,8 @@ impl DeleteResolver {
 
     pub(super) fn enforce_memory_limit(&mut self) {
         if let Err(error) = self.finder.enforce_memory_limit() {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "dropped the key index of an Iceberg table, because it cannot be spilled: {error}"
             );
         }
@@ -152,11 +154,14 @@ impl DeleteResolver {
             format!("more than {MAX_FILES} files")
         };
 
-        notice::warn(format_args!(
-            "Iceberg table `{}` has {obstacle}, so the job commits equality deletes, which some engines cannot \
+        notice::warn(
+            WarningKind::Unreviewed,
+            format_args!(
+                "Iceberg table `{}` has {obstacle}, so the job commits equality deletes, which some engines cannot \
              read. Compact the table into Parquet files (rewrite_data_files in Spark)",
-            table.name
-        ));
+                table.name
+            ),
+        );
         Ok(false)
     }
 

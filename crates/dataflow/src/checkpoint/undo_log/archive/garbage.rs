@@ -6,6 +6,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 use streamkeeper_files::metadata::Kind;
 
@@ -81,7 +82,7 @@ pub fn prune_archive(directory: &Path, lineage: &str) {
         io::Result::Ok(())
     };
     if let Err(error) = prune() {
-        tracing::warn!("cannot delete the undo log of {lineage} in {}: {error}", directory.display());
+        warn!(Unreviewed, "cannot delete the undo log of {lineage} in {}: {error}", directory.display());
     }
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::{WarningKind, warn};
+
 use super::record::{ArchiveRecord, SavepointRecord, log_hashes};
 use super::restore_point::RestorePoint;
 use super::revert::Origin;
@@ -123,7 +125,7 @@ impl ArchiveRecorder {
         if self.storage.is_durable()
             && let Err(error) = self.record_restart(restored)
         {
-            tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
+            warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
         }
         Ok(())
     }
@@ -138,11 +140,14 @@ impl ArchiveRecorder {
         origin.import_logs(&self.plan, manifest, &self.storage)?;
 
         if let Err(error) = origin.mark_started() {
-            notice::warn(format_args!(
-                "cannot record that a run has started from {}, so another restore of that job may overlook what \
+            notice::warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "cannot record that a run has started from {}, so another restore of that job may overlook what \
                  this run writes to its keyed sinks; pass --reread to such a restore: {error}",
-                source.path.display()
-            ));
+                    source.path.display()
+                ),
+            );
         }
         Ok(())
     }
@@ -186,7 +191,7 @@ impl ArchiveRecorder {
         }
         self.expire_savepoints(barrier, savepoint.is_some());
         if let Err(error) = self.extend(barrier) {
-            tracing::warn!("cannot retain the undo log that follows the job's savepoints: {error}");
+            warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
             self.record.savepoints.clear();
             self.size = None;
         }

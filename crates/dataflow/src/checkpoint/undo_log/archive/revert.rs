@@ -9,6 +9,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 
 use super::garbage::prune_archive;
@@ -212,7 +213,7 @@ impl Origin {
             Err(_) if self.has_ended() => {}
             // A corrupt checkpoint may be the reason for restoring an older one.
             Err(error) => {
-                tracing::warn!("cannot read what was written after the restored state: {error}");
+                warn!(Unreviewed, "cannot read what was written after the restored state: {error}");
                 self.record = None;
             }
         }
@@ -370,7 +371,7 @@ fn locate_archive<'a>(point: &'a RestorePoint, path: &Path) -> Option<&'a Path> 
         Ok(_) => Some(directory),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => {
-            tracing::warn!("cannot read the undo log in {}: {error}", directory.display());
+            warn!(Unreviewed, "cannot read the undo log in {}: {error}", directory.display());
             None
         }
     }

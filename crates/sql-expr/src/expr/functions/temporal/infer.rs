@@ -6,6 +6,7 @@ use std::sync::Once;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_types::date_format::{Pattern, Style};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 use streamkeeper_types::zone::Zone;
@@ -122,7 +123,8 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
     if has_offset(&pattern.to_ascii_uppercase()) {
         // Warn only once, because an expression is bound many times.
         OFFSET_WARNING.call_once(|| {
-            tracing::warn!(
+            warn!(
+                Unreviewed,
                 "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
                  Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
             );

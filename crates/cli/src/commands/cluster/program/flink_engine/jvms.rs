@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process_group};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES};
 
@@ -284,7 +285,7 @@ impl Drop for Jvms {
         self.running.values().for_each(kill_group);
         for (role, child) in &mut self.running {
             if let Err(error) = child.wait() {
-                tracing::warn!("cannot wait for the {role}: {error}");
+                warn!(Unreviewed, "cannot wait for the {role}: {error}");
             }
         }
     }

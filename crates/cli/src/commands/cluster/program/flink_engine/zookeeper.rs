@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_zk_client::client::{self, Client};
 use streamkeeper_zk_client::proto::Code;
@@ -78,7 +79,7 @@ impl HaZooKeeper {
     pub(super) fn clean_up(self, run: &RunIdentity) {
         if let Some(keeper) = self.embedded {
             if let Err(error) = keeper.stop() {
-                tracing::warn!("cannot stop the embedded keeper: {error}");
+                warn!(Unreviewed, "cannot stop the embedded keeper: {error}");
             }
             return;
         }
@@ -91,7 +92,7 @@ impl HaZooKeeper {
             client.close()
         };
         if let Err(error) = delete() {
-            tracing::warn!("cannot delete {path} in the ZooKeeper at {}: {error}", self.quorum);
+            warn!(Unreviewed, "cannot delete {path} in the ZooKeeper at {}: {error}", self.quorum);
         }
     }
 }
