@@ -8,6 +8,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::api::source::Source;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
@@ -105,12 +106,15 @@ impl SinkRequest {
         let names: Vec<String> =
             self.unnamed.iter().map(|at| format!("`{}`", table.columns[*at].name)).collect();
         if !names.is_empty() {
-            options.warn(format_args!(
-                "the INSERT does not list {}, which will be set to NULL in existing rows too: '{}' \
+            options.warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "the INSERT does not list {}, which will be set to NULL in existing rows too: '{}' \
                  writes whole rows",
-                names.join(", "),
-                table.options.get("connector").map_or("", String::as_str)
-            ));
+                    names.join(", "),
+                    table.options.get("connector").map_or("", String::as_str)
+                ),
+            );
         }
     }
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::config::parse_memory_size;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::shown;
 use streamkeeper_types::ConnectorError;
 
@@ -109,8 +110,8 @@ impl<'a> Options<'a> {
     }
 
     /// Adds a warning about the table. It is reported once per statement.
-    pub fn warn(&self, text: impl std::fmt::Display) {
-        self.warnings.add(format!("table `{}`: {text}", self.table));
+    pub fn warn(&self, kind: WarningKind, text: impl std::fmt::Display) {
+        self.warnings.add(kind, format!("table `{}`: {text}", self.table));
     }
 
     /// Warns that an option has no effect, if it is set. Options [declared as ignored](Kind::Ignored) need no
@@ -296,9 +297,12 @@ impl<'a> Options<'a> {
         let mut known = self.known_options.borrow_mut();
         for name in self.entries.keys().filter(|name| name.starts_with(&self.prefix)) {
             if !known.is_known(name) {
-                self.warn(format_args!(
-                    "the option '{name}' is unknown and is ignored, as in Flink; check its spelling"
-                ));
+                self.warn(
+                    WarningKind::Unreviewed,
+                    format_args!(
+                        "the option '{name}' is unknown and is ignored, as in Flink; check its spelling"
+                    ),
+                );
                 known.tolerated_names.insert(name.clone());
             }
         }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use streamkeeper_diagnostics::WarningKind;
+
 /// A set of planning warnings. Clones share it, and duplicates are dropped.
 #[derive(Debug, Clone, Default)]
 pub struct Warnings(Arc<Mutex<WarningSet>>);
@@ -15,8 +17,8 @@ struct WarningSet {
 }
 
 impl Warnings {
-    /// Adds a warning.
-    pub fn add(&self, text: impl Into<String>) {
+    /// Adds a warning. The kind states why it is safe to continue, and is not shown.
+    pub fn add(&self, _kind: WarningKind, text: impl Into<String>) {
         self.locked().other_warnings.insert(text.into());
     }
 
@@ -55,7 +57,7 @@ mod tests {
             shared.add_ignored("t", option);
         }
         shared.add_ignored("u", "b");
-        shared.add("something else");
+        shared.add(WarningKind::Speed, "something else");
         let expected = [
             "table `t`: 'a', 'sink.parallelism' change nothing here",
             "table `u`: 'b' changes nothing here",

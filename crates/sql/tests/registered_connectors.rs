@@ -27,6 +27,7 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::declared::text;
 use streamkeeper_formats::options::Options;
 use streamkeeper_sql::config;
@@ -52,7 +53,10 @@ const DECLARED: Connector = Connector { name: "declared", ..UNDECLARED };
 fn declared_capabilities() -> Capabilities {
     let mut capabilities = Capabilities::new();
     capabilities.pushdown = Some(|table, request, pushdown, options| {
-        options.warn(format_args!("pushdown on columns {:?}", pushdown.predicate.columns()));
+        options.warn(
+            WarningKind::Unreviewed,
+            format_args!("pushdown on columns {:?}", pushdown.predicate.columns()),
+        );
         file_source(table, request)
     });
     capabilities.statistics = Some(|table, _| {

@@ -4,6 +4,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::json::write_string;
 use streamkeeper_formats::options::Options;
@@ -146,7 +147,7 @@ impl DocumentTarget {
 /// Warns of map columns, which an upsert merges instead of replacing.
 fn warn_of_merged_maps(table: &TableDescriptor, options: &Options<'_>) {
     for column in table.columns.iter().filter(|column| has_merged_map(&column.data_type.kind)) {
-        options.warn(format_args!(
+        options.warn(WarningKind::Unreviewed, format_args!(
             "an upsert merges objects, so keys that are removed from column `{}` remain in the document: write \
              its entries as an ARRAY",
             column.name

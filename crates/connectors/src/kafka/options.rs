@@ -20,6 +20,7 @@ use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_files::aws::AwsRole;
 use streamkeeper_files::logins::{process_credentials, role_credentials};
@@ -234,7 +235,7 @@ fn client_settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Set
         .map_err(|error| ConnectorError::invalid(format!("table `{}`: {error}", table.name)))?;
     settings.without_effect.iter().for_each(|name| properties.warn_ignored(name));
     if settings.skips_hostname_verification() {
-        options.warn(format_args!(
+        options.warn(WarningKind::Unreviewed, format_args!(
             "'properties.ssl.endpoint.identification.algorithm' is empty, so hostname verification is disabled, \
              and any server with a trusted certificate can pose as a broker: remove the option if the brokers' \
              certificates contain their names"
@@ -472,7 +473,7 @@ fn build_source(
         projection: KafkaProjection::new(table, request, columns, is_upsert, dead_letters)?,
     };
     if source.reset_policy() != source.settings.reset {
-        options.warn(format_args!(
+        options.warn(WarningKind::Unreviewed, format_args!(
             "'properties.auto.offset.reset' = 'latest' is overridden by the startup mode, as in Flink: after \
              records have expired, the source continues at the earliest offset. Set it to 'earliest'"
         ));
@@ -534,7 +535,7 @@ fn retracting_sink(
 /// Warns that an option, if it is set, has no effect. `context` completes the message.
 fn warn_if_ineffective(options: &Options<'_>, name: &str, context: &str) {
     if options.get(name).is_some() {
-        options.warn(format_args!("'{name}' has no effect {context}"));
+        options.warn(WarningKind::Unreviewed, format_args!("'{name}' has no effect {context}"));
     }
 }
 
@@ -542,12 +543,12 @@ fn warn_if_ineffective(options: &Options<'_>, name: &str, context: &str) {
 /// across partitions.
 fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner) {
     if partitioner == Partitioner::Fixed {
-        options.warn(format_args!(
+        options.warn(WarningKind::Unreviewed, format_args!(
             "with 'sink.partitioner' = 'fixed', rescaling moves keys to other partitions, so consumers can \
              read their changes out of order: partition by key with 'default'"
         ));
     } else if partitioner == Partitioner::RoundRobin {
-        options.warn(format_args!(
+        options.warn(WarningKind::Unreviewed, format_args!(
             "with 'sink.partitioner' = 'round-robin', consumers can read the changes of a row out of order: \
              partition by key with 'default'"
         ));
@@ -631,10 +632,13 @@ fn build_sink(
         "default" => Partitioner::Default,
         "fixed" => Partitioner::Fixed,
         "round-robin" if is_upsert => {
-            options.warn(format_args!(
-                "'sink.partitioner' = 'round-robin' would reorder the changes of a key, so records are \
+            options.warn(
+                WarningKind::Unreviewed,
+                format_args!(
+                    "'sink.partitioner' = 'round-robin' would reorder the changes of a key, so records are \
                  partitioned by key: remove the option"
-            ));
+                ),
+            );
             Partitioner::Default
         }
         "round-robin" if columns.key.is_some() => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
@@ -35,7 +36,10 @@ pub fn infer_messages(
         let (columns, unsupported) =
             registered.map_err(|error| ConnectorError::invalid(error.to_string()))?;
         for name in unsupported {
-            options.warn(format_args!("the field `{name}` has no SQL type, so it is omitted"));
+            options.warn(
+                WarningKind::Unreviewed,
+                format_args!("the field `{name}` has no SQL type, so it is omitted"),
+            );
         }
         return only_columns(columns);
     }
@@ -54,7 +58,7 @@ pub fn infer_messages(
     };
 
     let inferred = inferred.map_err(ConnectorError::invalid)?;
-    inferred.warnings.iter().for_each(|warning| options.warn(warning));
+    inferred.warnings.iter().for_each(|warning| options.warn(WarningKind::Unreviewed, warning));
     let prefixed =
         inferred.options.into_iter().map(|(name, value)| (format!("{}{name}", options.prefix()), value));
     Ok(MessageSchema { columns: inferred.columns, options: prefixed.collect() })

@@ -22,6 +22,7 @@ mod self_described;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -185,7 +186,7 @@ pub fn infer_table_with_warnings(
     })?;
 
     for warning in &inferred.warnings {
-        warnings.add(format!("'{path}': {warning}"));
+        warnings.add(WarningKind::Unreviewed, format!("'{path}': {warning}"));
     }
     let partitions = inferred.add_partitions(&files, &location);
     if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {

@@ -13,6 +13,7 @@ use arrow::array::{
 use arrow::compute::{concat, take};
 use arrow::datatypes::ArrowPrimitiveType;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::planning::{self, spend_bytes};
 use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -52,8 +53,8 @@ pub struct EvalContext {
 
 impl EvalContext {
     /// Adds a warning to the statement that is being planned.
-    pub fn warn(&self, message: String) {
-        self.functions.warnings.add(message);
+    pub fn warn(&self, kind: WarningKind, message: String) {
+        self.functions.warnings.add(kind, message);
     }
 
     /// Records that the statement that is being planned depends on the session time zone.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call_site::CallSite;
 use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts, literal_boolean};
 use streamkeeper_sql_expr::spec::JoinKind;
@@ -359,10 +360,13 @@ impl Binder<'_> {
             }
             ResolvedRelation::View { path, query, columns, database } => {
                 if !hints.is_empty() {
-                    self.ctx.warn(format!(
-                        "the OPTIONS hint on view `{}` is ignored: hints can only be applied to tables",
-                        path[2]
-                    ));
+                    self.ctx.warn(
+                        WarningKind::Unreviewed,
+                        format!(
+                            "the OPTIONS hint on view `{}` is ignored: hints can only be applied to tables",
+                            path[2]
+                        ),
+                    );
                 }
 
                 if let Some(view) = self.views.get(&path) {

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::{ScalarExpr, call};
 use streamkeeper_sql_expr::spec::WindowKind;
 use streamkeeper_sql_parser::error::SqlError;
@@ -63,7 +64,7 @@ impl Binder<'_> {
             _ => self.names.settings().emit.firing(plan.schema[time].proctime),
         };
         let firing = firing.unwrap_or_else(|reason| {
-            self.ctx.warn(format!("each window fires only once, because {reason}"));
+            self.ctx.warn(WarningKind::Unreviewed, format!("each window fires only once, because {reason}"));
             None
         });
 

@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::error_values::{checked, first_error};
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_boolean};
 use streamkeeper_sql_expr::spec::JoinKind;
@@ -45,7 +46,7 @@ impl Binder<'_> {
                 is_bounded: &|| *is_bounded,
                 // A PostgreSQL query must not fail for an unused row, so dead letters change its plan.
                 raises_row_errors: &|| self.names.has_dead_letters() || (!self.is_postgres && !*is_bounded),
-                warn: &|text| self.ctx.warn(text),
+                warn: &|text| self.ctx.warn(WarningKind::Unreviewed, text),
             };
             capture_errors(&marked, usage, width, &left.schema, context)
         } else {

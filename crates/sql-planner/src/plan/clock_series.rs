@@ -4,6 +4,7 @@
 //! Such a series becomes an unbounded input of its own: an Unnest of a [`ClockSeries`] over one row without
 //! columns. [`Node::Shared`] keeps the optimizer from changing that form.
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_expr::spec::JoinKind;
@@ -18,7 +19,7 @@ pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Plan {
             match ClockSeries::mark(&collection, ctx) {
                 Some(series) if !outer && !with_ordinality => cross_join_series(input, series, schema),
                 _ => {
-                    ctx.warn(
+                    ctx.warn(WarningKind::Unreviewed, 
                         "generate_series and unnest read the current time only once in a materialized view, \
                          unless the series has a constant start, a constant positive step and no WITH ORDINALITY"
                             .to_owned(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use streamkeeper_connector_api::sharing::SNAPSHOT_ID;
 use streamkeeper_connectors::resnapshot::{stores_rows, takes_snapshot};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_planner::plan::Table;
 use streamkeeper_sql_planner::plan::digest::fingerprint;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
@@ -41,7 +42,7 @@ impl PlannerConfig {
     pub(crate) fn for_sinks(mut self, sinks: &[SinkPlan]) -> Self {
         if self.resnapshot {
             for sink in sinks.iter().filter(|sink| is_external(sink) && !is_mirror(sink)) {
-                self.warnings.add(format!(
+                self.warnings.add(WarningKind::Unreviewed, format!(
                     "--resnapshot does not replace the contents of '{}': its query reads no changelog from a built-in \
                      CDC table whose 'scan.startup.mode' is 'initial' or 'snapshot'",
                     sink.table.name()

@@ -7,6 +7,7 @@
 
 use std::collections::HashSet;
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
 use streamkeeper_sql_planner::plan::digest::digest;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
@@ -33,7 +34,7 @@ pub(crate) fn nodes_exempt_from_ttl(
                 if may_expire == Some(digest(plan)) {
                     continue;
                 }
-                config.warnings.add(RETAINED_ROWS_WARNING);
+                config.warnings.add(WarningKind::Unreviewed, RETAINED_ROWS_WARNING);
                 exempt.insert(digest(plan));
             }
 

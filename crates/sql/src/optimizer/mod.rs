@@ -20,6 +20,7 @@ mod scans;
 mod statistics;
 mod times;
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::optimizer::{JoinAdvice, Optimizer, rank_by_variable_bounds};
 use streamkeeper_sql_planner::plan::Plan;
@@ -119,7 +120,7 @@ pub(crate) fn optimize(
 
     job.advice = sinks.iter().flat_map(|sink| optimizer.advice(&sink.plan)).collect();
     for advice in job.advice.iter().filter(|advice| advice.is_warning) {
-        job.config.warnings.add(advice.text.clone());
+        job.config.warnings.add(WarningKind::Unreviewed, advice.text.clone());
     }
 
     for sink in sinks {
@@ -165,7 +166,7 @@ fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
     let ignores_batch_mode =
         config.batch && check_batch_sources(&scan_snapshots(sink.plan.clone()), &config.base_dir).is_err();
     if ignores_batch_mode {
-        config.warnings.add(
+        config.warnings.add(WarningKind::Unreviewed, 
             "this query reads a stream, a changelog or an unbounded table, so it emits its changes despite batch \
              mode: set 'execution.runtime-mode' to 'streaming'",
         );

@@ -12,6 +12,7 @@
 //! Invariant: without that warning, no operator that waits for watermarks receives a lost attribute.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::spec::{JoinKind, WindowKind};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::batch::settled;
@@ -228,7 +229,7 @@ impl TimeTracker<'_> {
         if !may_drop_rows {
             return Err(lost_time_error());
         }
-        self.config.warnings.add(LATE_ROWS_WARNING);
+        self.config.warnings.add(WarningKind::Unreviewed, LATE_ROWS_WARNING);
         Ok(false)
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_connectors::table::sink_moves_rows;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_sql_expr::expr::ScalarExpr;
@@ -78,7 +79,7 @@ impl Hazards<'_> {
             if let Some(table) = exposure.growing
                 && !has_key(&sink.table)
             {
-                self.config.warnings.add(format!(
+                self.config.warnings.add(WarningKind::Unreviewed, format!(
                     "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
                      declare a PRIMARY KEY, aggregate, or use a materialized view with a temporal filter",
                     sink.table.name(),
@@ -96,14 +97,14 @@ impl Hazards<'_> {
             return;
         }
         if let Some(table) = exposure.retains_wal {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "without checkpoints, the replication slot of `{}` retains all WAL until the server's disk is \
                  full: set 'execution.checkpointing.interval' above 0",
                 table.name()
             ));
         }
         if self.needs_checkpoints {
-            self.config.warnings.add(
+            self.config.warnings.add(WarningKind::Unreviewed, 
                 "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
                  on request: set 'execution.checkpointing.interval' above 0",
             );
@@ -114,7 +115,7 @@ impl Hazards<'_> {
         if let Some(table) = exposure.growing
             && self.config.ttl(None).is_zero()
         {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "the state of the materializer of `{}` can grow without bound with the rows of `{}`: set \
                  'table.exec.state.ttl'",
                 sink.table.name(),
@@ -124,7 +125,7 @@ impl Hazards<'_> {
         if let Some(table) = exposure.redelivered
             && delivery.identity.as_ref().is_none_or(|identity| identity.multiplicity == Multiplicity::Many)
         {
-            self.config.warnings.add(redelivery_warning(table));
+            self.config.warnings.add(WarningKind::Unreviewed, redelivery_warning(table));
         }
     }
 
@@ -137,7 +138,7 @@ impl Hazards<'_> {
             return;
         }
         if sink_moves_rows(&descriptor(&sink.table, &self.config.base_dir)) {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "table `{}`: if the column in the index name changes for a key, the previous document remains in \
                  its old index. Derive the index from the PRIMARY KEY",
                 sink.table.name()
@@ -171,7 +172,7 @@ impl Hazards<'_> {
         }
         self.check_results(plan, exposure);
         if let Some(warning) = unmatchable_retractions(plan) {
-            self.config.warnings.add(warning);
+            self.config.warnings.add(WarningKind::Unreviewed, warning);
         }
 
         match &plan.node {
@@ -218,7 +219,7 @@ impl Hazards<'_> {
         let never_expires = |hint: Option<Duration>| self.config.ttl(hint).is_zero();
         let warn = |input: &Exposure<'_>, operator: &str, remedy: &str| {
             if let Some(table) = input.growing {
-                self.config.warnings.add(format!(
+                self.config.warnings.add(WarningKind::Unreviewed, format!(
                     "the state of {operator} can grow without bound with the rows of `{}`: {remedy}",
                     table.name()
                 ));
@@ -282,7 +283,7 @@ impl Hazards<'_> {
         const ADD_PERIOD_REMEDY: &str = "add a time period, such as the date, to the key";
         let expires = |hint: Option<Duration>| !self.config.ttl(hint).is_zero();
         let warn = |operator: &str, remedy: &str| {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "the state of {operator} can grow despite its TTL, which expires only idle keys: {remedy}"
             ));
         };
@@ -331,7 +332,7 @@ impl Hazards<'_> {
     fn check_results(&self, plan: &Plan, exposure: Exposure<'_>) {
         let warnings = &self.config.warnings;
         if exposure.unbounded.is_none() && emits_by_clock(plan) {
-            warnings.add(
+            warnings.add(WarningKind::Unreviewed, 
                 "a processing-time window or outer join on bounded input drops the results that are pending \
                  when the input ends: use event time",
             );
@@ -339,14 +340,14 @@ impl Hazards<'_> {
         if let Some(table) = exposure.redelivered
             && counts_rows(&plan.node)
         {
-            warnings.add(redelivery_warning(table));
+            warnings.add(WarningKind::Unreviewed, redelivery_warning(table));
         }
 
         match &plan.node {
             Node::WindowAggregate { input, .. }
                 if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
             {
-                warnings.add(
+                warnings.add(WarningKind::Unreviewed, 
                     "a window over updating input is not corrected by updates and deletes that arrive after it \
                      has closed: to apply them, GROUP BY a truncated time instead",
                 );
@@ -354,7 +355,7 @@ impl Hazards<'_> {
             Node::Join { left, right, .. } if join_strategy(plan) == Some(JoinStrategy::Regular) => {
                 for table in [left, right].into_iter().filter_map(|side| scanned_table(side)) {
                     if !table.primary_key.is_empty() && self.table_exposure(table).growing.is_some() {
-                        warnings.add(format!(
+                        warnings.add(WarningKind::Unreviewed, format!(
                             "table `{}` is insert-only, so a join matches every row that repeats its PRIMARY \
                              KEY, not only the last as in Flink: if keys repeat, deduplicate it first",
                             table.name()
@@ -366,7 +367,7 @@ impl Hazards<'_> {
                 let has_change_events =
                     |table: &&Table| table.capabilities().reads_files && table.is_changelog();
                 if let Some(table) = scanned_table(table).filter(has_change_events) {
-                    warnings.add(format!(
+                    warnings.add(WarningKind::Unreviewed, format!(
                         "'table.exec.source.cdc-events-duplicate' does not apply to the lookup table `{}`: if \
                          its events repeat, use a regular or temporal join",
                         table.name()

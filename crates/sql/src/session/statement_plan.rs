@@ -5,6 +5,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
 use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
 use streamkeeper_dataflow::snapshot::table_names::TableNames;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Plan, changelog, truncation};
@@ -71,7 +72,7 @@ impl Session {
         physical.info.probes = probes::of_job(&optimized);
 
         if let Some(warning) = truncation::warning(&mut optimized.queries) {
-            self.planner_warnings.add(warning);
+            self.planner_warnings.add(WarningKind::Unreviewed, warning);
         }
         Ok(StatementPlan { bound, optimized, physical })
     }

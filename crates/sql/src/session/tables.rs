@@ -12,6 +12,7 @@ use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_connectors::resolution;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_flink_connectors::{
     JarConnectors, JarTable, LAKE_TARGET_OPTIONS, TableDefinition, is_built_in,
@@ -116,7 +117,10 @@ impl RelationResolver for CatalogResolver<'_> {
                 return true;
             }
             if self.client_database.is_none() {
-                self.ctx.warn(format!("`{first}` is not a catalog, and is read as the current catalog"));
+                self.ctx.warn(
+                    WarningKind::Unreviewed,
+                    format!("`{first}` is not a catalog, and is read as the current catalog"),
+                );
                 return true;
             }
             self.is_client_database(first)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
@@ -84,7 +85,8 @@ impl JdbcTable {
             parsed.map_err(|expected| options.invalid("url", &redact_url(url), &expected))?;
 
         for parameter in ignored {
-            options.warn(format_args!("the URL parameter '{parameter}' has no effect"));
+            options
+                .warn(WarningKind::Unreviewed, format_args!("the URL parameter '{parameter}' has no effect"));
         }
 
         let name = options.required("table-name")?;

@@ -11,6 +11,7 @@ use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
@@ -149,9 +150,10 @@ pub(super) fn table_lookup(
     };
     let is_partial_option = |name: &&String| name.starts_with("lookup.partial-cache.");
     for name in table.options.keys().filter(|name| !is_partial && is_partial_option(name)) {
-        options.warn(format_args!(
-            "'{name}' has no effect without 'lookup.cache' = 'PARTIAL': set that as well"
-        ));
+        options.warn(
+            WarningKind::Unreviewed,
+            format_args!("'{name}' has no effect without 'lookup.cache' = 'PARTIAL': set that as well"),
+        );
     }
 
     let cache = match kind.as_deref() {

@@ -30,6 +30,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -285,12 +286,18 @@ impl IcebergTableRef {
                 .keys()
                 .find(|name| *name != known.name && normalized(name) == normalized(known.name))
             {
-                options.warn(format_args!("unknown option '{misspelled}'; did you mean '{}'?", known.name));
+                options.warn(
+                    WarningKind::Unreviewed,
+                    format_args!("unknown option '{misspelled}'; did you mean '{}'?", known.name),
+                );
             }
         }
 
         for name in ignored_options(&table.options) {
-            options.warn(format_args!("the storage option '{name}' is not supported, and has no effect"));
+            options.warn(
+                WarningKind::Unreviewed,
+                format_args!("the storage option '{name}' is not supported, and has no effect"),
+            );
         }
         let mut sql_name_parts = table.name.splitn(3, '.').skip(1);
         let mut name = |option| {

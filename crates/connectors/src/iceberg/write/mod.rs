@@ -50,6 +50,7 @@ use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDesc
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
@@ -209,7 +210,8 @@ fn warn_of_ignored_maintenance(table: &TableDescriptor, options: &Options<'_>) {
         match is_known {
             Ok(false) if !value.eq_ignore_ascii_case("false") => options.warn_ignored(name),
             Ok(_) => {}
-            Err(reason) => options.warn(format_args!("'{name}' = '{value}' is ignored: {reason}")),
+            Err(reason) => options
+                .warn(WarningKind::Unreviewed, format_args!("'{name}' = '{value}' is ignored: {reason}")),
         }
     }
 }
@@ -267,7 +269,7 @@ impl IcebergWriteTarget {
 
         for name in streamkeeper_connector_api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
-                options.warn(format_args!(
+                options.warn(WarningKind::Unreviewed, format_args!(
                     "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes, \
                      unless it has a default"
                 ));

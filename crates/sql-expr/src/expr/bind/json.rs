@@ -4,6 +4,7 @@
 
 use sqlparser::ast::{Expr as Ast, FunctionArg, FunctionArgExpr, FunctionArgumentList, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -90,7 +91,7 @@ pub(super) fn bind(
             if clauses.returning.is_some()
                 && let Some((on, _)) = behaviours.iter().find(|(_, behaviour)| *behaviour == "EMPTY OBJECT")
             {
-                binder.ctx.warn(format!(
+                binder.ctx.warn(WarningKind::Unreviewed, format!(
                     "Illegal on {on} behavior 'EMPTY OBJECT' for return type ARRAY<STRING>: it returns NULL; \
                      use EMPTY ARRAY or NULL"
                 ));

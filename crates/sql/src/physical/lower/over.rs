@@ -2,6 +2,7 @@
 //! and functions in such a window are rejected with Flink's messages.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::spec::{AggregateCall, ExtendedFrame, Frame, SortKey};
 use streamkeeper_sql_operators::input_screen::ValueRule;
@@ -76,7 +77,7 @@ impl Lowering<'_> {
         // Warn unless new rows are appended to their partition. In descending order, they usually sort first.
         let is_appended = is_running && order.first().is_some_and(|key| !key.descending);
         if !is_appended && last_rank.is_none() && !has_bounded_reach(frame, calls) {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "{} stores all rows, and recomputes a partition whenever it changes; keep partitions small, or \
                  use batch mode",
                 describe(plan)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_connector_api::jar::HostedSinkRequest;
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_connectors::table::sink_keys;
@@ -77,7 +78,7 @@ impl Lowering<'_> {
             if is_protected {
                 self.config
                     .warnings
-                    .add(format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
+                    .add(WarningKind::Unreviewed, format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
             } else {
                 self.report_lossy_plan(cause);
             }
@@ -103,7 +104,7 @@ impl Lowering<'_> {
     pub(super) fn added_state_ttl(&self) -> Duration {
         let ttl = self.config.ttl(None);
         if ttl.is_zero() && self.usage.has_ttl_hints && !self.config.batch {
-            self.config.warnings.add(
+            self.config.warnings.add(WarningKind::Unreviewed, 
                 "STATE_TTL hints do not apply to SinkMaterializer and ExactRetractions, so the rows that this job \
                  stores there never expire: also set 'table.exec.state.ttl'"
                     .to_owned(),

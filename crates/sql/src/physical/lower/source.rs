@@ -8,6 +8,7 @@ use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::api::source::WatermarkStrategy;
 use streamkeeper_dataflow::graph::Vertex;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::bad_rows::null_on_error;
 use streamkeeper_sql_operators::normalize::Normalize;
@@ -247,7 +248,7 @@ impl Lowering<'_> {
 
         let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
         if has_duplicates && table.primary_key.is_empty() {
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "the events of `{}` are not deduplicated: 'table.exec.source.cdc-events-duplicate' requires the \
                  changelog sources to define a PRIMARY KEY",
 table.name()));
@@ -286,7 +287,7 @@ table.name()));
         let delete_needs = self.copied_scans.get(&digest(plan)).copied();
         if delete_needs == Some(DeleteNeeds::OldRow) {
             ttl = Duration::ZERO;
-            self.config.warnings.add(format!(
+            self.config.warnings.add(WarningKind::Unreviewed, format!(
                 "'table.exec.state.ttl' does not apply to the stored rows of `{}`: a sink copies them, and needs the \
                  old row of each change to delete it. See docs/sql/sql.md#state-ttl",
                 table.name()

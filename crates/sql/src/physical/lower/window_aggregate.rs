@@ -1,5 +1,6 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call;
 use streamkeeper_sql_expr::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind, count_call};
 use streamkeeper_sql_operators::calc::Calc;
@@ -62,7 +63,7 @@ impl Lowering<'_> {
             ));
         }
         if self.config.fires_early_or_late {
-            self.config.warnings.add(
+            self.config.warnings.add(WarningKind::Unreviewed, 
                 "'table.exec.emit.…' applies only to GROUP BY TUMBLE(…) and HOP(…); session windows and window \
                  table functions emit each window once, and drop late rows",
             );
