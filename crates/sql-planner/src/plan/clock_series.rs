@@ -19,7 +19,7 @@ pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Plan {
             match ClockSeries::mark(&collection, ctx) {
                 Some(series) if !outer && !with_ordinality => cross_join_series(input, series, schema),
                 _ => {
-                    ctx.warn(WarningKind::Unreviewed, 
+                    ctx.warn(WarningKind::Unreviewed,
                         "generate_series and unnest read the current time only once in a materialized view, \
                          unless the series has a constant start, a constant positive step and no WITH ORDINALITY"
                             .to_owned(),

@@ -104,7 +104,7 @@ impl Hazards<'_> {
             ));
         }
         if self.needs_checkpoints {
-            self.config.warnings.add(WarningKind::Unreviewed, 
+            self.config.warnings.add(WarningKind::Unreviewed,
                 "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
                  on request: set 'execution.checkpointing.interval' above 0",
             );
@@ -332,7 +332,7 @@ impl Hazards<'_> {
     fn check_results(&self, plan: &Plan, exposure: Exposure<'_>) {
         let warnings = &self.config.warnings;
         if exposure.unbounded.is_none() && emits_by_clock(plan) {
-            warnings.add(WarningKind::Unreviewed, 
+            warnings.add(WarningKind::Unreviewed,
                 "a processing-time window or outer join on bounded input drops the results that are pending \
                  when the input ends: use event time",
             );
@@ -347,7 +347,7 @@ impl Hazards<'_> {
             Node::WindowAggregate { input, .. }
                 if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
             {
-                warnings.add(WarningKind::Unreviewed, 
+                warnings.add(WarningKind::Unreviewed,
                     "a window over updating input is not corrected by updates and deletes that arrive after it \
                      has closed: to apply them, GROUP BY a truncated time instead",
                 );

@@ -104,7 +104,7 @@ impl Lowering<'_> {
     pub(super) fn added_state_ttl(&self) -> Duration {
         let ttl = self.config.ttl(None);
         if ttl.is_zero() && self.usage.has_ttl_hints && !self.config.batch {
-            self.config.warnings.add(WarningKind::Unreviewed, 
+            self.config.warnings.add(WarningKind::Unreviewed,
                 "STATE_TTL hints do not apply to SinkMaterializer and ExactRetractions, so the rows that this job \
                  stores there never expire: also set 'table.exec.state.ttl'"
                     .to_owned(),

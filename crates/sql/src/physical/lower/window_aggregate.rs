@@ -63,7 +63,7 @@ impl Lowering<'_> {
             ));
         }
         if self.config.fires_early_or_late {
-            self.config.warnings.add(WarningKind::Unreviewed, 
+            self.config.warnings.add(WarningKind::Unreviewed,
                 "'table.exec.emit.…' applies only to GROUP BY TUMBLE(…) and HOP(…); session windows and window \
                  table functions emit each window once, and drop late rows",
             );
