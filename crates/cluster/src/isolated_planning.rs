@@ -23,6 +23,7 @@ use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::sql_options::OptionList;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;
@@ -101,7 +102,7 @@ impl Planner for IsolatedPlanner {
         sealed::seal_job(self.planner.resolve(spec), self)
     }
 
-    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
+    fn is_secret_option(&self, options: &OptionList, name: &str) -> bool {
         self.planner.is_secret_option(options, name)
     }
 

@@ -15,6 +15,7 @@ use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::sql_options::OptionList;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
@@ -123,7 +124,7 @@ pub trait Planner: Send + Sync {
     }
 
     /// Whether the value of the option `name` must be encrypted, in a list of these `options`.
-    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
+    fn is_secret_option(&self, options: &OptionList, name: &str) -> bool {
         streamkeeper_diagnostics::sql_options::is_secret_by_name(options, name)
     }
 

@@ -18,7 +18,9 @@ use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_diagnostics::secret::{self, CIPHERTEXT_PREFIX, HIDDEN, hidden, is_secret, names_secret};
-use streamkeeper_diagnostics::sql_options::{SecretRule, is_secret_by_name, map_secrets, map_value};
+use streamkeeper_diagnostics::sql_options::{
+    OptionList, SecretRule, is_secret_by_name, map_secrets, map_value,
+};
 
 use crate::planner::Planner;
 
@@ -43,7 +45,7 @@ fn sealing_key() -> Option<&'static Key> {
 /// Encrypts a job's secrets for storage. [`check_job`] tells whether that was possible.
 pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
     if let Some(key) = sealing_key() {
-        let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+        let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
         map_job_secrets(&mut spec, &rule, &|value| encrypt(key, value));
     }
     spec
@@ -51,7 +53,7 @@ pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
 
 /// Rejects a job that still has a plaintext secret after [`seal_job`].
 pub(crate) fn check_job(spec: &JobSpec, planner: &dyn Planner) -> Result<(), Error> {
-    let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+    let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
     let has_plaintext = Cell::new(false);
     map_job_secrets(&mut spec.clone(), &rule, &|value| {
         has_plaintext.set(has_plaintext.get() || is_plaintext(value));
@@ -62,7 +64,7 @@ pub(crate) fn check_job(spec: &JobSpec, planner: &dyn Planner) -> Result<(), Err
 
 /// Encrypts the secrets in catalog changes for storage, and rejects the changes if that is impossible.
 pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Result<(), Error> {
-    let rule = |options: &BTreeMap<String, String>, name: &str| planner.is_secret_option(options, name);
+    let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
     let has_plaintext = Cell::new(false);
     let seal = |value: &str| {
         let sealed = sealing_key().and_then(|key| encrypt(key, value));
@@ -109,8 +111,8 @@ fn is_plaintext(secret: &str) -> bool {
 }
 
 /// The [`SecretRule`] for decryption, which does not depend on the declarations of the release that encrypted.
-fn is_encrypted(options: &BTreeMap<String, String>, name: &str) -> bool {
-    names_secret(name) || options.get(name).is_some_and(|value| is_sealed(value))
+fn is_encrypted(options: &OptionList, name: &str) -> bool {
+    names_secret(name) || options.values.get(name).is_some_and(|value| is_sealed(value))
 }
 
 /// Encrypts the passwords in a table's options for storage.

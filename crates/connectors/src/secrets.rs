@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::sql_options::OptionList;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::all_formats;
 
@@ -70,6 +71,11 @@ pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
 
     let declaration = exact_declaration(connector.options, name).or_else(|| format_declaration(name));
     declaration.map_or_else(|| !is_listed(connector.name, name), |option| option.kind == Kind::Secret)
+}
+
+/// Like [`is_secret`], for an option list of a SQL text.
+pub fn is_secret_in(list: &OptionList, name: &str) -> bool {
+    is_secret(&list.values, name)
 }
 
 fn exact_declaration(options: &'static [&'static [OptionSpec]], name: &str) -> Option<&'static OptionSpec> {

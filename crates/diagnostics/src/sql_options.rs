@@ -7,15 +7,35 @@ use std::sync::OnceLock;
 
 use crate::secret::{HIDDEN, names_secret, with_secret_parts};
 
-/// Decides whether an option's whole value is a secret, given all options of its list and its name.
-pub type SecretRule<'a> = &'a dyn Fn(&BTreeMap<String, String>, &str) -> bool;
+/// What a list of options configures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OptionOwner {
+    /// A table, in `CREATE TABLE`, `ALTER TABLE` or an `OPTIONS` hint.
+    Table,
+    /// A catalog, in `CREATE CATALOG` or `ALTER CATALOG`.
+    Catalog,
+    /// Anything else, such as a setting, another hint, or a comparison of two literals.
+    Other,
+}
+
+/// A run of comma-separated options.
+#[derive(Debug)]
+pub struct OptionList {
+    /// What the options configure.
+    pub owner: OptionOwner,
+    /// The values by option name.
+    pub values: BTreeMap<String, String>,
+}
+
+/// Decides whether an option's whole value is a secret, given its list and its name.
+pub type SecretRule<'a> = &'a dyn Fn(&OptionList, &str) -> bool;
 
 /// The [`SecretRule`] that needs no declarations: only names mark secrets.
-pub fn is_secret_by_name(_: &BTreeMap<String, String>, name: &str) -> bool {
+pub fn is_secret_by_name(_: &OptionList, name: &str) -> bool {
     names_secret(name)
 }
 
-type DeclaredRule = fn(&BTreeMap<String, String>, &str) -> bool;
+type DeclaredRule = fn(&OptionList, &str) -> bool;
 
 static DECLARED_RULE: OnceLock<DeclaredRule> = OnceLock::new();
 
@@ -26,12 +46,14 @@ pub fn redact_in_messages(rule: DeclaredRule) {
 
 /// The positions of the values that the rule of [`redact_in_messages`] selects, without their quotes.
 pub(crate) fn declared_secret_ranges(text: &str) -> Vec<Range<usize>> {
-    let Some(is_secret) = DECLARED_RULE.get().filter(|_| text.contains("'connector'")) else {
+    let Some(is_secret) = DECLARED_RULE.get() else { return Vec::new() };
+    if !text.contains('\'') {
         return Vec::new();
-    };
+    }
+
     let mut found = Vec::new();
-    for list in option_lists(text) {
-        let options = to_map(&list);
+    for (owner, list) in option_lists(text) {
+        let options = to_list(owner, &list);
         let secrets =
             list.iter().filter(|option| !option.value.is_empty() && is_secret(&options, &option.name));
         found.extend(secrets.map(|option| option.range.start + 1..option.range.end - 1));
@@ -39,8 +61,9 @@ pub(crate) fn declared_secret_ranges(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-fn to_map(list: &[OptionLiteral]) -> BTreeMap<String, String> {
-    list.iter().map(|option| (option.name.clone(), option.value.clone())).collect()
+fn to_list(owner: OptionOwner, literals: &[OptionLiteral]) -> OptionList {
+    let values = literals.iter().map(|option| (option.name.clone(), option.value.clone())).collect();
+    OptionList { owner, values }
 }
 
 /// One `'name' = 'value'` of a SQL text.
@@ -56,8 +79,8 @@ struct OptionLiteral {
 pub fn map_secrets(sql: &str, is_secret: SecretRule<'_>, change: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(sql.len());
     let mut copied_end = 0;
-    for list in option_lists(sql) {
-        let options = to_map(&list);
+    for (owner, list) in option_lists(sql) {
+        let options = to_list(owner, &list);
         for OptionLiteral { name, value, range } in list {
             let new = map_value(&name, is_secret(&options, &name), &value, change);
             if new != value {
@@ -89,9 +112,52 @@ pub fn redacted(sql: &str, is_secret: SecretRule<'_>) -> String {
     map_secrets(sql, is_secret, &|value| (!value.is_empty()).then(|| HIDDEN.to_owned()))
 }
 
+/// Follows the keywords of a text, to determine the owner of an option list.
+#[derive(Default)]
+struct OwnerTracker<'a> {
+    /// What the current statement creates or alters.
+    defined: Option<OptionOwner>,
+    last_word: &'a str,
+}
+
+impl<'a> OwnerTracker<'a> {
+    fn observe(&mut self, token: &'a str) {
+        if token == ";" {
+            *self = Self::default();
+        } else if token.starts_with(is_word_character) {
+            if self.follows(&["CREATE", "ALTER", "TEMPORARY", "REPLACE"]) {
+                if token.eq_ignore_ascii_case("TABLE") {
+                    self.defined = Some(OptionOwner::Table);
+                } else if token.eq_ignore_ascii_case("CATALOG") {
+                    self.defined = Some(OptionOwner::Catalog);
+                }
+            }
+            self.last_word = token;
+        }
+    }
+
+    fn follows(&self, keywords: &[&str]) -> bool {
+        keywords.iter().any(|keyword| keyword.eq_ignore_ascii_case(self.last_word))
+    }
+
+    /// The owner of a list that has no word between it and the last observed token.
+    fn owner(&self) -> OptionOwner {
+        match self.defined {
+            _ if self.follows(&["OPTIONS"]) => OptionOwner::Table,
+            Some(defined) if self.follows(&["WITH", "SET"]) => defined,
+            _ => OptionOwner::Other,
+        }
+    }
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
+}
+
 /// The runs of comma-separated options in a text.
-fn option_lists(sql: &str) -> Vec<Vec<OptionLiteral>> {
+fn option_lists(sql: &str) -> Vec<(OptionOwner, Vec<OptionLiteral>)> {
     let mut lists = Vec::new();
+    let mut tracker = OwnerTracker::default();
     let mut list = Vec::new();
     // State for matching `'name' = 'value'`: the preceding string literal, and whether `=` has followed it.
     let mut last_literal = None::<String>;
@@ -115,16 +181,17 @@ fn option_lists(sql: &str) -> Vec<Vec<OptionLiteral>> {
         } else if token != "=" {
             last_literal = None;
             if token != "," && !list.is_empty() {
-                lists.push(std::mem::take(&mut list));
+                lists.push((tracker.owner(), std::mem::take(&mut list)));
             }
         }
         has_equals = token == "=";
+        tracker.observe(token);
     }
-    lists.push(list);
+    lists.push((tracker.owner(), list));
     lists
 }
 
-/// The length of the first token: a string literal, a quoted name, a comment, or one character.
+/// The length of the first token: a string literal, a quoted name, a comment, a word, or one character.
 fn token_length(text: &str) -> usize {
     let end_of =
         |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
@@ -141,6 +208,9 @@ fn token_length(text: &str) -> usize {
         // Consume only the opening of a hint, so that its options are scanned for secrets.
         [b'/', b'*', b'+', ..] => 3,
         [b'/', b'*', ..] => end_of("*/", 2),
+        _ if text.starts_with(is_word_character) => {
+            text.find(|character| !is_word_character(character)).unwrap_or(text.len())
+        }
         _ => text.chars().next().map_or(0, char::len_utf8),
     }
 }
@@ -151,10 +221,29 @@ mod tests {
 
     #[test]
     fn rule_sees_only_the_options_of_the_same_list() {
-        let is_secret =
-            |options: &BTreeMap<String, String>, name: &str| name == "a" && options.contains_key("b");
+        let is_secret = |list: &OptionList, name: &str| name == "a" && list.values.contains_key("b");
         let sql = "WITH ('a' /* c */ = 'it''s', -- d\n 'b' = '1') /*+ OPTIONS('a' = '2') */ WHERE 'a' = '3' OR 'b' = ''";
         assert_eq!(redacted(sql, &is_secret), sql.replace("it''s", HIDDEN));
+    }
+
+    #[test]
+    fn keywords_determine_the_owner_of_a_list() {
+        use OptionOwner::{Catalog, Other, Table};
+        let owners = |sql: &str| {
+            let lists = option_lists(&sql.replace('…', "'a' = 'b'")).into_iter();
+            Vec::from_iter(lists.filter(|(_, list)| !list.is_empty()).map(|(owner, _)| owner))
+        };
+        assert_eq!(
+            owners("create catalog c with (…); SET …; ALTER CATALOG c SET (…)"),
+            [Catalog, Other, Catalog]
+        );
+        assert_eq!(
+            owners(
+                "CREATE TEMPORARY TABLE t WITH (…) AS SELECT /*+ LOOKUP(…) */ * FROM u /*+ OPTIONS(…) */ WHERE …"
+            ),
+            [Table, Other, Table, Other]
+        );
+        assert_eq!(owners("CREATE MATERIALIZED TABLE t WITH (…); ALTER TABLE t SET (…"), [Other, Table]);
     }
 
     #[test]

@@ -33,6 +33,7 @@ use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::sql_options::OptionList;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::analysis::subscriptions::has_subscriptions;
 use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
@@ -204,8 +205,8 @@ fn config_scope<'a>(spec: &JobSpec, name: &'a str) -> &'a str {
 }
 
 impl Planner for SqlPlanner {
-    fn is_secret_option(&self, options: &BTreeMap<String, String>, name: &str) -> bool {
-        streamkeeper_connectors::secrets::is_secret(options, name)
+    fn is_secret_option(&self, options: &OptionList, name: &str) -> bool {
+        streamkeeper_connectors::secrets::is_secret_in(options, name)
     }
 
     fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {

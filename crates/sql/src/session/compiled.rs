@@ -9,7 +9,7 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_connectors::secrets::is_secret;
+use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_diagnostics::secret::HIDDEN;
 use streamkeeper_diagnostics::sql_options::{map_secrets, redacted};
@@ -42,7 +42,7 @@ fn validation_error(message: String) -> SqlError {
 }
 
 fn has_redacted_secret(definition: &str) -> bool {
-    map_secrets(definition, &is_secret, &|value| (value == HIDDEN).then(String::new)) != definition
+    map_secrets(definition, &is_secret_in, &|value| (value == HIDDEN).then(String::new)) != definition
 }
 
 impl Session {
@@ -68,7 +68,7 @@ impl Session {
             return Err(unsupported(statement));
         }
         let statement_text = statement.to_string();
-        if redacted(&statement_text, &is_secret) != statement_text {
+        if redacted(&statement_text, &is_secret_in) != statement_text {
             return Err(validation_error(format!(
                 "cannot write the plan file '{path}', because a hint has a secret: move it into the table's definition"
             )));
@@ -78,7 +78,11 @@ impl Session {
         };
         let plan = CompiledPlan {
             version: PLAN_FILE_VERSION,
-            definitions: job.definitions.iter().map(|definition| redacted(definition, &is_secret)).collect(),
+            definitions: job
+                .definitions
+                .iter()
+                .map(|definition| redacted(definition, &is_secret_in))
+                .collect(),
             statement: statement_text,
             plan: job.graph.plan_info().map(|info| info.record.clone()),
         };
@@ -156,7 +160,7 @@ impl Session {
         }
 
         for definition in plan.definitions.iter_mut().filter(|definition| has_redacted_secret(definition)) {
-            let own = own_definitions.iter().find(|own| redacted(own, &is_secret) == *definition);
+            let own = own_definitions.iter().find(|own| redacted(own, &is_secret_in) == *definition);
             definition
                 .clone_from(own.ok_or_else(|| missing_error(&format!("The session lacks: {definition}")))?);
         }

@@ -191,7 +191,7 @@ type Result<T> = std::result::Result<T, SqlError>;
 impl Session {
     /// A session with an empty catalog.
     pub fn new(config: Config) -> Self {
-        redact_in_messages(streamkeeper_connectors::secrets::is_secret);
+        redact_in_messages(streamkeeper_connectors::secrets::is_secret_in);
         let initial_config = config.clone();
         Self {
             config,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::secrets::is_secret;
+use streamkeeper_connectors::secrets::{is_secret, is_secret_in};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, shown};
 use streamkeeper_diagnostics::sql_options::redacted;
@@ -141,7 +141,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
                     Ok(StatementResult::Text(without_secrets(table).show_create(&path, temporary)))
                 }
                 (CatalogObject::View(view), ShowKind::CreateView) => {
-                    Ok(StatementResult::Text(redacted(&view.show_create(&path, temporary), &is_secret)))
+                    Ok(StatementResult::Text(redacted(&view.show_create(&path, temporary), &is_secret_in)))
                 }
                 (object, _) => Err(SqlError::validation(
                     format!(
