@@ -253,7 +253,7 @@ def test_a_store_that_rejects_conditional_writes_fails_the_start(binary):
     assert bucket == Bucket()
 
 
-def test_a_store_that_ignores_conditions_causes_a_warning(binary):
+def test_a_store_that_ignores_conditions_fails_the_start(binary):
     bucket = Bucket()
 
     def respond(request):
@@ -261,7 +261,8 @@ def test_a_store_that_ignores_conditions_causes_a_warning(binary):
         return bucket.respond(request)
 
     done = run(binary, respond, TO_FILES)
-    assert done.returncode == 0 and "ignores conditional writes" in done.stderr, done.stderr
+    assert done.returncode and "ignores conditional writes" in done.stderr, done.stderr
+    assert not bucket.lines("out/")
 
 
 def test_one_write_per_second_and_object_causes_no_restart(binary):

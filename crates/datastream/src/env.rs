@@ -17,7 +17,7 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch_with_reset, max_pa
 use streamkeeper_dataflow::processing::pacing::PacedOperator;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Data;
@@ -241,7 +241,7 @@ impl StreamExecutionEnvironment {
         let mut config = self.config.borrow_mut();
         if let Some(warning) = config.set(key, value).map_err(Error::Configuration)? {
             if fallback_log::has_subscriber() {
-                warn!(Unreviewed, "{warning}");
+                relay_warning!("{warning}");
             } else {
                 self.warnings.borrow_mut().push(warning);
             }
@@ -453,7 +453,7 @@ impl StreamExecutionEnvironment {
         }
 
         fallback_log::install();
-        self.warnings.take().iter().for_each(|warning| warn!(Unreviewed, "{warning}"));
+        self.warnings.take().iter().for_each(|warning| relay_warning!("{warning}"));
         // The requirement is met, and does not apply to the next job.
         self.topology.local_only_feature.take();
         let mut graph = self.take_graph()?;

@@ -10,12 +10,10 @@ use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::api::bad_rows::{BadRows, NumberedRows};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::tag::is_growing;
@@ -40,6 +38,7 @@ use super::dead_letters::{DeadLetterDirectory, DeadLetters};
 use super::file_columns::FileColumns;
 use super::parallel_decode::{self, ParallelDecoder};
 use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput, TextCheck};
+use super::rotation::rotated_rest;
 use super::source::{FileRange, FileSource, InferredSchema, decode_split, encode_split};
 use super::tail::{self, Tail};
 use super::version::Version;
@@ -241,8 +240,9 @@ impl FileReader {
         self.finished_file.take()
     }
 
-    /// Checks that the range's file has not been replaced, and records the file's version.
-    fn check_version(&self, range: &mut FileRange) -> OperatorResult<()> {
+    /// Checks that the range's file has not been replaced, and records the file's version. The range of a rotated
+    /// log is redirected to the rotated file, and the new log is queued after it.
+    fn check_version(&mut self, id: &str, range: &mut FileRange) -> OperatorResult<()> {
         let path = range.path.clone();
         let failed = |e| OperatorError::io(format!("cannot read {}", path.display()), &e);
         let resume_position = if range.version.is_some() { range.position } else { None };
@@ -252,30 +252,33 @@ impl FileReader {
         if let (Some(position), Some(version)) = (resume_position, &range.version)
             && !version.matches_file(&path, tag.as_deref()).map_err(failed)?
         {
-            let shown = path.display();
-            if !self.is_tailing {
+            let tail = Tail {
+                position: Some(position),
+                length: None,
+                version: Some(version.clone()),
+                took_rest: false,
+            };
+            let rest = if self.is_tailing { rotated_rest(&path, &tail).map_err(failed)? } else { None };
+            let Some(rest) = rest else {
                 return Err(OperatorError::fatal(format!(
-                    "{shown} is not the file that had been read up to {position} when the checkpoint \
-                     was taken: it was replaced. Restore the original file, or start without the \
-                     checkpoint"
+                    "{} is not the file that had been read up to {position}: it was replaced, and the rest of \
+                     its rows would be lost. Restore the original file, or start without the checkpoint",
+                    path.display()
                 )));
-            }
-            let message = format!(
-                "{shown} was replaced before it was read to its end, and is read again from its \
-                 first line: the old file was not read after byte {position}"
-            );
-            notice::lost(0, message);
-            *range = FileRange::whole(path.clone());
+            };
+            self.pending_splits.push_front((id.to_owned(), FileRange::whole(path.clone())));
+            *range = rest;
         }
 
-        if range.version.is_none() {
-            range.version = Version::of_file(&path, tag.as_deref()).map_err(failed)?;
+        // The version of a local file covers more bytes once the file has grown.
+        if range.version.is_none() || self.is_tailing && !is_remote(&path) {
+            range.version = Version::of_file(&range.path, tag.as_deref()).map_err(failed)?;
         }
         Ok(())
     }
 
     fn open(&mut self, id: String, mut range: FileRange) -> OperatorResult<CurrentFileSplit> {
-        self.check_version(&mut range)?;
+        self.check_version(&id, &mut range)?;
         let constants = self.file_columns.constants_for_file(&range.path)?;
         let pushdown = self.file_columns.residual_pushdown(&self.pushdown, &constants);
         let rows = match (&self.format, &self.scan_config) {
@@ -355,14 +358,9 @@ impl FileReader {
             truncates_timestamps: inferred.truncates_timestamps,
         };
 
-        let path = path.display();
-        let warnings = projection
-            .compare(&stored())
-            .map_err(|reason| OperatorError::fatal(format!("{path}: {reason}")))?;
-        for (_, warning) in warnings.iter().filter(|(kind, _)| self.reported_warnings.is_new(*kind)) {
-            warn!(Unreviewed, "{path}: {warning}");
-        }
-        Ok(())
+        projection
+            .check(&stored())
+            .map_err(|reason| OperatorError::fatal(format!("{}: {reason}", path.display())))
     }
 
     /// Switches to parallel decoding once the current file has proved to be large.

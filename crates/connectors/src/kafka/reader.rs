@@ -136,7 +136,7 @@ impl KafkaSource {
     fn initial_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
         let notices = Notices::current();
         let mut client = Client::new(self.settings.clone())
-            .on_wait(move |reason| notices.warn(WarningKind::Unreviewed, reason));
+            .on_wait(move |reason| notices.warn(WarningKind::Retry, reason));
         let mut partitions = self.topics.partitions(&mut client).map_err(to_operator_error)?;
         if let (true, Topics::Pattern(pattern)) = (partitions.is_empty(), &self.topics) {
             let reason = format!("no topic name fully matches {pattern}");
@@ -144,7 +144,7 @@ impl KafkaSource {
                 return Err(OperatorError::recoverable(reason));
             };
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!(
                     "{reason} yet; checking every {interval:?} ('scan.topic-partition-discovery.interval')"
                 ),
@@ -321,31 +321,42 @@ impl Reader {
                 let reset = format!("reset to {to} according to 'auto.offset.reset'");
                 match u64::try_from(to - from) {
                     Ok(lost) => notice::lost(
+                        WarningKind::Chosen("properties.auto.offset.reset"),
                         lost,
                         format!("{topic_partition}: offset {from} is out of range; {reset}"),
                     ),
                     Err(_) => notice::warn(
-                        WarningKind::Unreviewed,
+                        WarningKind::Chosen("properties.auto.offset.reset"),
                         format!(
                             "{topic_partition}: the log was truncated before offset {from}, or never reached it; {reset}"
                         ),
                     ),
                 }
             }
-            Event::Gone(topic_partition) => {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format!(
-                        "{topic_partition} was deleted, and is no longer read: if a partition with this number is \
-                     created again, restart the job from scratch"
-                    ),
-                );
-                if let Some(partition) = self.partitions.remove(&topic_partition) {
-                    self.finished_splits.push_back(partition.id);
-                }
-            }
-            Event::Waits(reason) => notice::warn(WarningKind::Unreviewed, reason),
+            Event::Gone(topic_partition) => self.on_partition_deleted(&topic_partition)?,
+            Event::Waits(reason) => notice::warn(WarningKind::Retry, reason),
         }
+        Ok(())
+    }
+
+    /// Ends the split of a deleted partition. Discovery finds the partition if it is created again.
+    fn on_partition_deleted(&mut self, topic_partition: &TopicPartition) -> OperatorResult<()> {
+        let Some(partition) = self.partitions.remove(topic_partition) else { return Ok(()) };
+        if partition.stop.is_some() && !partition.has_ended() {
+            return Err(OperatorError::fatal(format!(
+                "{topic_partition} was deleted before it was read to its stop offset: start the job without state"
+            )));
+        }
+
+        let kind = match self.source.discovery_interval {
+            Some(_) => WarningKind::Retry,
+            None => WarningKind::Chosen("scan.topic-partition-discovery.interval"),
+        };
+        notice::warn(
+            kind,
+            format!("{topic_partition} was deleted, and is not read unless it is discovered again"),
+        );
+        self.finished_splits.push_back(partition.id);
         Ok(())
     }
 
@@ -376,6 +387,7 @@ impl Reader {
         }
         if lost > 0 {
             notice::lost(
+                WarningKind::Chosen("properties.auto.offset.reset"),
                 lost,
                 format!("topic '{topic}' was deleted before {topic_partition} was read to its end"),
             );
@@ -383,7 +395,7 @@ impl Reader {
         if self.last_recreated_topic != Some(topic_id) {
             self.last_recreated_topic = Some(topic_id);
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format!("topic '{topic}' was deleted and recreated: reading it from its first record"),
             );
         }

@@ -234,6 +234,7 @@ impl OperatorContext {
         restored.undo_logs.clone_from(&self.restored.undo_logs);
         restored.uploader = self.restored.uploader();
         restored.event_time_reset = self.restored.event_time_reset;
+        restored.allows_non_restored_state = self.restored.allows_non_restored_state;
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
 }

@@ -114,14 +114,19 @@ pub fn warn_of_rows(_kind: WarningKind, rows: u64, text: &str) {
     Notices::current().raise(Kind::Warning, rows, text);
 }
 
-/// Reports lost rows for the current thread's job. Pass 0 if their number is unknown.
-pub fn lost(rows: u64, text: impl fmt::Display) {
-    Notices::current().lost(rows, text);
+/// Reports rows that the current thread's job loses by the user's choice, which the kind names. Pass 0 if their
+/// number is unknown.
+pub fn lost(_kind: WarningKind, rows: u64, text: impl fmt::Display) {
+    Notices::current().raise(Kind::RowsLost, rows, &text.to_string());
 }
 
 /// Warns that an operator continues in memory after `error` has ended its attempt to spill.
 pub fn warn_of_failed_spill(error: &OperatorError) {
-    Notices::current().warn_of_error(error, "The state stays in memory until spilling succeeds");
+    Notices::current().warn_of_error(
+        WarningKind::Retry,
+        error,
+        "The state stays in memory until spilling succeeds",
+    );
 }
 
 /// The remedy for idle splits.
@@ -196,20 +201,15 @@ impl Notices {
     }
 
     /// Warns of an error that the job survives. `consequence` is a sentence that says how.
-    pub(crate) fn warn_of_error(&self, error: &OperatorError, consequence: &str) {
+    pub(crate) fn warn_of_error(&self, _kind: WarningKind, error: &OperatorError, consequence: &str) {
         let kind = if error.is_spill_failure() { Kind::SpillFailed } else { Kind::Warning };
         self.raise(kind, 0, &format!("{}. {consequence}", error.message()));
     }
 
     /// Warns that checkpoint files in `location` are lost. `details` continues the sentence.
-    pub(crate) fn warn_of_lost_files(&self, location: impl fmt::Display, details: &str) {
+    pub(crate) fn warn_of_lost_files(&self, _kind: WarningKind, location: impl fmt::Display, details: &str) {
         let text = format!("checkpoint files are missing or truncated in {location}, {details}");
         self.raise(Kind::FilesLost, 0, &text);
-    }
-
-    /// Reports lost rows for this handle's job, like [`lost`].
-    pub(crate) fn lost(&self, rows: u64, text: impl fmt::Display) {
-        self.raise(Kind::RowsLost, rows, &text.to_string());
     }
 
     fn raise(&self, kind: Kind, rows: u64, text: &str) {
@@ -324,7 +324,7 @@ mod tests {
         let notices = Notices::new(None, Some(Box::new(move |notice| lock(&recorded).push(notice))));
         notices.enter();
         for _ in 0..7 {
-            lost(2, "the broker is older than the rows");
+            lost(WarningKind::Chosen("auto.offset.reset"), 2, "the broker is older than the rows");
         }
         assert_eq!(lock(&reported).iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
         notices.flush();
@@ -344,7 +344,7 @@ mod tests {
             warn(WarningKind::Retry, "of nobody");
             passed.warn(WarningKind::Growth, "a watched file has grown");
             passed.enter();
-            lost(1, "timed out");
+            lost(WarningKind::Chosen("auto.offset.reset"), 1, "timed out");
         });
         other.join().expect("no panic");
         assert_eq!(

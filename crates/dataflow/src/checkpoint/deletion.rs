@@ -50,7 +50,7 @@ impl CheckpointStorage {
         with_claimed: bool,
     ) {
         if let Err(error) = self.delete_unreferenced(expired, retained, closed, with_claimed) {
-            warn!(Unreviewed, "cannot delete old checkpoints; `gc` will find them: {error}");
+            warn!(Growth, "cannot delete old checkpoints; `gc` will find them: {error}");
         }
     }
 
@@ -105,7 +105,7 @@ impl CheckpointStorage {
         })?;
         for origin in origins.into_iter().flatten().filter(|origin| with_claimed && origin.claimed) {
             if let Err(error) = super::import::dispose(&origin) {
-                warn!(Unreviewed, "cannot delete {}, which was claimed: {error}", origin.path.display());
+                warn!(Growth, "cannot delete {}, which was claimed: {error}", origin.path.display());
             }
         }
 
@@ -140,12 +140,7 @@ impl CheckpointStorage {
 
     pub(super) fn delete_all(&self, paths: Vec<Path>) {
         if let Err(error) = self.runtime.block_on(delete_objects(&*self.store, paths)) {
-            warn!(
-                Unreviewed,
-                "cannot delete files of old checkpoints in {}: {}",
-                self.location,
-                explain(&error)
-            );
+            warn!(Growth, "cannot delete files of old checkpoints in {}: {}", self.location, explain(&error));
         }
     }
 
@@ -160,7 +155,7 @@ impl CheckpointStorage {
                 objects.filter(|path| is_selected(path)).for_each(|path| self.delete_object(path));
             }
             Err(e) => {
-                warn!(Unreviewed, checkpoint, "cannot list the old checkpoint's objects: {}", explain(&e))
+                warn!(Growth, checkpoint, "cannot list the old checkpoint's objects: {}", explain(&e))
             }
         }
     }
@@ -185,7 +180,7 @@ impl CheckpointStorage {
     pub(super) fn delete_object(&self, path: &Path) {
         match self.runtime.block_on(self.store.delete(path)) {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-            Err(e) => warn!(Unreviewed, "cannot delete {path} of an old checkpoint: {}", explain(&e)),
+            Err(e) => warn!(Growth, "cannot delete {path} of an old checkpoint: {}", explain(&e)),
         }
     }
 }

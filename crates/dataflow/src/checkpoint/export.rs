@@ -28,7 +28,7 @@ pub fn export(from: &CheckpointLocation, to: &Path, ends_job: bool) -> Result<()
         if let Err(error) =
             CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_log(&manifest, to)
         {
-            warn!(Unreviewed, "cannot retain the undo log that follows the savepoint: {error}");
+            warn!(Speed, "cannot retain the undo log that follows the savepoint: {error}");
         }
 
         RestorePoint::set_outlived(&mut manifest, !ends_job);

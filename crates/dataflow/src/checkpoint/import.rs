@@ -68,7 +68,7 @@ fn from_savepoint(
     let path = disk::canonical(path)
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
-    savepoint::exempt_from_expiry(&path);
+    savepoint::exempt_from_expiry(&path)?;
     savepoint::make_paths_absolute(&mut manifest, &path);
     storage.import_undo_log(&path, manifest.checkpoint)?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })

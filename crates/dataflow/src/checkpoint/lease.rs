@@ -45,7 +45,7 @@ impl Lease {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => warn!(
-                Unreviewed,
+                Retry,
                 "cannot lock {}: {error}; a run that resumes from these checkpoints will fence this one instead of forking",
                 path.display()
             ),

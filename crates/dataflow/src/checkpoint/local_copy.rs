@@ -131,7 +131,7 @@ impl LocalCopies {
     fn report_check(&self, object: &str, is_intact: bool) {
         if !is_intact {
             warn!(
-                Unreviewed,
+                Retry,
                 "the local copy of {object} is incomplete or corrupt; reading the checkpoint directory"
             );
             self.remove_object(object);
@@ -144,7 +144,7 @@ impl LocalCopies {
         if let Err(error) = fs::remove_file(self.directory.join(name))
             && error.kind() != ErrorKind::NotFound
         {
-            warn!(Unreviewed, "cannot delete {name} in {}: {error}", self.directory.display());
+            warn!(Growth, "cannot delete {name} in {}: {error}", self.directory.display());
         }
     }
 
@@ -152,7 +152,7 @@ impl LocalCopies {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             let directory = self.directory.display();
             warn!(
-                Unreviewed,
+                Speed,
                 "cannot store a local copy of state in {directory}: {error}; a restore will download it"
             );
         }

@@ -1,6 +1,5 @@
 //! Resolves a user-specified path to a checkpoint or savepoint.
 
-use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk;
 use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
@@ -169,8 +168,7 @@ fn latest_cluster_checkpoint(storage: &CheckpointStorage) -> Result<Option<Check
     if listing.manifests.len() > 1
         && let Some(newest) = newest
     {
-        warn!(
-            Unreviewed,
+        tracing::info!(
             "no checkpoint in {} is marked as completed, as with earlier releases; using the newest one, {newest}",
             storage.location()
         );

@@ -12,7 +12,6 @@ use std::sync::{Mutex, MutexGuard};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion};
 use serde::{Deserialize, Serialize};
-use streamkeeper_diagnostics::warn;
 use streamkeeper_files::{disk, explain};
 
 use super::lease::{self, Lease};
@@ -160,7 +159,7 @@ impl CheckpointStorage {
     /// Checks that the object store supports the conditional writes that replace the pointer.
     ///
     /// # Errors
-    /// When the store rejects conditional writes, so that no checkpoint could complete.
+    /// When the store rejects or ignores conditional writes.
     pub(crate) fn probe_conditional_writes(&self) -> Result<(), Error> {
         if !self.is_remote || self.is_owner() {
             return Ok(());
@@ -168,28 +167,27 @@ impl CheckpointStorage {
 
         let location = self.location.clone();
         let probe = format!("{location}/_conditional-{}", self.ownership.writer);
-        match disk::enforces_write_conditions(probe.as_ref()) {
-            Ok(true) => {}
-            Ok(false) => warn!(
-                Unreviewed,
-                "the object store of {location} ignores conditional writes, so fencing is not atomic: make \
-                 sure that this process has exited before you resume its run"
-            ),
+        let cause = match disk::enforces_write_conditions(probe.as_ref()) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {
+                "the object store ignores conditional writes, so two runs could commit the same rows".into()
+            }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                let message = format!(
-                    "a conditional write was rejected: {error}. Set 'execution.checkpointing.dir' to another \
-                     store or to a file system"
-                );
-                return Err(Error::CheckpointDirectory {
-                    location,
-                    reason: io::Error::new(error.kind(), message),
-                });
+                format!("a conditional write was rejected: {error}")
             }
             // Only log the error: an outage also fails the first checkpoint, where the restart strategy
             // applies.
-            Err(error) => tracing::debug!("cannot probe {location} for conditional writes: {error}"),
-        }
-        Ok(())
+            Err(error) => {
+                tracing::debug!("cannot probe {location} for conditional writes: {error}");
+                return Ok(());
+            }
+        };
+        let message =
+            format!("{cause}. Set 'execution.checkpointing.dir' to another store or to a file system");
+        Err(Error::CheckpointDirectory {
+            location,
+            reason: io::Error::new(io::ErrorKind::InvalidInput, message),
+        })
     }
 
     /// Gives up the lease when the job has ended, so that another run can resume the lineage.

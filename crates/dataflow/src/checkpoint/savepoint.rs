@@ -58,16 +58,17 @@ pub(super) fn write_mark(directory: &Path, name: &str) -> io::Result<()> {
 }
 
 /// Keeps later upgrades from deleting a savepoint that is being imported.
-pub(super) fn exempt_from_expiry(path: &Path) {
-    if is_taken_by_upgrade(path)
-        && let Err(error) = write_mark(path, IMPORT_MARK_FILE)
-    {
-        warn!(
-            Unreviewed,
-            "the next upgrade of its job will delete the savepoint {}: {error}",
-            path.display()
-        );
+pub(super) fn exempt_from_expiry(path: &Path) -> Result<(), Error> {
+    if !is_taken_by_upgrade(path) || disk::try_is_file(&path.join(IMPORT_MARK_FILE)).unwrap_or(false) {
+        return Ok(());
     }
+    write_mark(path, IMPORT_MARK_FILE).map_err(|error| Error::CheckpointRead {
+        location: path.display().to_string(),
+        reason: format!(
+            "the next upgrade of its job would delete it, and it cannot be marked as in use: {error}. Make it \
+             writable, or restore a copy whose name does not end with `{UPGRADE_SUFFIX}`"
+        ),
+    })
 }
 
 /// Reads the manifest of a savepoint.
@@ -131,7 +132,7 @@ pub(crate) fn abandon(path: &str) {
         _ => remove_state(&path),
     };
     if let Err(e) = removed {
-        warn!(Unreviewed, "cannot delete the incomplete savepoint {}: {e}", path.display());
+        warn!(Growth, "cannot delete the incomplete savepoint {}: {e}", path.display());
     }
 }
 
@@ -144,7 +145,7 @@ pub(crate) fn abandon_state(path: &str, writer: &str) {
     });
     match removed {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            warn!(Unreviewed, "cannot delete the incomplete savepoint {}: {e}", path.display());
+            warn!(Growth, "cannot delete the incomplete savepoint {}: {e}", path.display());
         }
         // Try to remove the directory. That fails harmlessly while it holds files of other writers.
         _ => drop(disk::remove_directory(path)),

@@ -180,7 +180,7 @@ impl CheckpointStorage {
         for checkpoint in garbage.iter().chain(needed) {
             let Some(directory) = self.file_system_path(&format!("chk-{checkpoint}")) else { break };
             if let Err(error) = remove_partial_files(&directory) {
-                warn!(Unreviewed, "cannot delete the unfinished files in {}: {error}", directory.display());
+                warn!(Growth, "cannot delete the unfinished files in {}: {error}", directory.display());
             }
         }
         self.delete_but_for(garbage, needed.iter().copied(), false);

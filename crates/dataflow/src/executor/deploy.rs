@@ -416,7 +416,7 @@ impl ExecutorLoop {
 
             log.span(&operator, task).in_scope(|| match &failure {
                 None => tracing::info!("task exited"),
-                Some(error) => warn!(Unreviewed, "task failed: {error}"),
+                Some(error) => warn!(Retry, "task failed: {error}"),
             });
             notices.flush();
             send_event(TaskEvent::Exited { task, failure });

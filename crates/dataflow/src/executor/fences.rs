@@ -28,7 +28,7 @@ impl ExecutorLoop {
         let manifest = match self.setup.storage.manifest(checkpoint) {
             Ok(manifest) => manifest,
             Err(error) => {
-                warn!(Unreviewed, "cannot check whether the in-flight rows are replayed; retrying: {error}");
+                warn!(Retry, "cannot check whether the in-flight rows are replayed; retrying: {error}");
                 return;
             }
         };

@@ -606,7 +606,7 @@ impl ExecutorLoop {
         );
         let (_, name) = self.describe_task(task);
         self.notices.warn(
-            WarningKind::Unreviewed,
+            WarningKind::Growth,
             format_args!(
                 "{name} on {}: {why}. Its memory is freed when the call returns, or when the process is \
              restarted",
@@ -638,7 +638,7 @@ impl ExecutorLoop {
                 self.report(Report::Exited(id, Some(error)));
             } else {
                 let (_, name) = self.describe_task(id);
-                warn!(Unreviewed, "{name} was cancelled {} s ago and has not stopped yet", elapsed.as_secs());
+                warn!(Retry, "{name} was cancelled {} s ago and has not stopped yet", elapsed.as_secs());
             }
             self.tasks.insert(subtask, task);
         }

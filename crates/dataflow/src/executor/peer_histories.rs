@@ -18,7 +18,7 @@ impl ExecutorLoop {
     pub(super) fn connect_histories(&self, deployment: &Deployment) -> Option<Arc<PeerHistories>> {
         let started = PeerHistories::start(self.peer_setup(deployment)?);
         if let Err(error) = &started {
-            warn!(Unreviewed, "dead letters may lack their source positions: cannot start a thread: {error}");
+            warn!(NoEffect, "dead letters may lack their source positions: cannot start a thread: {error}");
         }
         started.ok().map(Arc::new)
     }

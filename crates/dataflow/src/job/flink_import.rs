@@ -38,14 +38,14 @@ impl FlinkRestore {
             self.checked_plan(graph, job.allow_non_restored_state)?;
         let location = self.directory.display();
         if !lost.is_empty() {
-            warn!(Unreviewed,
+            warn!(Chosen("--allow-non-restored-state"),
                 target: LOG_TARGET,
                 "the job continues without this state in Flink's {location}: {}",
                 abbreviated_list(&lost)
             );
         }
         if !fresh.is_empty() {
-            warn!(Unreviewed,
+            warn!(NoEffect,
                 target: LOG_TARGET,
                 "Flink's {location} has no offsets for these Kafka sources, which start as their \
                  'scan.startup.mode' says: {}",

@@ -112,7 +112,7 @@ pub fn launch_with_reset(
         if let Some(warning) =
             storage.event_time_warning(manifest.checkpoint, Some(reset), SystemClock.now_ms())?
         {
-            warn!(Unreviewed, "{warning}");
+            warn!(Chosen("--reset-event-time"), "{warning}");
         }
         storage.reset_event_time(manifest.checkpoint, reset)?;
     }
@@ -179,7 +179,7 @@ fn resume_or_fork(
     let fork_directory =
         settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.lineage));
     warn!(
-        Unreviewed,
+        Chosen("--from-checkpoint"),
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
         path.display(),
         fork_directory.map_or_else(|| "memory".into(), |directory| directory.display().to_string())

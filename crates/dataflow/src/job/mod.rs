@@ -572,7 +572,7 @@ fn check_compatible(
     let reasons = reasons.join("; ");
     if !empty.tolerated.is_empty() && (reasons.is_empty() || allow_non_restored_state) {
         warn!(
-            Unreviewed,
+            Chosen("--from-now"),
             "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
             empty.tolerated.join("; ")
         );
@@ -582,7 +582,7 @@ fn check_compatible(
     }
     if allow_non_restored_state {
         warn!(
-            Unreviewed,
+            Chosen("--allow-non-restored-state"),
             "{location} does not fully match the job, which continues with the remaining state: {reasons}"
         );
         return Ok(());

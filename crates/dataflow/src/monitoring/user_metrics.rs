@@ -133,7 +133,7 @@ impl UserMetrics {
             let is_same_type = std::mem::discriminant(existing) == std::mem::discriminant(&new);
             if !is_same_type {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::NoEffect,
                     format_args!(
                         "metric `{name}` is not reported: it is already registered with another type"
                     ),
@@ -143,7 +143,7 @@ impl UserMetrics {
         }
         if metrics.len() >= MAX_USER_METRICS {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "metric `{name}` is not reported: a task can have at most {MAX_USER_METRICS} user-defined metrics"
                 ),

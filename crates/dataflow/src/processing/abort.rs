@@ -57,7 +57,7 @@ impl AbortHooks {
             }
         };
         if let Err(error) = std::thread::Builder::new().name("task-abort".into()).spawn(run) {
-            warn!(Unreviewed, "cannot abort the calls of a cancelled task: {error}");
+            warn!(Speed, "cannot abort the calls of a cancelled task: {error}");
         }
     }
 }

@@ -237,6 +237,8 @@ pub struct RestoredState {
     pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
     pub(crate) event_time_reset: Option<EventTimeReset>,
     pub(crate) uploader: Uploader,
+    /// Whether the user lets a DataStream operator drop the state, or the fields, that it does not read.
+    pub allows_non_restored_state: bool,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -382,6 +384,7 @@ impl RestoredState {
             undo_logs: None,
             uploader: self.uploader.clone(),
             event_time_reset: self.event_time_reset,
+            allows_non_restored_state: self.allows_non_restored_state,
             states: keyed.map(|(name, share)| (name.clone(), share.restricted_to(key_groups))).collect(),
             layers: self
                 .layers

@@ -75,7 +75,7 @@ impl StateMemory {
             && limit < usize::MAX
         {
             warn!(
-                Unreviewed,
+                Growth,
                 "cannot write to the spill directory {}: {error}. State stays in memory until it is repaired; or set io.tmp.dirs to another one",
                 directory.display()
             );

@@ -57,6 +57,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use self::background::{BackgroundWork, spawn};
 pub use self::failure::RETRY_INTERVAL;
 use self::failure::spill_failure;
@@ -404,8 +406,11 @@ impl SpilledRows {
     fn back_off_on_error(&mut self, merged: io::Result<()>) {
         if let Err(error) = merged {
             let error = self.spill_error(&error);
-            notice::Notices::current()
-                .warn_of_error(&error, "Until then, spill files are not merged and lookups are slower");
+            notice::Notices::current().warn_of_error(
+                WarningKind::Speed,
+                &error,
+                "Until then, spill files are not merged and lookups are slower",
+            );
             self.next_merge_at = Some(Instant::now() + MERGE_RETRY_DELAY);
         }
     }

@@ -79,7 +79,7 @@ impl TableRouter {
                 aligned.push((index, Arc::clone(&self.scan_watermarks[index])));
             } else {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Growth,
                     format_args!(
                         "a table is not aligned with watermark group '{}', because it shares its reader with a \
                      table of group '{group}'. Use one group for all tables of a database",

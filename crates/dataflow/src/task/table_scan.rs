@@ -105,7 +105,7 @@ impl ScanWatermarks {
         let [emitted, highest] =
             stored.map(|stored| resumed_watermark(context.restored.event_time_reset, stored));
         if let Some(warning) = future_watermark_warning(highest, context.clock.now_ms()) {
-            notice::warn(WarningKind::Unreviewed, warning);
+            notice::warn(WarningKind::Chosen("WATERMARK"), warning);
         }
 
         published.store(emitted, Ordering::Relaxed);

@@ -35,7 +35,7 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
-        let stage_context = context.part(uid, &self.meta.name)?;
+        let stage_context = self.unclaimed.apply_policy(context.part(uid, &self.meta.name)?);
         self.logic.open(&stage_context)?;
         self.unclaimed.collect(&stage_context)?;
         self.next.open(context)
@@ -114,7 +114,7 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
         let previous_logic = std::mem::replace(&mut self.logic, self.stage.logic());
-        let stage_context = context.part(uid, &self.meta.name)?;
+        let stage_context = self.unclaimed.apply_policy(context.part(uid, &self.meta.name)?);
         self.logic.reassign(previous_logic, &stage_context)?;
         self.unclaimed.collect(&stage_context)?;
         self.next.reassign(context)

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::job::hooks::AfterStop;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Shared;
 use super::buffer::{MAX_READ_AHEAD, Stop};
@@ -32,8 +33,15 @@ const ACTIVE_SENDER_PERIOD: Duration = Duration::from_secs(1);
 /// The stop fails if the channel does not become empty within this time.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(30);
 
-const SENT_TOO_LATE: &str =
-    "records were sent to the job's channel during or after JobHandle::stop; stop the senders before the job";
+/// Reports records that the program has sent after it asked the job to stop. The sender cannot be refused earlier,
+/// because only dropping its receiver closes a channel.
+fn report_sent_too_late(count: u64) {
+    notice::lost(
+        WarningKind::Chosen("JobHandle::stop"),
+        count,
+        "records were sent to the job's channel during or after JobHandle::stop; stop the senders before the job",
+    );
+}
 
 /// The observable status of a feeder thread. It outlives the job.
 #[derive(Default)]
@@ -68,7 +76,7 @@ impl Feeder {
     /// expected, and is not reported.
     pub(super) fn report_unwanted_record(&self) {
         if self.has_job_stopped.load(Ordering::Relaxed) {
-            notice::lost(0, SENT_TOO_LATE);
+            report_sent_too_late(0);
         }
     }
 
@@ -104,7 +112,7 @@ pub(super) fn drain<T: 'static>(
         set_stop(&shared, if has_stopped { Stop::Done } else { Stop::NotRequested });
         let buffer = shared.lock();
         if has_stopped && buffer.end_position() > buffer.next_position {
-            notice::lost(buffer.end_position() - buffer.next_position, SENT_TOO_LATE);
+            report_sent_too_late(buffer.end_position() - buffer.next_position);
         }
     }))
 }

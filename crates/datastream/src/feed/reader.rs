@@ -74,7 +74,7 @@ impl<T> FeedReader<T> {
             Retention::AwaitCheckpoint if is_full && !self.has_warned => {
                 self.has_warned = true;
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Speed,
                     format_args!(
                         "from_iterator pauses until the next checkpoint, because it retains at most {MAX_RETAINED} records for a \
                      restart. For more throughput, lower execution.checkpointing.interval"

@@ -113,6 +113,7 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
             0,
             1,
             (0, StateMemory::of_process()),
+            false,
         )
     }
 
@@ -171,6 +172,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
             0,
             1,
             (0, StateMemory::of_process()),
+            false,
         )
     }
 

@@ -95,6 +95,7 @@ pub struct OperatorHarness<B, O> {
     watermark: Timestamp,
     checkpoint: CheckpointId,
     route: input::Route<B>,
+    allows_non_restored_state: bool,
 }
 
 impl<B: Feed, O: Data> OperatorHarness<B, O> {
@@ -104,11 +105,13 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         subtask: usize,
         parallelism: usize,
         (now_ms, memory): (Timestamp, Arc<StateMemory>),
+        allows_non_restored_state: bool,
     ) -> Result<Self, Error> {
         let input::HarnessOperators { uid, factory, inputs, route } = operator;
         key_group_range(subtask, parallelism)?;
         let clock = Arc::new(ManualClock::new(now_ms));
-        let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
+        let mut context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
+        context.restored.allows_non_restored_state = allows_non_restored_state;
 
         let mut operator = factory();
         operator.open(&context)?;
@@ -125,7 +128,15 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
             watermark: MIN_WATERMARK,
             checkpoint: snapshot.checkpoint,
             route,
+            allows_non_restored_state,
         })
+    }
+
+    /// Lets [`Self::restore`] drop the state and the fields that the operators do not read, as
+    /// `--allow-non-restored-state` does.
+    #[must_use]
+    pub fn allow_non_restored_state(self) -> Self {
+        Self { allows_non_restored_state: true, ..self }
     }
 
     /// Creates another subtask of the same operators, restored from a snapshot, at the same processing time.
@@ -150,6 +161,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
             subtask,
             parallelism,
             (self.clock.now_ms(), self.context.memory.clone()),
+            self.allows_non_restored_state,
         )
     }
 

@@ -8,15 +8,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::data::key_group::key_group;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 
 use super::layout::Layout;
-use super::migration::{self, Selection};
+use super::migration::{self};
 use super::resident::{FIRST_USER_STATE_NUMBER, NamedState, ResidentState};
 use super::schema::Schema;
 use super::slots::{KeySlot, Keys};
@@ -203,14 +201,9 @@ impl<K: Key + Sync> StateBackend<K> {
         let number = FIRST_USER_STATE_NUMBER + existing.unwrap_or(self.resident.states.len() - 1);
         let Self { resident, spiller, restore, .. } = self;
         let stored_layout_text = restore.restored.written_as(&name, StateKind::Keyed);
-        let (migration, skipped) =
-            match migration::select::<V>(&name, &migrations, stored_layout_text, key_layout.text())? {
-                Selection::NotNeeded => (None, None),
-                Selection::Applies(migration) => (Some(migration), None),
-                Selection::Skipped(reason) => (None, Some(reason)),
-            };
+        let migration = migration::select::<V>(&name, &migrations, stored_layout_text, key_layout.text())?;
         let decoder = match migration {
-            Some(migration) => key_layout.literal(migration.from()).exact_decoder(),
+            Some(migration) => key_layout.literal(migration.from()).exact_decoder(&restore.restored),
             None => {
                 layout.decoder(&restore.restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
                     let stamps = L::stamps_schema(&value);
@@ -224,35 +217,24 @@ impl<K: Key + Sync> StateBackend<K> {
         };
 
         let settings = RestoreSettings { name: &name, decoder: &decoder, migration };
-        let mut load = || -> OperatorResult<()> {
-            let can_adopt = match (migration, ttl) {
-                (Some(_), _) => false,
-                (None, Some(_)) => restore.can_adopt::<(K, V, L::Stamps)>(&name, &decoder)?,
-                (None, None) => restore.can_adopt::<(K, V)>(&name, &decoder)?,
-            };
-            if can_adopt {
-                return restore.adopt(&mut spiller.disk, resident, number, &name, decoder.stored_layout());
-            }
-            for frame in restore.frames(&name, decoder.stored_layout())? {
-                let entries = table.entries::<K>(&frame?.1, &settings)?;
-                spiller.restore_entries(
-                    resident,
-                    entries,
-                    |(key, _)| key.key_hash(),
-                    |resident, (key, entry)| resident.keys.put(&key, |slot, _| table.restore(slot, entry)),
-                )?;
-            }
-            Ok(())
+        let can_adopt = match (migration, ttl) {
+            (Some(_), _) => false,
+            (None, Some(_)) => restore.can_adopt::<(K, V, L::Stamps)>(&name, &decoder)?,
+            (None, None) => restore.can_adopt::<(K, V)>(&name, &decoder)?,
         };
-        match (load(), skipped) {
-            (Ok(()), Some(skipped)) => notice::warn(
-                WarningKind::Unreviewed,
-                format_args!("{skipped}. The state is read by field names"),
-            ),
-            (Err(error), Some(skipped)) if !error.is_recoverable() => {
-                return Err(OperatorError::fatal(format!("{skipped}. Without the migration: {error}")));
-            }
-            (result, _) => result?,
+        if can_adopt {
+            restore.adopt(&mut spiller.disk, resident, number, &name, decoder.stored_layout())?;
+            return Ok(table);
+        }
+
+        for frame in restore.frames(&name, decoder.stored_layout())? {
+            let entries = table.entries::<K>(&frame?.1, &settings)?;
+            spiller.restore_entries(
+                resident,
+                entries,
+                |(key, _)| key.key_hash(),
+                |resident, (key, entry)| resident.keys.put(&key, |slot, _| table.restore(slot, entry)),
+            )?;
         }
         Ok(table)
     }
@@ -303,7 +285,7 @@ impl<K: Key + Sync> StateBackend<K> {
     fn load_timers(&mut self, domain: TimeDomain) -> OperatorResult<()> {
         let Self { resident, spiller, restore, .. } = self;
         let name = domain.state_name();
-        let decoder = Layout::default().exact_decoder();
+        let decoder = Layout::default().exact_decoder(&restore.restored);
         let mut load = |timers: Vec<(Timestamp, K)>| {
             spiller.restore_entries(
                 resident,

@@ -90,9 +90,10 @@ impl Layout {
         (name, kind): (&str, StateKind),
         entry_schema: impl FnOnce([Schema; N]) -> Schema,
     ) -> OperatorResult<StateDecoder> {
+        let exact = self.exact_decoder(restored);
         let stored_layout = match restored.written_as(name, kind) {
             Some(stored_layout) if stored_layout != self.text || self.is_partial => stored_layout,
-            _ => return Ok(self.exact_decoder()),
+            _ => return Ok(exact),
         };
 
         let stored_types = read_stored_types(restored)?;
@@ -100,28 +101,29 @@ impl Layout {
             stored_types.contains(current) || !stored_types.iter().any(|(text, _)| *text == current.0)
         };
         if stored_layout == self.text && self.explicit_schemas.iter().all(is_unchanged) {
-            return Ok(self.exact_decoder());
+            return Ok(exact);
         }
 
         let schemas = self.schemas(stored_layout, &stored_types);
         let schemas = schemas.and_then(|schemas| <[Schema; N]>::try_from(schemas).ok());
         // If the stored schemas cannot be recovered, expect the current layout text, so that reading rejects
         // the mismatch.
-        let Some(schemas) = schemas else { return Ok(self.exact_decoder()) };
+        let Some(schemas) = schemas else { return Ok(exact) };
         Ok(StateDecoder {
             stored_layout: stored_layout.to_owned(),
             schema: Some(entry_schema(schemas)),
-            ..self.exact_decoder()
+            ..exact
         })
     }
 
     /// Creates a decoder for state that was written with exactly this layout.
-    pub(crate) fn exact_decoder(&self) -> StateDecoder {
+    pub(crate) fn exact_decoder(&self, restored: &RestoredState) -> StateDecoder {
         StateDecoder {
             stored_layout: self.text.clone(),
             current_layout: self.text.clone(),
             schema: None,
             dropped: RefCell::default(),
+            may_drop_fields: restored.allows_non_restored_state,
         }
     }
 
@@ -172,6 +174,7 @@ pub(crate) struct StateDecoder {
     schema: Option<Schema>,
     /// The stored fields that the current type lacks. Each is reported once.
     dropped: RefCell<DroppedFields>,
+    may_drop_fields: bool,
 }
 
 impl StateDecoder {
@@ -219,12 +222,17 @@ impl StateDecoder {
             dropped.compare(stored, &entry.0).map_err(|e| self.decode_error(name, &e.to_string(), true))?;
         }
 
+        if let Some(field) = dropped.names.first().filter(|_| !self.may_drop_fields) {
+            return Err(OperatorError::fatal(format!(
+                "state `{name}` has the stored field `{field}`, which the current type does not read. If it was renamed, \
+                 add #[serde(alias = \"{field}\")]; to drop it, start the program with --allow-non-restored-state"
+            )));
+        }
         for field in &dropped.names[reported_count..] {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen("--allow-non-restored-state"),
                 format_args!(
-                    "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it. If it was \
-                 renamed, add #[serde(alias = \"{field}\")] and restore from the same checkpoint again"
+                    "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it"
                 ),
             );
         }

@@ -95,28 +95,19 @@ impl Migration {
     }
 }
 
-/// Whether one of a state's migrations applies to a checkpoint.
-pub(super) enum Selection<'a> {
-    /// The state has no migrations, is absent from the checkpoint, or is stored with its current type.
-    NotNeeded,
-    Applies(&'a Migration),
-    /// The stored type is neither the current type nor the old type of a migration. Holds the message for the
-    /// user.
-    Skipped(String),
-}
-
 /// Selects the migration for a state whose stored layout text is `written`. The current layout text is
-/// `prefix` followed by the fingerprint of `V`.
+/// `prefix` followed by the fingerprint of `V`. Fails if the stored type is neither that type nor the old type of a
+/// migration, because reading it by field names would skip the conversion.
 pub(super) fn select<'a, V: Data>(
     state: &str,
     migrations: &'a [Migration],
     written: Option<&str>,
     prefix: &str,
-) -> OperatorResult<Selection<'a>> {
+) -> OperatorResult<Option<&'a Migration>> {
     if migrations.is_empty() {
-        return Ok(Selection::NotNeeded);
+        return Ok(None);
     }
-    let Some(written) = written else { return Ok(Selection::NotNeeded) };
+    let Some(written) = written else { return Ok(None) };
 
     let stored = written.strip_prefix(prefix);
     let is_current = stored == Some(fingerprint::<V>().as_str());
@@ -130,14 +121,15 @@ pub(super) fn select<'a, V: Data>(
                 migration.from
             )))
         }
-        Some(migration) => Ok(Selection::Applies(migration)),
-        None if is_current => Ok(Selection::NotNeeded),
+        Some(migration) => Ok(Some(migration)),
+        None if is_current => Ok(None),
         None => {
             let expected: Vec<String> =
                 migrations.iter().map(|migration| format!("`{prefix}{}`", migration.from)).collect();
-            Ok(Selection::Skipped(format!(
-                "the migration of state `{state}` is skipped: the checkpoint has `{written}`, but it expects {}. The old type needs \
-                 the stored type name (#[serde(rename)]), and the stored fields with the same types and order",
+            Err(OperatorError::fatal(format!(
+                "the migration of state `{state}` does not apply: the checkpoint has `{written}`, but it expects {}. The old type needs \
+                 the stored type name (#[serde(rename)]), and the stored fields with the same types and order. \
+                 If the state was already migrated, remove the migration",
                 expected.join(" or ")
             )))
         }

@@ -117,7 +117,7 @@ impl StateDescriptor {
     /// the whole list, and for map state the whole `HashMap`. The TTL of migrated values restarts.
     ///
     /// Compatible changes need no migration: adding a field that is an `Option` or has `#[serde(default)]`,
-    /// removing a field, widening a number, or renaming a field with `#[serde(alias = "…")]`.
+    /// widening a number, or renaming a field with `#[serde(alias = "…")]`.
     ///
     /// ```
     /// use streamkeeper_datastream::state::StateDescriptor;

@@ -1,8 +1,8 @@
 //! State in a checkpoint that its operator no longer declares, for example after a rename.
 //!
 //! Invariant: such state is reported by name, and copied unchanged into every later checkpoint, unless the
-//! user passes `--allow-non-restored-state` or the operator writes new state under that name. It is read when
-//! the operator opens, because the restored checkpoint may be deleted later.
+//! user passes `--allow-non-restored-state`. Without that flag, a job fails where it would lose the state. The
+//! state is read when the operator opens, because the restored checkpoint may be deleted later.
 
 use std::fs::File;
 use std::io;
@@ -55,8 +55,6 @@ struct CarriedState {
     kind: StateKind,
     layout: Layout,
     frames: Vec<(u16, Payload)>,
-    /// Whether the operator has written its own state under this name since the restore.
-    is_replaced: Arc<AtomicBool>,
 }
 
 #[derive(Clone)]
@@ -70,6 +68,12 @@ impl UnclaimedStates {
         Self { policy, states: Arc::default() }
     }
 
+    /// Passes the job's policy to the context with which the operator is opened or reassigned.
+    pub(crate) fn apply_policy(&self, mut context: OperatorContext) -> OperatorContext {
+        context.restored.allows_non_restored_state |= self.policy.should_drop();
+        context
+    }
+
     /// Collects the states that the operator has not read when it was opened or reassigned with `context`.
     pub(crate) fn collect(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let mut states: Vec<_> =
@@ -77,9 +81,7 @@ impl UnclaimedStates {
         let restored = &context.restored;
         let mut spool = Spool::new(context.memory.directory());
         for (name, kind, fingerprint) in restored.unclaimed() {
-            if !self.warn_and_check_carry_over(name, &context.name)
-                || (kind == StateKind::Union && context.subtask != 0)
-            {
+            if !Self::check_carry_over(name, context)? || (kind == StateKind::Union && context.subtask != 0) {
                 continue;
             }
             let mut store = |key_group: u16, bytes: &[u8]| match spool.store(bytes) {
@@ -98,35 +100,42 @@ impl UnclaimedStates {
             };
             let layout = Layout::from_restored(restored, fingerprint)?;
             let name = name.to_owned();
-            let is_replaced = Arc::default();
-            states.push(CarriedState { name, kind, layout, frames: frames?, is_replaced });
+            states.push(CarriedState { name, kind, layout, frames: frames? });
         }
         self.states = Arc::new(states);
         Ok(())
     }
 
-    /// Warns about an unclaimed state. Returns whether the state is carried over into later checkpoints.
-    fn warn_and_check_carry_over(&self, name: &str, operator: &str) -> bool {
-        let is_internal = name.starts_with('$');
+    /// Reports an unclaimed state. Returns whether the state is carried over into later checkpoints.
+    fn check_carry_over(name: &str, context: &OperatorContext) -> OperatorResult<bool> {
         let is_pending_work = name == crate::async_io::STATE_NAME
             || TimeDomain::BOTH.iter().any(|domain| domain.state_name() == name);
-        let outcome = match (is_internal, self.policy.should_drop()) {
-            // Drop watermarks and type schemas without a warning: they are not user data.
-            (true, _) if !is_pending_work => return false,
-            (true, _) => "It is dropped, because this kind of operator has no timers or asynchronous calls",
-            (false, true) => "It is dropped (--allow-non-restored-state)",
-            (false, false) => {
-                "It stays in later checkpoints: declare it under this name to use it, or start with --allow-non-restored-state to \
-                 drop it"
-            }
-        };
+        // Drop watermarks and type schemas without a warning: they are not user data.
+        if name.starts_with('$') && !is_pending_work {
+            return Ok(false);
+        }
+
+        let finding =
+            format!("the checkpoint has state `{name}` that operator `{}` does not declare", context.name);
+        if context.restored.allows_non_restored_state {
+            let kind = WarningKind::Chosen("--allow-non-restored-state");
+            notice::warn(kind, format_args!("{finding}. It is dropped (--allow-non-restored-state)"));
+            return Ok(false);
+        }
+        if is_pending_work {
+            return Err(OperatorError::fatal(format!(
+                "{finding}: this kind of operator has no timers or asynchronous calls. To drop the pending ones, start \
+                 the program with --allow-non-restored-state"
+            )));
+        }
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Growth,
             format_args!(
-                "the checkpoint has state `{name}` that operator `{operator}` does not declare. {outcome}"
+                "{finding}. It stays in later checkpoints: declare it under this name to use it, or start with \
+                 --allow-non-restored-state to drop it"
             ),
         );
-        !is_internal && !self.policy.should_drop()
+        Ok(true)
     }
 
     /// Adds the unclaimed states to the operator's own snapshot.
@@ -159,19 +168,14 @@ impl CarriedState {
     fn write(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         let name = self.name.as_str();
         let fingerprint = self.layout.text();
-        // Check whether the operator has overwritten this state. Only operator state can be written without
-        // having been read, because declaring keyed state also claims it.
-        let is_replaced = self.kind != StateKind::Keyed && writer.is_declared(name, self.kind);
-        if is_replaced && !self.is_replaced.swap(true, Ordering::Relaxed) {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!("state `{name}` is overwritten without having been read in initialize_state"),
-            );
+        // Only operator state can be written without having been read, because declaring keyed state also claims it.
+        if self.kind != StateKind::Keyed && writer.is_declared(name, self.kind) {
+            return Err(OperatorError::fatal(format!(
+                "state `{name}` would be overwritten without having been read. Read it in initialize_state; to drop it, \
+                 start the program with --allow-non-restored-state"
+            )));
         }
-
-        if self.is_replaced.load(Ordering::Relaxed)
-            || (self.kind == StateKind::Keyed && !writer.takes_keyed())
-        {
+        if self.kind == StateKind::Keyed && !writer.takes_keyed() {
             return Ok(());
         }
 

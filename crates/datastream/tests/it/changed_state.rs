@@ -141,7 +141,7 @@ impl ProcessFunction<u64> for Lists {
 }
 
 #[test]
-fn renamed_operator_state_is_preserved_without_duplicates_unless_overwritten() {
+fn renamed_operator_state_is_preserved_without_duplicates_and_never_overwritten() {
     let lists = |reads, writes| {
         let job = |items: DataStream<u64>| {
             items
@@ -154,18 +154,20 @@ fn renamed_operator_state_is_preserved_without_duplicates_unless_overwritten() {
     let mut first = lists("a", "a");
     first.push(7, 0).expect("the record is processed");
     let snapshot = first.snapshot().expect("a snapshot");
-    for (writes, expected, notice) in
-        [("b", vec![7, 7], "state `all a`"), ("a", vec![], "`a` is overwritten")]
-    {
-        let subtask = |subtask| {
-            lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored").snapshot()
-        };
-        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("a snapshot")));
-        let mut rolled_back = first.restore(&later, 0, 1).expect("the state is restored");
-        rolled_back.push(0, 0).expect("the record is processed");
-        assert_eq!(rolled_back.take_records(), [(expected, 0)]);
-        assert!(notices().contains(notice), "{notice}");
-    }
+    let restored =
+        |writes, subtask| lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored");
+
+    let later =
+        HarnessSnapshot::merge((0..2).map(|index| restored("b", index).snapshot().expect("a snapshot")));
+    let mut rolled_back = first.restore(&later, 0, 1).expect("the state is restored");
+    rolled_back.push(0, 0).expect("the record is processed");
+    assert_eq!(rolled_back.take_records(), [(vec![7, 7], 0)]);
+    assert!(notices().contains("state `all a`"));
+
+    let error = restored("a", 0).snapshot().expect_err("the state was not read");
+    assert!(error.to_string().contains("`a` would be overwritten"), "{error}");
+    let allowed = lists("b", "a").allow_non_restored_state().restore(&snapshot, 0, 1);
+    assert!(allowed.expect("the state is dropped").snapshot().is_ok());
 }
 
 /// Runs [`Swap`] for one record of key 1, and stops it. Returns the previous value and the savepoint.
@@ -246,15 +248,93 @@ fn account(note: Option<&str>) -> Account {
 }
 
 #[test]
-fn dropped_fields_are_reported_in_both_formats() {
+fn dropping_a_field_needs_permission_in_both_formats() {
     for (note, dropped) in [(Some("n"), &["`note`", "`address`"][..]), (None, &["`address`"][..])] {
         let notices = capture_notices();
-        let restored = restore("state", &snapshot_of(account(note)), Balance { cents: 0 });
-        assert_eq!(restored, Ok(Some(Balance { cents: 7 })));
+        let snapshot = snapshot_of(account(note));
+        let error = restore("state", &snapshot, Balance { cents: 0 }).expect_err("a field would be lost");
+        assert!(
+            error.contains(&format!("field {}, which the current type does not read", dropped[0])),
+            "{error}"
+        );
+
+        let allowed = swap_harness("state").allow_non_restored_state();
+        let mut task = allowed.restore(&snapshot, 0, 1).expect("the state is restored");
+        task.push((1, Balance { cents: 0 }), 0).expect("the record is processed");
+        assert_eq!(task.take_records(), [(Some(Balance { cents: 7 }), 0)]);
         let text = notices();
         assert_eq!(text.lines().count(), dropped.len(), "{text}");
         assert!(dropped.iter().all(|field| text.contains(&format!("field {field} is dropped"))), "{text}");
     }
+}
+
+#[test]
+fn job_with_a_renamed_optional_field_starts_only_with_an_alias_or_permission() {
+    types! {
+        struct Before {
+            note: Option<String>,
+        }
+
+        struct Renamed {
+            remark: Option<String>,
+        }
+
+        struct Aliased {
+            #[serde(alias = "note")]
+            remark: Option<String>,
+        }
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let directory = directory.path();
+    let (_, savepoint) =
+        run_job(directory, &[], "state", Before { note: Some("n".into()) }).expect("the job starts");
+    let arguments = ["--from-checkpoint", &savepoint.display().to_string(), "--allow-non-restored-state"];
+
+    let error =
+        run_job(directory, &arguments[..2], "state", Renamed { remark: None }).expect_err("a field is lost");
+    assert!(error.to_string().contains(r#"#[serde(alias = "note")]"#), "{error}");
+    let aliased =
+        run_job(directory, &arguments[..2], "state", Aliased { remark: None }).expect("the job starts");
+    assert_eq!(aliased.0, Some(Aliased { remark: Some("n".into()) }));
+    let allowed = run_job(directory, &arguments, "state", Renamed { remark: None }).expect("the job starts");
+    assert_eq!(allowed.0, Some(Renamed { remark: None }));
+}
+
+#[test]
+fn timers_that_the_new_operator_cannot_fire_need_permission() {
+    #[derive(Clone)]
+    struct SetTimer;
+
+    impl KeyedProcessFunction<u64, u64> for SetTimer {
+        type Out = u64;
+        type State = ();
+
+        fn open(&mut self, _: &mut OpenContext<'_, u64>) -> Result {
+            Ok(())
+        }
+
+        fn process_element(
+            &mut self,
+            _: u64,
+            (): &mut (),
+            context: &mut KeyedContext<'_, u64>,
+            _: &mut Collector<u64>,
+        ) -> Result {
+            context.register_event_time_timer(10);
+            Ok(())
+        }
+    }
+    let old =
+        OperatorHarness::new(|keys: DataStream<u64>| keys.key_by(|key| *key).process(SetTimer).uid("op"));
+    let mut old = old.expect("the harness opens");
+    old.push(1, 0).expect("the record is processed");
+    let snapshot = old.snapshot().expect("a snapshot");
+
+    let new = OperatorHarness::new(|keys: DataStream<u64>| keys.map(|key| key).uid("op"))
+        .expect("the harness opens");
+    let error = new.restore(&snapshot, 0, 1).expect_err("the timer would be lost");
+    assert!(error.to_string().contains("has no timers"), "{error}");
+    assert!(new.allow_non_restored_state().restore(&snapshot, 0, 1).is_ok());
 }
 
 #[test]
@@ -314,13 +394,13 @@ fn a_tagged_enum_evolves_by_name_or_by_a_migration() {
 }
 
 #[test]
-fn mismatched_migration_is_reported_with_the_reason() {
+fn mismatched_migration_is_rejected_with_the_reason() {
     types! {
         struct OldBalance {
             cents: i64,
         }
     }
-    let expected_reason = "the migration of state `state` is skipped: the checkpoint has `value by u64: Balance{cents: i64}`, but it \
+    let expected_reason = "the migration of state `state` does not apply: the checkpoint has `value by u64: Balance{cents: i64}`, but it \
                expects `value by u64: OldBalance{cents: i64}`";
     let notices = capture_notices();
     let snapshot = snapshot_of(Balance { cents: 7 });
@@ -328,9 +408,12 @@ fn mismatched_migration_is_reported_with_the_reason() {
     let error = restore(text, &snapshot, String::new()).expect_err("the state is incompatible");
     assert!(error.contains(expected_reason), "{error}");
 
-    let same = || StateDescriptor::new("state").migrate(|old: OldBalance| old);
-    assert_eq!(restore(same(), &snapshot, OldBalance { cents: 0 }), Ok(Some(OldBalance { cents: 7 })));
-    assert!(notices().contains(expected_reason));
+    // The state could be read by field names, but would miss its conversion.
+    let doubled =
+        StateDescriptor::new("state").migrate(|old: OldBalance| OldBalance { cents: old.cents * 2 });
+    let error =
+        restore(doubled, &snapshot, OldBalance { cents: 0 }).expect_err("the migration would not run");
+    assert!(error.contains(expected_reason), "{error}");
 
     let current = StateDescriptor::new("state").migrate(|old: OldBalance| Balance { cents: old.cents });
     assert_eq!(restore(current, &snapshot, Balance { cents: 0 }), Ok(Some(Balance { cents: 7 })));

@@ -97,8 +97,10 @@ fn value_list_and_map_state_of_a_changed_struct_is_restored_by_field_name() {
         let mut old = all_states_harness::<before::Account>(ttl);
         old.push(("ann", 7).into(), 0).expect("the record is processed");
         let snapshot = old.snapshot().expect("a snapshot");
-        let mut new =
-            all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("the state is restored");
+        let mut new = all_states_harness::<Account>(ttl)
+            .allow_non_restored_state()
+            .restore(&snapshot, 0, 1)
+            .expect("the state is restored");
         new.push(("bob", 8).into(), 0).expect("the record is processed");
         let ann = Account::from(("ann", 7));
         let expected = (Some(ann.clone()), vec![ann.clone()], vec![("it".to_owned(), ann)]);
@@ -137,12 +139,18 @@ fn reduce_and_window_state_evolve_by_field_name() {
     }
     let snapshot = snapshot_of(reduce_harness::<before::Account>(|a, _| a));
     let add = |a: Account, b: Account| Account { cents: a.cents + b.cents, ..a };
-    let mut new = reduce_harness::<Account>(add).restore(&snapshot, 0, 1).expect("the state is restored");
+    let mut new = reduce_harness::<Account>(add)
+        .allow_non_restored_state()
+        .restore(&snapshot, 0, 1)
+        .expect("the state is restored");
     new.push(("bob", 8).into(), 0).expect("the record is processed");
     assert_eq!(new.take_records().remove(0).0, Account::from(("ann", 15)));
 
     let snapshot = snapshot_of(window_harness::<before::Account>());
-    let mut new = window_harness::<Account>().restore(&snapshot, 0, 1).expect("the state is restored");
+    let mut new = window_harness::<Account>()
+        .allow_non_restored_state()
+        .restore(&snapshot, 0, 1)
+        .expect("the state is restored");
     new.push(("bob", 8).into(), 2).expect("the record is processed");
     new.finish().expect("the input ends");
     assert_eq!(new.take_records().remove(0).0, 2);

@@ -150,7 +150,7 @@ impl MonitorState {
         {
             self.has_warned = true;
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!(
                     "a row of an updating result has failed: {error}. No checkpoint completes until the row is \
                  retracted, and the job fails if it remains (table.exec.deferred-errors.timeout)"
@@ -263,7 +263,7 @@ impl ErrorMonitor {
             errors.letter_count.fetch_add(letters.len() as u64, Ordering::Relaxed);
             if !letters.is_empty() && !std::mem::replace(&mut state.has_warned, true) {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Chosen("table.exec.dead-letter-table"),
                     format_args!("{name} has sent bad rows to the dead-letter table"),
                 );
             }

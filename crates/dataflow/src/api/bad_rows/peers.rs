@@ -152,7 +152,7 @@ impl PeerHistories {
         if let Err(error) = &result
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
-            warn!(Unreviewed, "cannot find the source position of a dead letter: {error}");
+            warn!(NoEffect, "cannot find the source position of a dead letter: {error}");
         }
         result.ok()
     }

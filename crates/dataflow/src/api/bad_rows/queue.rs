@@ -50,7 +50,7 @@ impl<Q: DeadLetterQueue> TableDeadLetters<Q> {
     ) -> OperatorResult<bool> {
         let Some(queue) = &mut self.queue else { return Ok(false) };
         if let Some(error) = first_error() {
-            warn!(Unreviewed, "{error}; such records go to {}", queue.name());
+            warn!(Chosen("table.exec.dead-letter-table"), "{error}; such records go to {}", queue.name());
         }
 
         queue.add(record, reason)?;

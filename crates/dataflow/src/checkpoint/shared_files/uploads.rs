@@ -65,7 +65,7 @@ impl SharedFiles {
 
             if let Some(file) = file.upgrade() {
                 if is_enabled && let Err(reason) = self.upload_ahead(&file) {
-                    warn!(Unreviewed, "cannot upload a state file; the next checkpoint retries: {reason}");
+                    warn!(Retry, "cannot upload a state file; the next checkpoint retries: {reason}");
                 }
                 file.set_upload_pending(false);
             }

@@ -234,7 +234,7 @@ impl SubtaskLog {
             // A single failure can be a race with the removal of the empty directory.
             if attempts == 2 {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Retry,
                     format_args!("{message}; the sink waits until the checkpoint storage is writable"),
                 );
             }
@@ -313,7 +313,7 @@ impl UndoLog for SubtaskLog {
         self.shared.on_checkpoint_complete();
         // A restored attempt deletes them too, because its predecessor may have crashed before it could.
         if let Err(error) = self.task.storage.runtime.block_on(self.delete_initial_segments()) {
-            warn!(Unreviewed, "cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
+            warn!(Growth, "cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
         }
     }
 }

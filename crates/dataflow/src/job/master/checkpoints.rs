@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
 use crate::base::error::Error;
@@ -66,7 +66,7 @@ impl Master {
                 Effect::Trigger(barrier) => self.trigger(barrier, now),
                 Effect::Write(_) => self.start_checkpoint_write(),
                 Effect::Aborted(checkpoint, reason) => {
-                    warn!(Unreviewed, checkpoint, "checkpoint aborted: {reason}");
+                    warn!(Retry, checkpoint, "checkpoint aborted: {reason}");
                     self.metrics.number_of_failed_checkpoints.add(1);
                     if let Some(savepoint) = self.pending.take().and_then(|pending| pending.barrier.savepoint)
                     {
@@ -250,7 +250,7 @@ impl Master {
                 && let Err(error) =
                     lock(&recorder).on_checkpoint(&mut manifest, latest, savepoint.as_deref().map(Path::new))
             {
-                warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
+                warn!(Speed, "cannot retain the undo log that follows the job's savepoints: {error}");
             }
 
             let write_all = || {
@@ -343,6 +343,7 @@ impl Master {
         self.needs_full_checkpoint = true;
         // Omit the file name, because a job's number of distinct notices is limited.
         self.notices.warn_of_lost_files(
+            WarningKind::Retry,
             self.storage.location(),
             "so earlier checkpoints may not restore; a full checkpoint replaces them. Do not delete `chk-N` \
              directories of a running job, by hand or by a lifecycle rule: later checkpoints refer to their files",

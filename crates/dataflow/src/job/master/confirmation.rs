@@ -6,12 +6,12 @@
 //! any more, so one whose confirmation fails stays the restore point, but counts as failed. A later
 //! checkpoint commits its output.
 //!
-//! Invariant: a running job neither commits a checkpoint nor deletes its predecessor before it is confirmed.
+//! Invariant: a job neither commits a checkpoint nor deletes its predecessor before it is confirmed.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::checkpoints::WriteOutcome;
 use super::lost_commits::min_retained;
@@ -75,7 +75,7 @@ impl Completion {
             match self.pointer.confirm() {
                 Err(reason) if !lock(&self.observed).is_stopping => {
                     self.notices.warn(
-                        WarningKind::Unreviewed,
+                        WarningKind::Retry,
                         format_args!("the job waits to commit its last checkpoint: {reason}"),
                     );
                     std::thread::sleep(CONFIRM_RETRY_DELAY);
@@ -114,14 +114,19 @@ impl Master {
         self.pointer.confirm().map_err(|reason| Error::CheckpointRead { location, reason })
     }
 
-    /// Confirms the latest checkpoint of a job that ends. A failure is only logged: the sinks must be cleaned
-    /// up in any case, because their open transactions would block other systems.
-    pub(super) fn confirm_before_end(&self) {
-        if let Err(reason) = self.pointer.confirm() {
-            warn!(
-                Unreviewed,
-                "only ZooKeeper records that the job's latest checkpoint is complete: {reason}"
+    /// Confirms the latest checkpoint of a job that ends, and returns whether its output may be committed. A
+    /// restore from the job's directory would otherwise use an earlier checkpoint, and repeat that output.
+    pub(super) fn confirm_before_end(&self) -> bool {
+        let confirmed = self.pointer.confirm();
+        if let Err(reason) = &confirmed {
+            self.notices.warn(
+                WarningKind::Growth,
+                format_args!(
+                    "the job's pending output (transactions, uploads, hidden files) is left for a restore, because \
+                     only ZooKeeper records that its latest checkpoint is complete: {reason}"
+                ),
             );
         }
+        confirmed.is_ok()
     }
 }

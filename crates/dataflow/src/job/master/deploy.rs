@@ -229,7 +229,7 @@ impl Master {
         if let Some(warning) =
             highest.and_then(|highest| future_watermark_warning(highest, self.clock.now_ms()))
         {
-            self.notices.warn(WarningKind::Unreviewed, warning);
+            self.notices.warn(WarningKind::Chosen("WATERMARK"), warning);
         }
     }
 
@@ -356,11 +356,7 @@ impl Master {
         let current = enumerator.snapshot()?;
 
         let first = self.handover.pin_start_position(&id, current.clone());
-        let Ok(first) = self.workers.pin_start_position(&id, first) else {
-            return Err(OperatorError::recoverable(
-                "cannot store the source's start position: leadership is lost",
-            ));
-        };
+        let first = self.workers.pin_start_position(&id, first)?;
         Ok((first != current).then_some(first))
     }
 
@@ -396,7 +392,7 @@ impl Master {
             Ok(()) => Ok(true),
             Err(error) if self.is_stopping() || !error.is_output_lost() => Err(error),
             Err(error) if self.config.allow_non_restored_state => {
-                notice::warn(WarningKind::Unreviewed, format_args!("dropping the savepoint's uncommitted output: {error}"));
+                notice::warn(WarningKind::Chosen("--allow-non-restored-state"), format_args!("dropping the savepoint's uncommitted output: {error}"));
                 Ok(false)
             }
             Err(error) => Err(error.map_message(|error| format!(

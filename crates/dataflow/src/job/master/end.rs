@@ -74,12 +74,8 @@ impl Master {
         let is_replaced =
             matches!(result, Ok(JobStatus::Suspended)) || self.storage.fencing_error().is_some();
         let is_leader = !is_replaced && self.drain_inbox(inbox);
-        if is_leader && needs_sink_cleanup {
-            self.confirm_before_end();
+        if is_leader && needs_sink_cleanup && self.confirm_before_end() {
             self.clean_up_sinks();
-        }
-        if is_leader && !self.pinned_checkpoints.is_empty() {
-            self.publish_pinned_checkpoints();
         }
 
         self.cleaner.wait(if is_replaced { HANDOVER_DELETION_TIMEOUT } else { FINAL_DELETION_TIMEOUT });
@@ -184,7 +180,7 @@ impl Master {
             hanging.map(|((v, _), _)| self.graph.vertices[*v].name.as_str()).collect();
         let names: Vec<&str> = names.into_iter().collect();
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Growth,
             format_args!(
                 "the job is ending without waiting for tasks that did not stop: {}",
                 names.join(", ")
@@ -208,7 +204,7 @@ impl Master {
                 None
             };
             let Some(delay_ms) = delay else { return Err(error) };
-            warn!(Unreviewed, "{error}; retrying the commit in {delay_ms} ms");
+            warn!(Retry, "{error}; retrying the commit in {delay_ms} ms");
             self.set_status(JobStatus::Restarting);
 
             let pause = Duration::from_millis(delay_ms.max(0) as u64);

@@ -58,7 +58,7 @@ impl Master {
             references.and_then(ReferenceCheck::into_result).map_err(|error| error.to_string())
         });
         if let Err(reason) = &checked {
-            warn!(Unreviewed, "replacing the latest checkpoint of an idle job: {reason}");
+            warn!(Retry, "replacing the latest checkpoint of an idle job: {reason}");
         }
         checked.is_ok()
     }

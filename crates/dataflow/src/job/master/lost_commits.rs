@@ -3,9 +3,6 @@
 //! Invariant: if an external system can expire uncommitted output, the previous checkpoint is retained until
 //! the latest one is committed, so that the rows can be computed again.
 
-use streamkeeper_diagnostics::warn;
-
-use super::Master;
 use crate::base::ids::CheckpointId;
 use crate::checkpoint::storage::Pointer;
 use crate::graph::JobGraph;
@@ -33,17 +30,4 @@ pub(super) fn initial_checkpoints(
         _ => begin.retained().to_vec(),
     };
     (retained, kept)
-}
-
-impl Master {
-    /// Records the pinned checkpoints in the checkpoint [`Pointer`] when the job ends, because no later
-    /// checkpoint will record them.
-    pub(super) fn publish_pinned_checkpoints(&self) {
-        let retained = self.retained.clone();
-        let kept = self.pinned_checkpoints.clone();
-        let pointer = Pointer { v: crate::snapshot::manifest::VERSION, retained, kept };
-        if let Err(reason) = self.pointer.publish(&pointer).and_then(|()| self.pointer.confirm()) {
-            warn!(Unreviewed, "the pinned checkpoints may be deleted: {reason}");
-        }
-    }
 }

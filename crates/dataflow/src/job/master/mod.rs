@@ -240,6 +240,10 @@ impl Master {
         environment: MasterEnvironment,
     ) -> Result<Self, Error> {
         let MasterSetup { graph, config: job, storage, pointer, workers, on_status, .. } = setup;
+        if let Some(reason) = graph.plan_info().and_then(|plan| plan.refusal()) {
+            return Err(Error::StartRefused(reason));
+        }
+
         let MasterEnvironment { clock, spawn, has_threads } = environment;
         let subtasks = graph.vertices.iter().enumerate();
         let subtasks =
@@ -250,7 +254,7 @@ impl Master {
         let stored_pointer = pointer.load();
         let is_pointer_readable = stored_pointer.is_ok();
         let stored_pointer = stored_pointer.unwrap_or_else(|reason| {
-            warn!(Unreviewed, "cannot determine which checkpoints are retained: {reason}");
+            warn!(Growth, "cannot determine which checkpoints are retained: {reason}");
             None
         });
         let (retained, pinned) = lost_commits::initial_checkpoints(begin, stored_pointer);
@@ -272,7 +276,7 @@ impl Master {
         }
         let stored = match listed {
             Err(error) if handover.snapshot_for(&graph, begin).is_some() => {
-                warn!(Unreviewed, "continuing after the highest checkpoint id that the tasks know: {error}");
+                warn!(Retry, "continuing after the highest checkpoint id that the tasks know: {error}");
                 0
             }
             listed => listed?,
@@ -426,7 +430,7 @@ impl Master {
     fn warn_of_stale_revisions(&self, newer: &ConfigSnapshot) {
         for (document, revision, known) in self.coordinator.snapshot().not_taken(newer) {
             warn!(
-                Unreviewed,
+                NoEffect,
                 document,
                 "ignoring revision {revision}, because the job already has revision {known} from \
                  another ZooKeeper or an earlier state of it; write the document again until its \
@@ -570,10 +574,7 @@ impl Master {
 
         let is_outdated = matches!(&self.restored_config, RestoredConfig::Checkpointed(config) if config != self.coordinator.snapshot());
         if is_outdated && !is_recoverable {
-            warn!(
-                Unreviewed,
-                "the checkpoint's live configuration is outdated; retrying with the newest one"
-            );
+            warn!(Retry, "the checkpoint's live configuration is outdated; retrying with the newest one");
             self.restored_config = RestoredConfig::Rejected;
             return self.schedule_restart(self.regions.iter().copied().collect(), &error, 0);
         }
@@ -600,7 +601,7 @@ impl Master {
         delay_ms: i64,
     ) -> Option<StopReason> {
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
-        warn!(Unreviewed, "{error}; {what} in {delay_ms} ms");
+        warn!(Retry, "{error}; {what} in {delay_ms} ms");
         self.metrics.num_restarts.add(1);
         self.workers.next_try(delay_ms);
 

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{WarningKind, warn};
 
 use super::{Master, StopReason};
 use crate::base::error::Error;
@@ -41,9 +41,10 @@ impl Master {
         };
 
         if !self.rescue.is_active {
-            warn!(Unreviewed, "{reason}; the tasks are not restarted: {cause}");
+            warn!(Retry, "{reason}; the tasks are not restarted: {cause}");
         }
         self.notices.warn_of_lost_files(
+            WarningKind::Retry,
             self.storage.location(),
             "or it is unreachable, and checkpoints fail. The tasks keep their state, but \
              commit nothing. Repair the storage, or take a savepoint in another directory",

@@ -72,7 +72,7 @@ impl Master {
                 let what =
                     "the job's pending output (transactions, uploads, hidden files) was not cleaned up";
                 return notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Growth,
                     format_args!("{what}, because its last checkpoint cannot be read: {error}"),
                 );
             }
@@ -176,7 +176,7 @@ impl Master {
 
 fn warn_cleanup_failed(sink: &str, why: &dyn std::fmt::Display) {
     notice::warn(
-        WarningKind::Unreviewed,
+        WarningKind::Growth,
         format_args!(
             "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
          block readers until it times out: {why}"

@@ -79,7 +79,7 @@ impl Master {
 
 fn warn_abort_failed(error: &dyn std::fmt::Display) {
     notice::warn(
-        WarningKind::Unreviewed,
+        WarningKind::Growth,
         format_args!("the transactions of a removed sink stay open until they time out: {error}"),
     );
 }

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::buffer::SealedBuffer;
 use super::head_start::HeadStart;
 use super::merge::MergeInput;
@@ -240,7 +242,11 @@ impl SharedStore {
             }
             Ok(Err(error)) if may_read_remotely && error.is_recoverable() => {
                 state.retry_at[activity as usize] = Some(Instant::now() + RETRY_INTERVAL);
-                self.notices.warn_of_error(&error, "The read is retried in the background");
+                self.notices.warn_of_error(
+                    WarningKind::Retry,
+                    &error,
+                    "The read is retried in the background",
+                );
             }
             Ok(Err(error)) => {
                 state.failure.get_or_insert(error);

@@ -162,10 +162,7 @@ impl RunStore {
             self.shared.schedule(Activity::Merge);
             check_interrupt()?;
             if waiting_since.get_or_insert_with(Instant::now).elapsed() >= BACKPRESSURE_WARNING_DELAY {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!("the job is backpressured, because {cause}"),
-                );
+                notice::warn(WarningKind::Speed, format_args!("the job is backpressured, because {cause}"));
                 waiting_since = None;
             }
         }

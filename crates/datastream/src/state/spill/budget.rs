@@ -347,7 +347,7 @@ impl MemoryBudget {
         let limit = memory.limit() >> 20;
         let directory = memory.directory().display();
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Speed,
             format_args!(
                 "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
              slows access to them. If more memory is available, {}",

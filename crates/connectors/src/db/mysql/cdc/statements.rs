@@ -8,6 +8,7 @@ use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
+use super::column_type::Redefinition;
 use super::events::Query;
 use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset, redefines_rows};
 use super::options::IDENTICAL_COPIES;
@@ -15,12 +16,10 @@ use super::pattern::Pattern;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
-use crate::db::mysql::values::Charset;
+use crate::db::mysql::values::{Charset, ZeroDates};
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_UNCAPTURED_LAYOUTS: usize = 16;
-/// A DML statement names its table within this many tokens.
-const MAX_HEAD_TOKENS: usize = 12;
 
 /// Fetches the server's current schema information, which the binlog does not contain.
 pub(super) trait Catalog {
@@ -34,6 +33,10 @@ pub(super) trait Catalog {
     fn is_mariadb(&self) -> bool;
     /// Whether the names of tables and databases are stored in lower case.
     fn lowercases_names(&self) -> bool;
+    /// How the connection's parameters ask zero dates to be read.
+    fn zero_dates(&self) -> ZeroDates {
+        ZeroDates::Reject
+    }
 }
 
 /// A statement from the binlog.
@@ -87,8 +90,14 @@ pub(super) enum TableChange {
     /// ALTER TABLE, with its clauses.
     Altered(Name, Vec<Token>),
     DatabaseDropped(String),
-    /// DML that is logged as a statement, with its first tokens.
-    RowsOmitted(Vec<Token>),
+    /// DML that is logged as a statement may have written the table.
+    RowsOmitted(Name),
+}
+
+/// A divergence after which the job still captures the table, so that reading it again can repair the output.
+pub(super) struct Rewrite {
+    pub(super) table: Name,
+    pub(super) cause: String,
 }
 
 /// Applies one statement to the tracked tables.
@@ -104,23 +113,21 @@ pub(super) struct DdlApplier<'a> {
     /// The captured tables that the statement affected.
     pub(super) affected_tables: Vec<Name>,
     pub(super) changes: Vec<TableChange>,
+    /// The caller must report or repair these.
+    pub(super) rewrites: Vec<Rewrite>,
 }
 
 impl DdlApplier<'_> {
     pub(super) fn apply(&mut self) -> OperatorResult<()> {
         let Statement { text, syntax, .. } = *self.statement;
-        let head = tokenize(text, syntax, MAX_HEAD_TOKENS);
-        if TokenCursor(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
-            self.changes.push(TableChange::RowsOmitted(head.clone()));
-            return self.report_statement_based_dml(&head);
-        }
-
         let all = tokenize(text, syntax, usize::MAX);
         let mut words = TokenCursor(&all);
         if words.take("SET STATEMENT") {
             while !words.take("FOR") && words.skip() {}
         }
-        if words.take_any(&["CREATE TABLE", "CREATE OR REPLACE TABLE"]) {
+        if let Some(targets) = dml_targets(words) {
+            self.report_statement_based_dml(targets)?;
+        } else if words.take_any(&["CREATE TABLE", "CREATE OR REPLACE TABLE"]) {
             self.create_table(words)?;
         } else if words.take_any(&["CREATE DATABASE", "CREATE SCHEMA"]) {
             self.create_database(words)?;
@@ -174,22 +181,23 @@ impl DdlApplier<'_> {
         ))
     }
 
-    fn report_statement_based_dml(&self, head: &[Token]) -> OperatorResult<()> {
-        let is_named = |table: &&Table| {
-            head.iter().any(
-                |token| matches!(token, Token::Word(name) | Token::Quoted(name) if *name == table.name.table),
-            )
-        };
-        let Some(table) = self.tables.read.iter().find(is_named) else { return Ok(()) };
-        let message = format!(
-            "a session whose binlog_format is not ROW seems to have changed table {}: the binlog has the \
-             statement, but not the rows",
-            table.name
-        );
-        if self.divergence == DivergenceMode::Suspend {
-            return self.divergence.report(message);
+    fn report_statement_based_dml(&mut self, mut targets: TokenCursor<'_>) -> OperatorResult<()> {
+        while !targets.0.is_empty() {
+            let mut rest = targets;
+            let Some(name) = self.parse_table_name(&mut rest) else {
+                targets.0 = &targets.0[1..];
+                continue;
+            };
+            targets = rest;
+
+            if self.find_captured_table(&name).is_some() {
+                self.divergence.report(format_args!(
+                    "a session whose binlog_format is not ROW has changed table {name}: the binlog has the statement, \
+                     but not the rows"
+                ))?;
+            }
+            self.changes.push(TableChange::RowsOmitted(name));
         }
-        notice::lost(0, message);
         Ok(())
     }
 
@@ -227,11 +235,8 @@ impl DdlApplier<'_> {
 
     /// Stops tracking a table, and returns it if it was captured.
     fn remove_table(&mut self, name: &Name) -> OperatorResult<Option<Table>> {
-        if self.tables.others.iter().any(|(other, _)| other == name) || self.tables.uncaptured.contains(name)
-        {
-            let tables = Arc::make_mut(self.tables);
-            tables.others.retain(|(other, _)| other != name);
-            tables.uncaptured.retain(|other| other != name);
+        if self.tables.others.iter().any(|(other, _)| other == name) {
+            Arc::make_mut(self.tables).others.retain(|(other, _)| other != name);
         }
         let Some(at) = self.find_captured_table(name) else { return Ok(None) };
         // Fail if rows were decoded with a layout from after this statement: that layout belongs to a later
@@ -314,7 +319,7 @@ impl DdlApplier<'_> {
             Some(layout) => (layout, None),
             None => match self.catalog.layout(&name)? {
                 Some((layout, at)) => (layout, Some(AssumedLayout { at, is_used: false })),
-                // The table no longer exists. If it had rows, their events trigger a warning.
+                // The table no longer exists. If it had rows, their events are a divergence.
                 None => return Ok(()),
             },
         };
@@ -329,8 +334,7 @@ impl DdlApplier<'_> {
         // Ignore IF NOT EXISTS unless the table is known to be absent, because MySQL logs the statement
         // either way. Absence is known only for names that match the pattern.
         let is_known_absent = self.pattern.matches_table(&name.database, &name.table)
-            && self.find_captured_table(&name).is_none()
-            && !self.tables.uncaptured.contains(&name);
+            && self.find_captured_table(&name).is_none();
         if may_exist && !is_known_absent {
             self.changes.push(TableChange::CreatedIfAbsent(name));
             return Ok(());
@@ -412,8 +416,7 @@ impl DdlApplier<'_> {
             self.changes.push(TableChange::Replaced(name.clone()));
             if self.pattern.matches_table(&name.database, &name.table) {
                 self.divergence.report(format_args!(
-                    "ALTER TABLE may have added or removed rows of table {name}: as in Flink they are not \
-                     captured, because the binlog does not contain them"
+                    "ALTER TABLE may have added or removed rows of table {name}, which the binlog does not contain"
                 ))?;
                 self.affected_tables.push(name);
             }
@@ -432,25 +435,18 @@ impl DdlApplier<'_> {
             ))?;
         }
         if self.has_later_layout(&table) {
+            self.check_values(&table, clauses, None);
             return if clauses.iter().copied().any(changes_columns) {
                 self.check_later_layout_unused(&table)
             } else {
                 Ok(())
             };
         }
-        if clauses.iter().any(|clause| { *clause }.take_any(&["CHANGE", "MODIFY", "CONVERT TO"])) {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "ALTER TABLE redefined columns of table {}: if it rounded or converted stored values, those \
-                 changes are not captured, because the binlog does not contain them",
-                    table.name
-                ),
-            );
-        }
 
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
-        let (layout, assumed) = match self.resolve_charset(altered, &table.name.database)? {
+        let altered = self.resolve_charset(altered, &table.name.database)?;
+        self.check_values(&table, clauses, altered.as_ref());
+        let (layout, assumed) = match altered {
             Some(layout) => (layout, None),
             // Fall back to the server's current layout. It is correct unless the columns change again, which
             // the lookahead detects. If the table is gone, only rows with column names can be decoded.
@@ -464,8 +460,25 @@ impl DdlApplier<'_> {
         Ok(())
     }
 
+    /// Records a rewrite if ALTER TABLE may have changed values that the job has emitted. `altered` is the new
+    /// layout, if both it and the table's old one are known.
+    fn check_values(&mut self, table: &Table, clauses: &[TokenCursor<'_>], altered: Option<&TableLayout>) {
+        if table.read == SnapshotProgress::Nothing {
+            return;
+        }
+        let layouts = altered.map(|altered| (&*table.layout, altered));
+        let redefinition = Redefinition { clauses, layouts, is_strict: self.statement.syntax.is_strict() };
+        if let Some(field) = self.columns.iter().find(|field| redefinition.may_change(field)) {
+            let cause = format!(
+                "ALTER TABLE may have changed the values of column `{}` in table {}, which the binlog does not contain",
+                field.name, table.name
+            );
+            self.rewrites.push(Rewrite { table: table.name.clone(), cause });
+        }
+    }
+
     /// Fails if rows before this statement were decoded with a layout from after it. The lookahead prevents
-    /// that, unless it is disabled or an earlier release has used the layout.
+    /// that, unless an earlier release has used the layout.
     fn check_later_layout_unused(&self, table: &Table) -> OperatorResult<()> {
         if !self.has_later_layout(table) || !table.assumed.as_ref().is_some_and(|assumed| assumed.is_used) {
             return Ok(());
@@ -494,11 +507,11 @@ impl DdlApplier<'_> {
             let read =
                 moved.as_ref().or(original.as_ref()).or(overwritten.as_ref()).map(|table| table.read.clone());
             if original.is_some_and(|table| table.read != SnapshotProgress::Nothing) {
-                self.check_identical_copy(&from, &format!("table {to} was replaced by {from}"))?;
+                self.check_identical_copy(&from, &to, &format!("table {to} was replaced by {from}"));
             } else if is_captured && read.is_none() {
                 // The table that previously had the name `to` may have been renamed or dropped by an earlier
                 // statement.
-                self.check_identical_copy(&from, &format!("table {from} was renamed to {to}"))?;
+                self.check_identical_copy(&from, &to, &format!("table {from} was renamed to {to}"));
             }
             self.add_table(to, layout, read.unwrap_or(SnapshotProgress::All))?;
             if !is_captured {
@@ -512,34 +525,33 @@ impl DdlApplier<'_> {
         Ok(())
     }
 
-    /// Fails unless `copy`, which takes over a captured table's name, is declared to be an identical copy.
-    fn check_identical_copy(&self, copy: &Name, change: &str) -> OperatorResult<()> {
-        if self.divergence == DivergenceMode::Suspend {
-            // Even an identical copy may have other column types.
-            return self.divergence.report(change);
-        }
-        if self.pattern.identical_copies.is_match(&copy.table) {
-            notice::warn(
-                WarningKind::Unreviewed,
+    /// Records a rewrite unless `copy`, which takes over the name of `table`, is declared to be an identical copy.
+    fn check_identical_copy(&mut self, copy: &Name, table: &Name, change: &str) {
+        // Even an identical copy may have other column types, which a mirror must follow.
+        let cause = if self.divergence == DivergenceMode::Suspend {
+            change.to_owned()
+        } else if self.pattern.identical_copies.is_match(&copy.table) {
+            return notice::warn(
+                WarningKind::Chosen(IDENTICAL_COPIES),
                 format_args!(
                     "{change}: assuming that the rows are unchanged, because the name matches '{IDENTICAL_COPIES}'"
                 ),
             );
-            return Ok(());
-        }
-        Err(OperatorError::fatal(format!(
-            "{change} with RENAME at {}, and the binlog does not show how this changed the captured rows. \
-             {RESNAPSHOT}. If the rows are unchanged, as after an online schema change, set \
-             '{IDENTICAL_COPIES}' = '{}' and restore the job from its latest checkpoint",
-            self.statement.at,
-            regex::escape(&copy.table)
-        )))
+        } else {
+            format!(
+                "{change} at {}, and the binlog does not show how this changed the captured rows (if they are unchanged, as \
+                 after most online schema changes, resume with '{IDENTICAL_COPIES}' = '{}')",
+                self.statement.at,
+                regex::escape(&copy.table)
+            )
+        };
+        self.rewrites.push(Rewrite { table: table.clone(), cause });
     }
 
     fn drop_tables(&mut self, is_gone: impl Fn(&Name) -> bool) -> OperatorResult<()> {
-        let Tables { read, others, uncaptured, .. } = &**self.tables;
+        let Tables { read, others, .. } = &**self.tables;
         let names = read.iter().map(|table| &table.name).chain(others.iter().map(|(name, _)| name));
-        for name in names.chain(uncaptured).filter(|name| is_gone(name)).cloned().collect::<Vec<_>>() {
+        for name in names.filter(|name| is_gone(name)).cloned().collect::<Vec<_>>() {
             if self.remove_table(&name)?.is_some() {
                 self.report_unretracted(&name, "dropped")?;
             }
@@ -548,197 +560,32 @@ impl DdlApplier<'_> {
     }
 }
 
-#[cfg(test)]
-pub(super) mod tests {
-    use super::super::layout::tests::parse_create_table;
-    use super::super::pattern::NamePattern;
-    use super::*;
+/// The part of a DML statement that names the tables which it can write. `None` for other statements.
+fn dml_targets(mut words: TokenCursor<'_>) -> Option<TokenCursor<'_>> {
+    let ends: &[&str] = if words.take_any(&["INSERT", "REPLACE"]) {
+        &["SELECT", "WITH", "TABLE", "VALUES", "SET"]
+    } else if words.take("LOAD") {
+        words = words.after("INTO TABLE")?;
+        &["SET"]
+    } else if words.take("WITH") {
+        words = words.after("UPDATE").or(words.after("DELETE"))?;
+        &["SET", "WHERE"]
+    } else if words.take_any(&["UPDATE", "DELETE"]) {
+        &["SET", "WHERE"]
+    } else {
+        return None;
+    };
 
-    /// A mock catalog in which every table exists and has a single column, `now`.
-    pub(in super::super) struct MockCatalog;
-
-    impl Catalog for MockCatalog {
-        fn layout(&mut self, _: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
-            Ok(Some((parse_create_table("(now int)"), Offset { file: "bin.1".into(), bytes: 1000 })))
+    // The targets of INSERT and LOAD also end at their column list. In a join, parentheses can contain targets.
+    let has_column_list = !ends.contains(&"WHERE");
+    let mut rest = words;
+    loop {
+        let is_end = { rest }.take_any(ends) || (has_column_list && { rest }.take_symbol('('));
+        if is_end || !rest.skip() {
+            return Some(TokenCursor(&words.0[..words.0.len() - rest.0.len()]));
         }
-
-        fn charset_of_database(&mut self, _: &str) -> OperatorResult<String> {
-            Ok("utf8mb4".into())
-        }
-
-        fn charset_of_collation(&mut self, _: u16) -> OperatorResult<String> {
-            Ok("utf8mb4".into())
-        }
-
-        fn charset(&mut self, name: &str) -> OperatorResult<Option<Charset>> {
-            Ok(Charset::unicode(name))
-        }
-
-        fn is_mariadb(&self) -> bool {
-            false
-        }
-
-        fn lowercases_names(&self) -> bool {
-            false
-        }
-    }
-
-    pub(in super::super) fn pattern() -> Pattern {
-        let regex = |text| NamePattern::parse(text).expect("a pattern");
-        Pattern {
-            database: regex("^shop$"),
-            table: regex("^t[0-9]*$"),
-            identical_copies: regex("^(_new|unknown)$"),
-        }
-    }
-
-    fn apply(tables: &mut Arc<Tables>, statements: &str) -> OperatorResult<String> {
-        apply_in_mode(tables, statements, DivergenceMode::Warn)
-    }
-
-    fn apply_in_mode(
-        tables: &mut Arc<Tables>,
-        statements: &str,
-        divergence: DivergenceMode,
-    ) -> OperatorResult<String> {
-        for text in statements.split(';') {
-            let at = Offset { file: "bin.1".into(), bytes: 100 };
-            let statement =
-                &Statement { text, database: "shop", syntax: Syntax::default(), server_collation: None, at };
-            DdlApplier {
-                statement,
-                pattern: &pattern(),
-                tables,
-                catalog: &mut MockCatalog,
-                divergence,
-                columns: &[Field::new("a", streamkeeper_types::schema::DataType::string())],
-                affected_tables: Vec::new(),
-                changes: Vec::new(),
-            }
-            .apply()?;
-        }
-        let shown = |table: &Table| {
-            let columns: Vec<&str> = table.layout.columns.iter().map(|column| column.name.as_str()).collect();
-            format!("{}({}) {:?}", table.name, columns.join(" "), table.read)
-        };
-        Ok(tables.read.iter().map(shown).collect::<Vec<_>>().join(", "))
-    }
-
-    #[test]
-    fn create_alter_rename_and_drop_update_the_captured_tables() {
-        let mut tables = Arc::default();
-        let made = "CREATE TABLE t (a int); CREATE TABLE other.t (x int); CREATE TABLE IF NOT EXISTS t (z int); \
-                    /* by a tool */ alter table `shop`.`t` add b int first; CREATE TABLE t2 LIKE t; CREATE TEMPORARY TABLE t3 (a int)";
-        assert_eq!(
-            apply(&mut tables, made).expect("the DDL is applied"),
-            "shop.t(b a) All, shop.t2(b a) All"
-        );
-        Arc::make_mut(&mut tables).read[0].read = SnapshotProgress::Nothing;
-        let copied = "CREATE TABLE _new LIKE t; ALTER TABLE _new DROP b; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old, t2";
-        assert_eq!(apply(&mut tables, copied).expect("the DDL is applied"), "shop.t(a) Nothing");
-        let refetched = apply(&mut tables, "ALTER TABLE t DROP b").expect("the server is asked");
-        assert_eq!(refetched, "shop.t(now) Nothing");
-        assert_eq!(apply(&mut tables, "DROP DATABASE shop").expect("the DDL is applied"), "");
-    }
-
-    #[test]
-    fn ddl_before_an_assumed_layout_is_skipped_unless_the_layout_was_used() {
-        let mut tables = Arc::default();
-        let result = apply(&mut tables, "RENAME TABLE unknown TO t; ALTER TABLE t CHANGE old now int");
-        assert_eq!(result.expect("the DDL is applied"), "shop.t(now) All");
-        Arc::make_mut(&mut tables).read[0]
-            .assumed
-            .as_mut()
-            .expect("the layout was fetched from the server")
-            .is_used = true;
-        assert!(apply(&mut tables, "ALTER TABLE t ADD INDEX (now)").is_ok());
-        for statement in [
-            "ALTER TABLE t MODIFY now int FIRST",
-            "ALTER TABLE t DROP IF EXISTS gone",
-            "DROP TABLE t",
-            "CREATE OR REPLACE TABLE t (now int)",
-            "RENAME TABLE t TO old",
-        ] {
-            let error = apply(&mut tables.clone(), statement).expect_err(statement);
-            assert!(error.to_string().contains("were changed at bin.1:100"), "{error}");
-        }
-    }
-
-    #[test]
-    fn ddl_that_changes_rows_fails_the_job_in_fail_mode() {
-        let apply = |statement: &str, mode| {
-            apply_in_mode(&mut Arc::default(), &format!("CREATE TABLE t (a int); {statement}"), mode)
-        };
-        for statement in [
-            "TRUNCATE t",
-            "DROP TABLE t",
-            "DROP DATABASE shop",
-            "CREATE OR REPLACE TABLE t (a int)",
-            "RENAME TABLE t TO old",
-            "ALTER TABLE t DROP PARTITION p0",
-            "ALTER TABLE other EXCHANGE PARTITION p0 WITH TABLE t",
-        ] {
-            assert!(apply(statement, DivergenceMode::Warn).is_ok(), "{statement}");
-            let error = apply(statement, DivergenceMode::Fail).expect_err(statement);
-            assert!(error.to_string().contains("--resnapshot"), "{error}");
-        }
-
-        let harmless =
-            "TRUNCATE other; CREATE TABLE _new LIKE t; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old";
-        assert!(apply(harmless, DivergenceMode::Fail).is_ok());
-    }
-
-    #[test]
-    fn only_ddl_on_read_columns_or_the_key_suspends_a_table() {
-        let suspends = |clauses: &str| {
-            let statements = format!("CREATE TABLE t (a int, b int); ALTER TABLE t {clauses}");
-            apply_in_mode(&mut Arc::default(), &statements, DivergenceMode::Suspend).is_err()
-        };
-        for clauses in
-            ["DROP a, ADD a int", "MODIFY COLUMN A bigint", "RENAME COLUMN a TO c", "DROP PRIMARY KEY"]
-        {
-            assert!(suspends(clauses), "{clauses}");
-        }
-        for clauses in ["ADD c int AFTER a", "DROP b", "DROP INDEX a", "ALTER a SET DEFAULT 1"] {
-            assert!(!suspends(clauses), "{clauses}");
-        }
-    }
-
-    #[test]
-    fn only_an_identical_copy_may_be_renamed_to_a_captured_table_name() {
-        for swap in [
-            "RENAME TABLE t TO old, COPY TO t",
-            "RENAME TABLE t TO old; RENAME TABLE COPY TO t",
-            "DROP TABLE t; ALTER TABLE COPY RENAME TO t",
-            "RENAME TABLE COPY TO t2",
-        ] {
-            let statements = format!("CREATE TABLE t (a int); CREATE TABLE COPY LIKE t; {swap}");
-            let apply = |copy| apply(&mut Arc::default(), &statements.replace("COPY", copy));
-            assert!(apply("_new").is_ok(), "{swap}");
-            let error = apply("fresh").expect_err(swap).to_string();
-            assert!(error.contains("shop.fresh") && error.contains("identical-copies' = 'fresh'"), "{error}");
-        }
-    }
-
-    #[test]
-    fn create_if_not_exists_of_an_uncaptured_table_records_no_layout() {
-        let statements = "CREATE TABLE IF NOT EXISTS model (old int); CREATE TABLE t LIKE model; \
-                          CREATE TABLE IF NOT EXISTS t2 (new int)";
-        assert_eq!(
-            apply(&mut Arc::default(), statements).expect("the DDL is applied"),
-            "shop.t(now) All, shop.t2(new) All"
-        );
-    }
-
-    #[test]
-    fn new_table_inherits_the_database_charset_at_its_binlog_position() {
-        let mut tables = Arc::default();
-        let statements = "CREATE DATABASE shop CHARSET gbk; CREATE TABLE t (a text); \
-                          ALTER DATABASE COLLATE koi8r_bin; CREATE TABLE t2 (a text)";
-        apply(&mut tables, statements).expect("the DDL is applied");
-        assert_eq!(
-            tables.read.iter().map(|table| &table.layout.charset).collect::<Vec<_>>(),
-            ["gbk", "koi8r"]
-        );
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests;

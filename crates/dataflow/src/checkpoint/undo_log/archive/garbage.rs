@@ -82,7 +82,7 @@ pub fn prune_archive(directory: &Path, lineage: &str) {
         io::Result::Ok(())
     };
     if let Err(error) = prune() {
-        warn!(Unreviewed, "cannot delete the undo log of {lineage} in {}: {error}", directory.display());
+        warn!(Growth, "cannot delete the undo log of {lineage} in {}: {error}", directory.display());
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::warn;
 
 use super::record::{ArchiveRecord, SavepointRecord, log_hashes};
 use super::restore_point::RestorePoint;
@@ -12,14 +12,13 @@ use super::revert::Origin;
 use super::store::SEGMENT_DIRECTORY;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
-use crate::base::notice;
 use crate::checkpoint::backfill::rewritten_sinks;
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::checkpoint::undo_log::{Segment, child};
 use crate::data::element::BarrierKind;
 use crate::snapshot::generations::Generations;
-use crate::snapshot::manifest::Manifest;
+use crate::snapshot::manifest::{Manifest, StoredPlan};
 use crate::snapshot::plan::PlanInfo;
 
 /// The number of barriers for which the log of an upgrade's savepoint is retained.
@@ -125,7 +124,7 @@ impl ArchiveRecorder {
         if self.storage.is_durable()
             && let Err(error) = self.record_restart(restored)
         {
-            warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
+            warn!(Speed, "cannot retain the undo log that follows the job's savepoints: {error}");
         }
         Ok(())
     }
@@ -139,17 +138,30 @@ impl ArchiveRecorder {
             Origin::read(point, source.path.clone(), self.storage.checkpoint_directory().as_deref())?;
         origin.import_logs(&self.plan, manifest, &self.storage)?;
 
-        if let Err(error) = origin.mark_started() {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "cannot record that a run has started from {}, so another restore of that job may overlook what \
-                 this run writes to its keyed sinks; pass --reread to such a restore: {error}",
-                    source.path.display()
+        match origin.mark_started() {
+            Err(error) if self.shares_keyed_sink_with(manifest) => Err(Error::CheckpointRead {
+                location: source.path.display().to_string(),
+                reason: format!(
+                    "cannot record that this run starts from it, so a later restore would overlook what the run \
+                     writes to its keyed sinks: {error}. Make that location writable"
                 ),
-            );
+            }),
+            Err(error) => {
+                tracing::debug!(
+                    "cannot mark {}, whose keyed sinks are not written: {error}",
+                    source.path.display()
+                );
+                Ok(())
+            }
+            Ok(()) => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Whether the job writes a keyed sink of the job that wrote `manifest`.
+    fn shares_keyed_sink_with(&self, manifest: &Manifest) -> bool {
+        let stored = StoredPlan::from_manifest(manifest).map(|stored| stored.results).unwrap_or_default();
+        let mut keyed = stored.iter().filter(|old| old.is_upserted);
+        keyed.any(|old| self.plan.results.iter().any(|sink| sink.target == old.target))
     }
 
     fn record_restart(&mut self, restored: Option<&Manifest>) -> Result<(), Error> {
@@ -191,7 +203,7 @@ impl ArchiveRecorder {
         }
         self.expire_savepoints(barrier, savepoint.is_some());
         if let Err(error) = self.extend(barrier) {
-            warn!(Unreviewed, "cannot retain the undo log that follows the job's savepoints: {error}");
+            warn!(Speed, "cannot retain the undo log that follows the job's savepoints: {error}");
             self.record.savepoints.clear();
             self.size = None;
         }

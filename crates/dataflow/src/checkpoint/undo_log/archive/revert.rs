@@ -213,7 +213,7 @@ impl Origin {
             Err(_) if self.has_ended() => {}
             // A corrupt checkpoint may be the reason for restoring an older one.
             Err(error) => {
-                warn!(Unreviewed, "cannot read what was written after the restored state: {error}");
+                warn!(Speed, "cannot read what was written after the restored state: {error}");
                 self.record = None;
             }
         }
@@ -371,7 +371,7 @@ fn locate_archive<'a>(point: &'a RestorePoint, path: &Path) -> Option<&'a Path> 
         Ok(_) => Some(directory),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => {
-            warn!(Unreviewed, "cannot read the undo log in {}: {error}", directory.display());
+            warn!(Speed, "cannot read the undo log in {}: {error}", directory.display());
             None
         }
     }

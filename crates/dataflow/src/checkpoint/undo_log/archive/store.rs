@@ -34,13 +34,13 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Parses a record. A corrupt one promises nothing, like a missing one.
 pub(super) fn parse_record(bytes: &[u8]) -> Option<ArchiveRecord> {
     let parsed = serde_json::from_slice(bytes);
-    parsed.inspect_err(|error| warn!(Unreviewed, "the record of an undo log is corrupt: {error}")).ok()
+    parsed.inspect_err(|error| warn!(Speed, "the record of an undo log is corrupt: {error}")).ok()
 }
 
 /// Parses a start mark. A corrupt one follows every state.
 pub(super) fn parse_mark(bytes: &[u8]) -> StartMark {
     serde_json::from_slice(bytes).unwrap_or_else(|error| {
-        warn!(Unreviewed, "the start mark of an undo log is corrupt: {error}");
+        warn!(Speed, "the start mark of an undo log is corrupt: {error}");
         StartMark { after_ms: Timestamp::MAX, ..StartMark::default() }
     })
 }
