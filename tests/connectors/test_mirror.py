@@ -255,6 +255,8 @@ def test_shards_are_merged_while_their_schemas_differ(create, mirror):
     source, target = create("mysql"), create("iceberg")
     source.run(table("s1") + table("s2", first=3))
     mirror.define(source, target, sink_table="merged")
+    assert "would replace each other" in mirror.run("mirror", "pipeline.yaml", code=2)
+    mirror.define(source, target, sink_table="merged", transform=[{"source-table": rf"{source.schema}.\.*", "primary-keys": "id"}])
     mirror.start()
     mirror.await_checkpoint()
 
@@ -306,6 +308,22 @@ def test_rows_move_between_rules_and_partitions(create, mirror):
     ]:
         source.run(statements)
         mirror.await_rows(target, "t", source.run("SELECT id, v, CASE WHEN n > 2 THEN 'large' ELSE 'small' END AS size FROM t WHERE n > 0"))
+
+
+@nightly
+def test_table_with_an_unlogged_generated_column_needs_a_projection(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    source.run(table("other"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "other")
+
+    source.run("CREATE TABLE t (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id + 1) STORED); INSERT INTO t VALUES (1)")
+    mirror.await_message("the WAL lacks its generated columns g")
+    mirror.kill()
+    mirror.define(source, target, transform=[{"source-table": "public.t", "projection": "\\*, id + 1 AS g"}])
+    mirror.start()
+    mirror.await_rows(target, "t", source.run("SELECT * FROM t"))
 
 
 @nightly

@@ -51,6 +51,7 @@ def same(runner: JdbcRunner, found: object, expected: object, what: str) -> None
     check(found == expected, f"{runner.database.kind}: {what}\nexpected {expected}\ngot      {found}")
 
 
+ZERO_DATES_AS_NULL = {"jdbc.properties.zeroDateTimeBehavior": "CONVERT_TO_NULL"}
 # The type there and here, a value, and its text in a result.
 VALUES = [
     ("tinyint", "TINYINT", "-128", "-128"), ("tinyint unsigned", "SMALLINT", "255", "255"), ("tinyint(1)", "BOOLEAN", "2", "true"),
@@ -111,7 +112,7 @@ def test_types(runner):
         with_metadata.append(database.here())
         database.ask(f"SET GLOBAL binlog_row_metadata = {metadata}; {insert}; SET GLOBAL binlog_row_metadata = DEFAULT")
     for start in [{"scan.startup.mode": "snapshot"}, before_table, before_rows, *with_metadata]:
-        done = runner.run(database.log("kinds", columns, APPEND | start) + "SELECT * FROM log LIMIT 2;")
+        done = runner.run(database.log("kinds", columns, APPEND | ZERO_DATES_AS_NULL | start) + "SELECT * FROM log LIMIT 2;")
         check(done.returncode == 0, done.stderr)
         full, empty = list(csv.reader(done.stdout.splitlines(keepends=True)))[1:]
         same(runner, [(value[0], text[:200]) for value, text in zip(values, full[1:], strict=True) if text != value[3]], [], f"values, with {start}")
@@ -197,21 +198,6 @@ def test_no_row_is_decoded_with_later_columns(runner, ddl):
     assert rows_of(runner, first_row(runner.database, table, start)) == [["1", "2", "é", "x"]]
 
 
-@pytest.mark.nightly
-def test_without_the_lookahead_a_job_reads_up_to_the_ddl(runner):
-    database = runner.database
-    table = next(LATE_TABLES)
-    database.ask(f"CREATE TABLE {table} (a int, s text)")
-    start = database.here()
-    # The reader's queue is bounded, so LIMIT ends the job before it reaches the DDL.
-    database.ask(f"INSERT INTO {table} SELECT 1, repeat('x', 1000) FROM information_schema.collations LIMIT 100")
-    database.ask(f"INSERT INTO {table} SELECT * FROM {table};" * 10 + f"ALTER TABLE {table} MODIFY a int COMMENT 'new'")
-    log = database.log(table, "a INT, s STRING", APPEND | start | {"scan.ddl-lookahead.enabled": "false"})
-
-    assert rows_of(runner, log + "SELECT a, CHAR_LENGTH(s) FROM log LIMIT 1;") == [["1", "1000"]]
-    assert "earlier rows were decoded with the current columns" in runner.run(log + "SELECT a FROM log WHERE a > 1;").stderr
-
-
 def test_other_ddl_does_not_invalidate_the_current_columns(runner):
     ddl = "ALTER TABLE @ ADD INDEX (a); CREATE TABLE IF NOT EXISTS @ (z int); CREATE TABLE copy_@ LIKE @; ALTER TABLE copy_@ DROP a; DROP TABLE copy_@"
     assert rows_of(runner, first_row(runner.database, *table_of_unknown_history(runner.database, ddl))) == [["1", "2", "é", "x"]]
@@ -292,6 +278,7 @@ def test_configuration_errors(runner):
     fails({"password": "wrong"}, "Access denied")
     fails({"username": "reader"}, "GRANT SELECT, REPLICATION SLAVE, REPLICATION CLIENT")
     fails({"debezium.skipped.operations": "d"}, "debezium.skipped.operations")
+    fails({"debezium.snapshot.mode": "schema_only"}, "set 'scan.startup.mode' instead")
     fails({"server-time-zone": "Mars"}, "Asia/Shanghai")
     database.ask("SET GLOBAL binlog_format = MIXED, GLOBAL binlog_row_image = MINIMAL")
     fails({}, "SET GLOBAL binlog_format = 'ROW' (it is MIXED)", "binlog_row_image = 'FULL'")
@@ -341,17 +328,77 @@ def said(job: Job) -> str:
         return log.read()
 
 
-def test_an_emoji_label_is_read_or_reported(runner):
-    runner.database.ask("CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'b')); INSERT INTO moods VALUES (1, 1)")
-    done = runner.succeeds(runner.database.log("moods", "v STRING", APPEND | {"scan.startup.mode": "snapshot"}) + "SELECT v FROM log;")
-    assert "🎈" in done.stdout or "stands for an emoji" in done.stderr
+def test_labels_with_an_emoji_or_a_question_mark_are_read(runner):
+    runner.database.ask("""CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'why?'), s set('a', 'b🎈'));
+        INSERT INTO moods VALUES (1, 1, 3), (2, 2, 1)""")
+    moods = runner.database.log("moods", "v STRING, s STRING", APPEND | {"scan.startup.mode": "snapshot"})
+    assert sorted(rows_of(runner, moods + "SELECT * FROM log;")) == [["why?", "a"], ["🎈", "a,b🎈"]]
+
+
+def test_values_that_would_be_replaced_are_bad_rows(runner):
+    runner.database.ask("""SET sql_mode = ''; CREATE TABLE unfit (id int PRIMARY KEY, d date, rate decimal(5, 3), skipped datetime);
+        INSERT INTO unfit VALUES (1, '0000-00-00', 0.004, '2026-03-29 02:30')""")
+    options = APPEND | {"scan.startup.mode": "snapshot", "server-time-zone": "Europe/Berlin"}
+    for column, remedy in [("d DATE", "CONVERT_TO_NULL"), ("rate DECIMAL(5, 2)", "a wider type"), ("skipped TIMESTAMP_LTZ(0)", "STRING")]:
+        runner.fails(runner.database.log("unfit", column, options) + "SELECT * FROM log;", "cannot convert the value", remedy)
+
+
+def test_server_zone_without_a_name_must_be_configured(binary, directory, cleanup, monkeypatch):
+    monkeypatch.setenv("TZ", "Europe/Berlin")
+    database = BinlogServer("mariadb", f"{directory}/server")
+    cleanup.callback(database.stop)
+    database.start()
+    database.create_users()
+    database.ask("""SET GLOBAL time_zone = SYSTEM; SET time_zone = SYSTEM; CREATE TABLE times (id int PRIMARY KEY, at timestamp NULL);
+        INSERT INTO times VALUES (1, '2026-01-15 12:00'), (2, '2026-07-15 12:00'); CREATE TABLE copies.times (at datetime)""")
+    runner = JdbcRunner(binary, database, password="secret")
+
+    def query(column, options):
+        return database.log("times", column, APPEND | {"scan.startup.mode": "snapshot"} | options) + "SELECT CAST(EXTRACT(HOUR FROM at) AS INT) FROM log;"
+
+    runner.fails(query("at TIMESTAMP(0)", {}), "set 'server-time-zone'")
+    runner.rows(query("at TIMESTAMP(0)", {"server-time-zone": "Europe/Berlin"}), ["12", "12"])
+    runner.rows(query("at TIMESTAMP_LTZ(0)", {}), ["11", "10"])
+    for statement in ["SELECT * FROM times;", "INSERT INTO times VALUES (NOW());"]:
+        runner.fails(runner.table("times", "at TIMESTAMP_LTZ(3)") + statement, "set serverTimezone in the URL")
+
+
+UNLOGGED_CHANGES = {
+    "statement": ("SET binlog_format = STATEMENT; UPDATE @ SET v = 20", "binlog_format is not ROW has changed table"),
+    "rounding": ("ALTER TABLE @ MODIFY v decimal(10, 0)", "may have changed the values of column `v`"),
+    "new_default": ("ALTER TABLE @ DROP v; ALTER TABLE @ ADD v decimal(10, 2) DEFAULT 7", "column `v` of table"),
+    "swap": ("CREATE TABLE _@_new LIKE @; RENAME TABLE @ TO _@_old, _@_new TO @", "was replaced by"),
+    "truncation": ("TRUNCATE @", "was truncated"),
+    "hidden_table": ("SET sql_log_bin = 0; CREATE TABLE @2 LIKE @; SET sql_log_bin = 1; INSERT INTO @2 VALUES (3, 3)", "has not seen its definition"),
+}
+
+
+@pytest.mark.parametrize("change", UNLOGGED_CHANGES)
+def test_change_that_the_binlog_lacks_fails_the_job_but_harmless_statements_do_not(runner, directory, cleanup, change):
+    database, table = runner.database, f"lacking_{change}"
+    database.ask(f"CREATE TABLE {table} (id int PRIMARY KEY, v decimal(10, 2)); CREATE TABLE sums_{change} (total decimal(20, 2))")
+    script = database.log(f"{table}2?", "id INT, v DECIMAL(10, 2)", {"scan.startup.mode": "latest-offset"})
+    script += "CREATE TABLE output (id INT, v DECIMAL(10, 2)) WITH ('connector' = 'print'); INSERT INTO output SELECT * FROM log;"
+    job = Job(runner.binary, KEYS.format(directory=directory) + script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+    checkpointed(job)
+
+    database.ask(f"""ALTER TABLE {table} MODIFY v decimal(12, 2); SET binlog_format = STATEMENT; INSERT INTO sums_{change} SELECT SUM(v) FROM {table};
+        SET binlog_format = ROW; INSERT INTO {table} VALUES (1, 10.49)""")
+    wait_for(lambda: "+I[1, 10.49]" in said(job), "the row is not read", job)
+
+    statements, cause = UNLOGGED_CHANGES[change]
+    database.ask(statements.replace("@", table))
+    assert job.process.wait(120) != 0
+    assert cause in said(job) and "--resnapshot" in said(job)
 
 
 def test_schema_changes(runner):
     """Tables change, come and go while the job is away."""
     ask = runner.database.ask
     ask("CREATE TABLE d1 (id int PRIMARY KEY, v varchar(20), w varchar(20)); INSERT INTO d1 VALUES (1, 'a', '-'); CREATE TABLE e1 LIKE d1; INSERT INTO e1 VALUES (9, 'z', '-')")
-    with copying(runner, "d", "d[0-9]", {"scan.newly-added-table.enabled": "true", "scan.divergence.mode": "warn"}) as job:
+    with copying(runner, "d", "d[0-9]", {"scan.divergence.mode": "warn"}) as job:
         has(runner, job, "d", "1a")
         checkpointed(job)
         job.kill()
@@ -364,7 +411,7 @@ def test_schema_changes(runner):
         has(runner, job, "d", "1a,2ü,3c,4d,5e,6f")
         wait_for(lambda: "shop.d3 was dropped" in said(job) and "shop.d2 was truncated" in said(job), "nobody is warned", job)
         check("shop.d1 was replaced by shop._d1_new" in said(job), "there is no warning of the swap")
-        check("redefined columns of table shop.d1" in said(job), "there is no warning of the conversion")
+        check("the values of column `v` in table shop.d1" in said(job), "there is no warning of the conversion")
         job.kill()
         with open(job.command[3], encoding="utf-8") as file:
             script = file.read()

@@ -6,6 +6,7 @@ The server is the oracle. The job writes each table's changelog to files exactly
 import itertools
 import json
 import random
+import shutil
 import subprocess
 import time
 from collections import Counter
@@ -243,6 +244,22 @@ def test_cascade_reaches_rows_that_were_updated_ahead_of_the_snapshot(binary, se
 
     until("the snapshot has ended", update_until_copied, 120)
     copy.follows("DELETE FROM parent WHERE id > 2")
+
+
+def test_job_without_a_snapshot_must_decide_on_cascades(binary, server, directory, cleanup):
+    copy = Changelog(binary, server, directory, cleanup, FAMILY, ["child"])
+    copy.options = {"scan.startup.mode": "latest-offset"}
+    copy.start()
+    assert copy.job.process.wait(120) != 0
+    copy.prints("'scan.cascades.enabled' = 'true' derives them")
+
+    shutil.rmtree(copy.job.checkpoints, ignore_errors=True)
+    copy.options["scan.cascades.enabled"] = "true"
+    copy.start()
+    search = ["grep", "-arqs", '"scan":"Complete"', copy.job.checkpoints]
+    until("a checkpoint with the index", lambda: subprocess.run(search, check=False).returncode == 0, 120)
+    server.ask("DELETE FROM parent WHERE id = 1")
+    until("the cascade", lambda: copy.read_changes()["child\t1\t1\t1"] == -1, 120)
 
 
 NEW_KEY = f"FOREIGN KEY (b) REFERENCES parent (id) {CASCADE}"

@@ -48,7 +48,7 @@ SHAPES = {
     "read virtual column": Shape(PLAIN + VIRTUAL, columns="size INT,", error="is generated, and is not replicated", since=18),
     "deferrable key": Shape(PLAIN.replace("KEY", "KEY DEFERRABLE"), error=NO_IDENTITY),
     "dropped identity index": Shape(PLAIN + "CREATE UNIQUE INDEX i ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX i; DROP INDEX i;", error=NO_IDENTITY),
-    "inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);", warning="inherit from public.t are not captured"),
+    "inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);", error="inherit from public.t are not captured"),
     "all tables": Shape(PLAIN, ALL_TABLES),
     "all tables, one without a key": Shape(PLAIN + KEYLESS, ALL_TABLES, warning="publishing only the captured tables"),
     "all tables, one already blocked": Shape(PLAIN + "CREATE TABLE log (v text); CREATE PUBLICATION theirs FOR TABLE log;", ALL_TABLES),
@@ -125,15 +125,8 @@ def test_the_application_can_still_write(database, start, name):
         assert ("warn" in output.lower()) == bool(shape.warning), output
 
 
-def test_a_new_matching_table_is_reported(database, start):
+def test_a_new_matching_table_is_captured(database, start):
     job = start(Shape(PLAIN, {"table-name": "t.*"}))
-    await_output(job, "+I[1, first")
-    database.ask("CREATE TABLE t2 (LIKE t)")
-    await_output(job, "table public.t2 matches 'table-name', but is not captured")
-
-
-def test_a_new_matching_table_is_captured_on_request(database, start):
-    job = start(Shape(PLAIN, {"table-name": "t.*", "scan.newly-added-table.enabled": "true"}))
     await_output(job, "+I[1, first")
     database.ask("CREATE TABLE t2 (LIKE t INCLUDING ALL); INSERT INTO t2 VALUES (2, 'second')")
     await_output(job, "+I[2, second")
@@ -159,7 +152,7 @@ def test_an_insert_only_publication_works_until_a_row_is_updated(database, start
 def test_arrays_are_the_same_in_the_snapshot_and_in_the_wal(database, start):
     ddl = r"""ALTER TABLE t ADD a int[] DEFAULT '{{1,NULL},{3,4}}', ADD b numeric[] DEFAULT '[0:1]={1.5,2}', ADD c bool[] DEFAULT '{t}',
         ADD d date[] DEFAULT '{2024-02-29,infinity}', ADD e bytea[] DEFAULT ARRAY['\x01'::bytea];"""
-    job = start(Shape(PLAIN + ddl, columns="a ARRAY<ARRAY<INT>>, b ARRAY<DECIMAL(3, 1)>, c ARRAY<BOOLEAN>, d ARRAY<DATE>, e ARRAY<BYTES>,"))
+    job = start(Shape(PLAIN + ddl, {"scan.infinity.mode": "LIMIT"}, columns="a ARRAY<ARRAY<INT>>, b ARRAY<DECIMAL(3, 1)>, c ARRAY<BOOLEAN>, d ARRAY<DATE>, e ARRAY<BYTES>,"))
     values = "[[1, null], [3, 4]], [1.5, 2.0], [true], [2024-02-29, 9999-12-31], [[1]]]"
     await_output(job, "+I[1, first")
     database.ask("UPDATE t SET v = 'second'")
@@ -258,9 +251,10 @@ def test_random_mirrors_stay_equal_or_stop_with_the_cause(database, parameters, 
     print(outcomes)
 
 
-def test_an_appending_sink_reports_possible_duplicates_after_a_restart(database, start):
+def test_an_at_least_once_sink_reports_possible_duplicates_after_a_restart(database, start):
     options = {"changelog-mode": "all", "scan.read-changelog-as-append-only.enabled": "true", "connect.max-retries": 0}
-    sink = with_clause({"connector": "jdbc", "url": database.url, "table-name": "history", "username": "postgres", "password": ""})
+    sink = with_clause({"connector": "jdbc", "url": database.url, "table-name": "history", "username": "postgres", "password": "",
+                        "sink.delivery-guarantee": "at-least-once"})
     job = start(Shape(PLAIN + FULL + "CREATE TABLE history (LIKE t);", options), sink)
     until("the row is written", lambda: database.ask("TABLE history"))
     assert "at-least-once" not in Path(job.log).read_text()

@@ -128,12 +128,12 @@ def insert_statement(seed, literal):
 
 @pytest.mark.parametrize("infinity", ["LIMIT", pytest.param("NULL", marks=pytest.mark.nightly)])
 def test_random_conditions_on_postgres(args, postgres, infinity):
-    """The collation ignores case and accents, and the decimals have more digits than the table declares."""
+    """The collation ignores case and accents, and the decimals have a larger scale than the table declares."""
     postgres.ask("CREATE COLLATION IF NOT EXISTS loose (provider = icu, locale = 'und-u-ks-level1', deterministic = false); DROP TABLE IF EXISTS t")
     postgres.ask("CREATE TABLE t (id int, i int, b bigint, n numeric(14, 4), f float8, ok boolean, d date, ms timestamp, us timestamp, tz timestamptz, "
                  "s text COLLATE loose, c char(3))")
     postgres.ask(insert_statement(args.seed, lambda value: quoted(str(value))))
-    postgres.ask("UPDATE t SET n = n + 0.0025 * (id % 5 - 2) WHERE n > -10; INSERT INTO t (id, d, ms) VALUES (-1, 'infinity', '-infinity')")
+    postgres.ask("INSERT INTO t (id, d, ms) VALUES (-1, 'infinity', '-infinity')")
     check_conditions(args, JdbcRunner(args.binary, postgres).table("t", COLUMNS, scan__infinity__mode=infinity))
 
 
@@ -148,7 +148,7 @@ def test_random_conditions_on_mariadb(args, mariadb):
     mariadb.ask("CREATE TABLE t (id int, i int, b bigint, n decimal(14, 4), f double, ok boolean, d date, ms datetime(6), us datetime(6), tz datetime(6), "
                 "s varchar(99) COLLATE utf8mb4_unicode_ci, c char(3) COLLATE utf8mb3_general_ci)")
     mariadb.ask(insert_statement(args.seed, literal))
-    mariadb.ask("UPDATE t SET n = n + 0.0025 * (id % 5 - 2) WHERE n > -10; INSERT INTO t (id, d, ms) VALUES (-1, '2024-00-00', '0000-00-00')")
+    mariadb.ask("INSERT INTO t (id, d, ms) VALUES (-1, '2024-00-00', '0000-00-00')")
     runner = JdbcRunner(args.binary, mariadb, password="secret", url=mariadb.at("127.0.0.1", "zeroDateTimeBehavior=CONVERT_TO_NULL"))
     check_conditions(args, runner.table("t", COLUMNS))
     runner.rows(runner.table("t", COLUMNS) + "SELECT id FROM t WHERE c IN ('😀', 'x');", [])

@@ -27,6 +27,10 @@ PUBLICATIONS = {
 TAGS = [None, [], ["a"], ["", None, "NULL"], ['"q"', "b\\", "{x,y}", " ü\t\n"]]
 
 
+class UnverifiableRewrite(Exception):
+    """The job has stopped, because a harmless rewrite looks like SET LOGGED."""
+
+
 class Mirror:
     """Table `t`, whose `id` is unique and whose `part` selects the partition, is copied to `mirror.copy`."""
 
@@ -53,6 +57,7 @@ class Mirror:
         self.job = Job(binary, "", str(directory))
         self.is_running = False
         self.has_new_column = False
+        self.may_doubt_rewrite = False
 
     def execute(self, statement: str, *values: object) -> Any:
         self.history.append(statement)
@@ -113,7 +118,7 @@ class Mirror:
         user = {"username": "postgres", "password": ""}
         source = user | {
             "connector": "postgres-cdc", "hostname": "127.0.0.1", "port": port, "database-name": "postgres", "schema-name": "public",
-            "table-name": "t_[0-9]+" if self.layout == "pattern" else "t", "slot.name": "s", "changelog-mode": self.mode,
+            "table-name": {"pattern": "t_[0-9]+", "inherited": "t|child"}.get(self.layout, "t"), "slot.name": "s", "changelog-mode": self.mode,
             "debezium.publication.name": "p", "scan.catalog-check.interval": "500 ms",
         }
         sink = user | {"connector": "jdbc", "url": f"jdbc:postgresql://127.0.0.1:{port}/postgres", "table-name": "mirror.copy",
@@ -154,12 +159,14 @@ class Mirror:
     def wait(self, what: str, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
+            if self.has_stopped() and self.may_doubt_rewrite and "cannot rule out that it was unlogged" in self.log():
+                raise UnverifiableRewrite
             if self.has_stopped() or time.monotonic() > deadline:
                 assert condition(), f"expected {what}; differences: {sorted(self.differences())[:6]}\n{self.log()[-1500:]}"
             time.sleep(0.05)
 
     def differences(self) -> set[str]:
-        queries = [f"SELECT {self.select_list('array_to_string')} FROM {self.target}", f"SELECT {', '.join(self.columns)} FROM mirror.copy"]
+        queries = [f"SELECT {self.select_list('array_to_string')} FROM t", f"SELECT {', '.join(self.columns)} FROM mirror.copy"]
         source, copy = [{str(row).replace("large" * 600, "large") for row in self.connection.execute(query)} for query in queries]
         return {f"{row} missing" for row in source - copy} | {f"{row} surplus" for row in copy - source}
 
@@ -253,7 +260,11 @@ class Mirror:
         # Together with ALTER COLUMN between two checks, a rewrite cannot be told from a conversion.
         self.checkpoint()
         self.maybe_stop()
-        self.execute(self.rng.choice(["VACUUM FULL t", f"ALTER TABLE t ADD other{self.next_number()} int GENERATED ALWAYS AS (part) STORED"]))
+        statement = self.rng.choice(["VACUUM FULL t", f"ALTER TABLE t ADD other{self.next_number()} int GENERATED ALWAYS AS (part) STORED"])
+        # Without old rows, the job has no checksum by which to verify a table that the publication does not name.
+        is_listed = not self.is_partitioned and self.publication not in ("schema", "all tables")
+        self.may_doubt_rewrite |= self.mode == "upsert" and not is_listed and statement.startswith("ALTER")
+        self.execute(statement)
         self.checkpoint()
 
     def harmful_steps(self) -> list[tuple[str, str | Callable[[], None]]]:
@@ -299,6 +310,12 @@ class Mirror:
 
     def run(self) -> str:
         """Returns the outcome."""
+        try:
+            return self.run_steps()
+        except UnverifiableRewrite:
+            return "stopped: unverifiable rewrite"
+
+    def run_steps(self) -> str:
         self.create()
         self.start()
         while not self.job.has_checkpoint() and self.counter < 2000:

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
-use streamkeeper_diagnostics::warn;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql::session::Session;
 use streamkeeper_sql_parser::parser::quote;
@@ -164,14 +163,6 @@ impl Controller {
     pub fn start(&mut self, previous: Option<&State>, job: &JobObservation) -> Result<Revision> {
         check_options(&self.definition)?;
         let tables = self.with_source(catalog::captured_tables)?;
-        for table in tables.iter().filter(|table| !table.unlogged_columns.is_empty()) {
-            warn!(
-                Unreviewed,
-                "the generated columns {} of {} are not mirrored, because the WAL lacks them: compute them in a transform",
-                table.unlogged_columns.join(", "),
-                table.id
-            );
-        }
         self.reconcile(&tables, previous, job, false)?.ok_or_else(|| Error::invalid(self.problems.join("\n")))
     }
 

@@ -51,6 +51,8 @@ pub(crate) struct Shard<'a> {
     pub(crate) table: &'a SourceTable,
     pub(crate) branches: Vec<Branch>,
     pub(crate) key: Vec<String>,
+    /// Whether a transform sets the key. Otherwise it is unique only within the source table.
+    pub(crate) has_declared_key: bool,
     pub(crate) partition_keys: Vec<String>,
     pub(crate) properties: Options,
     pub(crate) is_transformed: bool,
@@ -67,7 +69,8 @@ impl<'a> Shard<'a> {
         let rules = Vec::from_iter(transforms.filter(|rule| rule.source.matches(scope.namespace, &table.id)));
         let branches = scope.branches(&rules)?;
 
-        let key = match rules.iter().find_map(|rule| rule.primary_keys.as_ref()) {
+        let declared_key = rules.iter().find_map(|rule| rule.primary_keys.as_ref());
+        let key = match declared_key {
             Some(names) => column_list(names, &branches)?,
             None => inherited_key(table, &branches[0])
                 .map_err(|error| error.at(rules.first().and_then(|rule| rule.projection.as_ref()?.line)))?,
@@ -77,7 +80,15 @@ impl<'a> Shard<'a> {
             None => Vec::new(),
         };
         let properties = rules.iter().rev().flat_map(|rule| rule.table_properties.clone()).collect();
-        Ok(Self { table, branches, key, partition_keys, properties, is_transformed: !rules.is_empty() })
+        Ok(Self {
+            table,
+            branches,
+            key,
+            has_declared_key: declared_key.is_some(),
+            partition_keys,
+            properties,
+            is_transformed: rules.iter().any(|rule| rule.projection.is_some() || rule.filter.is_some()),
+        })
     }
 }
 
@@ -126,10 +137,22 @@ impl Scope<'_> {
         self.table.columns.iter().map(Output::copy_of).collect()
     }
 
+    /// The outputs of a table without a `projection`, which must have all its columns.
+    fn unprojected_columns(&self) -> Result<Vec<Output>> {
+        if self.table.unlogged_columns.is_empty() {
+            return Ok(self.all_columns());
+        }
+        Err(Error::invalid(format!(
+            "the WAL lacks its generated columns {}. Compute them in the `projection` of a transform, or omit them \
+             with the projection `\\*`",
+            self.table.unlogged_columns.join(", ")
+        )))
+    }
+
     /// Returns at least one branch.
     fn branches(&self, rules: &[&Transform]) -> Result<Vec<Branch>> {
         if rules.is_empty() {
-            return Ok(vec![Branch { outputs: self.all_columns(), conditions: Vec::new() }]);
+            return Ok(vec![Branch { outputs: self.unprojected_columns()?, conditions: Vec::new() }]);
         }
 
         let mut branches = Vec::new();
@@ -139,7 +162,7 @@ impl Scope<'_> {
                 Some(Located { text, line }) => {
                     self.projection(text).map_err(|error| error.context("invalid `projection`").at(*line))?
                 }
-                None => self.all_columns(),
+                None => self.unprojected_columns()?,
             };
             let mut conditions = fails_earlier_filters.clone();
             let Some(Located { text, line }) = &rule.filter else {

@@ -65,17 +65,19 @@ impl CheckpointAlignment {
         if self.phase == Phase::Boundary || self.max_delay.is_zero() || self.has_stopped_deferring {
             return false;
         }
-        let reason = if now - *self.waiting_since.get_or_insert(now) >= self.max_delay {
-            format!("takes longer than '{}'", MAX_CHECKPOINT_DELAY.name)
+        let (kind, reason) = if now - *self.waiting_since.get_or_insert(now) >= self.max_delay {
+            let option = MAX_CHECKPOINT_DELAY.name;
+            (WarningKind::Chosen(option), format!("takes longer than '{option}'"))
         } else if self.transaction_bytes > self.max_bytes {
-            "is larger than half of taskmanager.memory.managed.size".to_owned()
+            // Every change is still delivered once; the rest of the transaction only comes a checkpoint later.
+            (WarningKind::Speed, "is larger than half of taskmanager.memory.managed.size".to_owned())
         } else {
             return true;
         };
         let what = if self.phase == Phase::Snapshot { "the initial snapshot" } else { "a transaction" };
         if !self.hides_torn_checkpoints {
             notice::warn(
-                WarningKind::Unreviewed,
+                kind,
                 format_args!(
                     "{what} of {source} {reason}: checkpoints no longer wait for its end, so readers see it in \
                  parts"

@@ -46,7 +46,7 @@ impl DivergenceMode {
 
         let message = format!("{cause}, so the job's output may differ from the source. {RESNAPSHOT}");
         if self == Self::Warn {
-            notice::warn(WarningKind::Unreviewed, message);
+            notice::warn(WarningKind::Chosen(DIVERGENCE_MODE), message);
             return Ok(());
         }
         Err(OperatorError::fatal(format!(
@@ -67,7 +67,7 @@ impl DivergenceMode {
     pub(crate) fn warn_of_unread_column(self, table: impl Display, column: &str) {
         if self != Self::Suspend {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to \
                  the script and to the sink, and resume the job with --from-now"

@@ -254,7 +254,7 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
             break;
         }
         attempts += 1;
-        warn!(Unreviewed, "{error}; reconnecting");
+        warn!(Retry, "{error}; reconnecting");
         std::thread::sleep(Duration::from_millis(500) * attempts);
     }
     let waker = Arc::clone(&sender.waker);

@@ -196,7 +196,7 @@ impl<L: ChangeLogReader> Reader<L> {
         let effect = if *blocks_checkpoints { ", and checkpoints wait for it" } else { "" };
         let option = SNAPSHOT_ID.name;
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Chosen("scan.divergence.mode"),
             format_args!(
                 "table `{name}` is suspended{effect}: {cause}. A mirror reads it again by itself; any other job must \
              resume with a new '{option}'"
@@ -215,7 +215,7 @@ impl<L: ChangeLogReader> Reader<L> {
         let names = Vec::from_iter(awaited.map(|table| format!("`{}`", self.spec.tables[table].name)));
         if !names.is_empty() {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Speed,
                 format_args!(
                     "checkpoints wait for the new snapshot of {}, which replaces the contents of a sink. If its \
                  row count does not grow, check the source for locks and open transactions, and the sink",
@@ -414,9 +414,9 @@ impl<L: ChangeLogReader> Reader<L> {
     /// Drops the slot of a backfill, after a checkpoint in which its tables have the job's slot.
     fn release_former_slot(&mut self) {
         let Some(options) = self.former_slot.take() else { return };
-        let release = move || L::drop_slot(&options).unwrap_or_else(|reason| warn!(Unreviewed, "{reason}"));
+        let release = move || L::drop_slot(&options).unwrap_or_else(|reason| warn!(Growth, "{reason}"));
         if let Err(error) = spawn(L::NAME, release) {
-            warn!(Unreviewed, "cannot drop the replication slot of a backfill: {error}");
+            warn!(Growth, "cannot drop the replication slot of a backfill: {error}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A database table: its connection settings, and the queries that read its rows.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
@@ -11,6 +12,7 @@ use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::decoder::{RowDecoder, SelectedColumn, select_list, to_csv};
 use super::dialect::{Dialect, Session};
@@ -51,6 +53,51 @@ pub(super) struct MalformedRow {
     pub(super) error: OperatorError,
 }
 
+/// Sums the hashes of the rows that a scan has read, so that a restored scan can verify the rows that it skips.
+pub(super) struct RowChecksum {
+    sum: Cell<u64>,
+    /// The number of leading rows that remain to be skipped.
+    unskipped_count: Cell<u64>,
+    /// The sum of all skipped rows.
+    expected: u64,
+}
+
+impl RowChecksum {
+    /// Continues after rows with this `sum`. The query returns `repeated_count` of them again: all or none.
+    pub(super) fn resume(sum: u64, repeated_count: u64) -> Self {
+        let start = if repeated_count == 0 { sum } else { 0 };
+        Self { sum: Cell::new(start), unskipped_count: Cell::new(repeated_count), expected: sum }
+    }
+
+    pub(super) fn sum(&self) -> u64 {
+        self.sum.get()
+    }
+
+    /// Whether the query has not returned the rows that the scan had read.
+    pub(super) fn has_mismatch(&self) -> bool {
+        self.unskipped_count.get() > 0
+    }
+
+    fn add(&self, row: Row<'_>) {
+        let hash = row.values(0).fold(0_u64, |seed, value| match value {
+            Some(text) => xxh3_64_with_seed(text, seed),
+            None => xxh3_64_with_seed(&[], !seed),
+        });
+        self.sum.set(self.sum().wrapping_add(hash));
+    }
+
+    /// Skips a row that was read before. Returns false if the skipped rows differ from those.
+    fn skip(&self, row: Row<'_>) -> bool {
+        self.add(row);
+        let remaining = self.unskipped_count.get() - 1;
+        let may_match = remaining > 0 || self.sum() == self.expected;
+        if may_match {
+            self.unskipped_count.set(remaining);
+        }
+        may_match
+    }
+}
+
 impl JdbcTable {
     pub(super) fn from_options(
         table: &TableDescriptor,
@@ -86,7 +133,7 @@ impl JdbcTable {
 
         for parameter in ignored {
             options
-                .warn(WarningKind::Unreviewed, format_args!("the URL parameter '{parameter}' has no effect"));
+                .warn(WarningKind::NoEffect, format_args!("the URL parameter '{parameter}' has no effect"));
         }
 
         let name = options.required("table-name")?;
@@ -148,11 +195,22 @@ impl JdbcTable {
         written: &[Field],
     ) -> OperatorResult<StoredTable> {
         let stored = self.describe(session)?;
+        self.check_zones(&stored, written)?;
         if !self.rules.is_legacy() {
             let checked = stored.check_types(written).map_err(DatabaseError::settings);
             checked.map_err(|e| self.operation_error("cannot write", e))?;
         }
         Ok(stored)
+    }
+
+    /// Rejects a column whose conversion needs the rules of a time zone that the server does not name.
+    pub(super) fn check_zones(&self, stored: &StoredTable, fields: &[Field]) -> OperatorResult<()> {
+        for field in fields {
+            let Some(column) = stored.column(&field.name) else { continue };
+            let kind = crate::db::mysql::values::Kind::of_column_type(&column.data_type);
+            stored.times.require_rules(&stored.name, field, &kind).map_err(OperatorError::fatal)?;
+        }
+        Ok(())
     }
 
     pub(super) fn select(&self, stored: &StoredTable, fields: &[Field]) -> Vec<SelectedColumn> {
@@ -189,8 +247,25 @@ impl JdbcTable {
         decoder: &mut RowDecoder,
         consume: &mut dyn FnMut(Scanned) -> OperatorResult<bool>,
     ) -> OperatorResult<()> {
+        self.scan_with_checksum(session, query, decoder, None, consume)
+    }
+
+    /// Like [`Self::scan`]. At each call of `consume`, the checksum covers exactly the rows passed so far.
+    pub(super) fn scan_with_checksum(
+        &self,
+        session: &mut dyn Session,
+        query: &str,
+        decoder: &mut RowDecoder,
+        checksum: Option<&RowChecksum>,
+        consume: &mut dyn FnMut(Scanned) -> OperatorResult<bool>,
+    ) -> OperatorResult<()> {
         let mut decode = |row: Row<'_>| -> OperatorResult<bool> {
-            let pushed = decoder.push(row);
+            if let Some(checksum) = checksum.filter(|checksum| checksum.unskipped_count.get() > 0) {
+                return Ok(checksum.skip(row));
+            }
+
+            let add_to_checksum = || checksum.into_iter().for_each(|checksum| checksum.add(row));
+            let pushed = decoder.push(row).inspect(|()| add_to_checksum());
             if (pushed.is_err() || decoder.is_full())
                 && let Some(batch) = decoder.finish()?
                 && !consume(Scanned::Rows(batch))?
@@ -199,7 +274,10 @@ impl JdbcTable {
             }
             match pushed {
                 Ok(()) => Ok(true),
-                Err(reason) => consume(Scanned::Malformed(self.malformed_row(row, &reason))),
+                Err(reason) => {
+                    add_to_checksum();
+                    consume(Scanned::Malformed(self.malformed_row(row, &reason)))
+                }
             }
         };
 

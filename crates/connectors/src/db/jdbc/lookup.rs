@@ -102,6 +102,7 @@ impl KeyLookupConfig {
     fn connect(&self) -> OperatorResult<LookupConnection> {
         let mut session = self.database.connect()?;
         let stored = self.database.describe(session.as_mut())?;
+        self.database.check_zones(&stored, &self.columns)?;
         let selected = select_list(&self.database.select(&stored, &self.columns));
         Ok(LookupConnection { session, stored, selected, decoder: None })
     }
@@ -151,7 +152,7 @@ pub(super) fn table_lookup(
     let is_partial_option = |name: &&String| name.starts_with("lookup.partial-cache.");
     for name in table.options.keys().filter(|name| !is_partial && is_partial_option(name)) {
         options.warn(
-            WarningKind::Unreviewed,
+            WarningKind::NoEffect,
             format_args!("'{name}' has no effect without 'lookup.cache' = 'PARTIAL': set that as well"),
         );
     }
@@ -270,7 +271,7 @@ impl KeyLookupTable for KeyLookupClient {
             match self.query_once(keys) {
                 Err(error) if error.is_recoverable() && attempt < self.key_lookup.retries => {
                     attempt += 1;
-                    warn!(Unreviewed, "{error}; retrying");
+                    warn!(Retry, "{error}; retrying");
                     streamkeeper_dataflow::processing::interrupt::sleep(RETRY_DELAY * attempt)?;
                 }
                 result => return result,

@@ -1,9 +1,8 @@
 //! The JDBC source: a bounded scan of a table, with projection and filter pushdown.
 //!
 //! After a restore, a partly read partition resumes after the last primary key read. If there is no key, or
-//! the database may compare it differently from how it sorts it, the scan skips the number of rows already
-//! read. That requires a stable order: primary key order if the table declares a key, otherwise storage
-//! order.
+//! the database may compare it differently from how it sorts it, the scan reads the earlier rows again and skips
+//! them. It fails unless their checksum is unchanged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::clause::Clause;
 use super::condition::Constant;
-use super::database::{JdbcTable, MalformedRow, Scanned};
+use super::database::{JdbcTable, MalformedRow, RowChecksum, Scanned};
 use super::decoder::SelectedColumn;
 use super::dialect::Session;
 use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
@@ -37,6 +36,8 @@ const SNAPSHOT_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length in bytes of a string key from which a scan can resume.
 const MAX_KEY_BYTES: usize = 100;
+
+const KEY_REMEDY: &str = "declare the PRIMARY KEY of the database, if it has integer, date or string columns";
 
 /// Whether values of this type are read exactly as stored. A scan can resume only after a key of such types.
 fn is_comparable(kind: &TypeKind) -> bool {
@@ -58,6 +59,8 @@ pub(super) struct JdbcSource {
     order: String,
     /// The SQL condition of each scan partition.
     partitions: Vec<String>,
+    /// The column whose ranges are read by separate queries.
+    partition_column: Option<String>,
     /// The clauses that may be pushed down to the database. A new partition uses the last clause. A restored
     /// partition keeps its original clause, because resuming by row count with another clause could skip the
     /// wrong rows.
@@ -109,6 +112,7 @@ impl JdbcSource {
 
         let keys: Vec<String> = table.primary_key.iter().map(|at| quoted(&table.columns[*at].name)).collect();
         let order = if keys.is_empty() { String::new() } else { format!(" ORDER BY {}", keys.join(", ")) };
+        let partition_column = partitions.as_ref().filter(|it| it.count > 1).map(|it| it.column.clone());
         let partitions = match partitions {
             None => vec!["TRUE".to_owned()],
             Some(partitions) => partitions.conditions(&quoted(&partitions.column)),
@@ -120,6 +124,7 @@ impl JdbcSource {
             keys: key_indices,
             order,
             partitions,
+            partition_column,
             // Include `Clause::TRUE` to resume partitions checkpointed by the first release, which had no
             // pushdown.
             clauses: vec![Clause::TRUE, Clause::from_filters(&request.filters, &table.columns)],
@@ -190,26 +195,26 @@ impl JdbcSource {
         format!("SELECT {} FROM {}", list.join(", "), self.database.table)
     }
 
-    /// The clauses that select a partition's remaining rows, and whether they resume by row count instead of by
-    /// key.
+    /// The clauses that select a partition's remaining rows, and the number of earlier rows that they select
+    /// again.
     fn remaining_rows_sql(
         &self,
         partition: &ScanPartition,
         stored: &StoredTable,
         clause: &Clause,
-    ) -> (String, bool) {
+    ) -> (String, u64) {
         let dialect = &self.database.dialect;
         let bounds = |name: &str, constant: &Constant| {
             dialect.bounds_for(stored, stored.columns.iter().find(|column| column.name == name)?, constant)
         };
         let after_key = self.after_key_condition(&partition.last, stored);
-        let skipped = if after_key.is_some() { 0 } else { partition.read };
+        let repeated = if after_key.is_some() { 0 } else { partition.read };
         let mut conditions = vec![partition.condition.clone()];
         conditions.extend(clause.sql(&self.database, &bounds));
         conditions.extend(after_key);
-        let rest =
-            dialect.offset_clause(skipped, self.limit.map(|limit| limit.saturating_sub(partition.read)));
-        (format!("WHERE {}{} {rest}", conditions.join(" AND "), self.order), skipped > 0)
+        let limit =
+            self.limit.map(|limit| format!(" LIMIT {}", limit.saturating_sub(partition.read) + repeated));
+        (format!("WHERE {}{}{}", conditions.join(" AND "), self.order, limit.unwrap_or_default()), repeated)
     }
 }
 
@@ -233,7 +238,7 @@ impl Source<RecordBatch> for JdbcSource {
             let shared = shared.clone();
             encode_split(
                 &i.to_string(),
-                &ScanPartition { condition, read: 0, last: Vec::new(), wanted, shared },
+                &ScanPartition { condition, read: 0, last: Vec::new(), checksum: None, wanted, shared },
             )
         };
         let splits = self.partitions.iter().enumerate().map(split).collect::<OperatorResult<_>>()?;
@@ -267,7 +272,7 @@ struct Reader {
     source: JdbcSource,
     context: OperatorContext,
     pending: VecDeque<(String, ScanPartition)>,
-    current: Option<(String, ScanPartition, Receiver<OperatorResult<Scanned>>)>,
+    current: Option<(String, ScanPartition, Receiver<OperatorResult<(Scanned, u64)>>)>,
     /// The malformed rows since the last batch. They have no key to resume after, so they are reported with the
     /// next batch.
     malformed: Vec<MalformedRow>,
@@ -279,6 +284,7 @@ impl SourceReader<RecordBatch> for Reader {
             .map_err(|e| OperatorError::fatal(format!("split {} is not a JDBC split: {e}", split.id)))?;
         if partition.read == 0 {
             partition.wanted = self.source.clause_id();
+            partition.checksum = Some(0);
         }
         self.pending.push_back((split.id, partition));
         Ok(())
@@ -311,7 +317,8 @@ impl SourceReader<RecordBatch> for Reader {
 
         let Some((id, partition, batches)) = &mut self.current else { return Ok(Poll::NeedSplit) };
         let bad_rows = self.context.bad_rows();
-        let mut report = |rows: &mut Vec<MalformedRow>| {
+        let mut report = |rows: &mut Vec<MalformedRow>, checksum: u64| {
+            partition.checksum = partition.checksum.and(Some(checksum));
             rows.drain(..).try_for_each(|MalformedRow { text, error }| {
                 partition.read += 1;
                 let position = format!("partition {id}, row {}", partition.read);
@@ -320,16 +327,16 @@ impl SourceReader<RecordBatch> for Reader {
         };
         match batches.try_recv() {
             Ok(Err(error)) => Err(error),
-            Ok(Ok(Scanned::Malformed(row))) => {
+            Ok(Ok((Scanned::Malformed(row), checksum))) => {
                 self.malformed.push(row);
                 if !bad_rows.has_dead_letters() || self.malformed.len() >= MAX_UNREPORTED_ROWS {
-                    report(&mut self.malformed)?;
+                    report(&mut self.malformed, checksum)?;
                 }
                 Ok(Poll::WaitUntil(Timestamp::MIN))
             }
-            Ok(Ok(Scanned::Rows(batch))) => {
+            Ok(Ok((Scanned::Rows(batch), checksum))) => {
                 let malformed_count = self.malformed.len() as u64;
-                report(&mut self.malformed)?;
+                report(&mut self.malformed, checksum)?;
                 let start = partition.read - malformed_count;
                 partition.read += batch.num_rows() as u64;
                 let position = NumberedRows {
@@ -344,7 +351,8 @@ impl SourceReader<RecordBatch> for Reader {
             }
             Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(Timestamp::MAX)),
             Err(TryRecvError::Disconnected) => {
-                report(&mut self.malformed)?;
+                // The partition ends, so no checkpoint stores its checksum.
+                report(&mut self.malformed, 0)?;
                 let id = std::mem::take(id);
                 self.current = None;
                 Ok(Poll::SplitEnd(id))
@@ -367,7 +375,7 @@ impl JdbcSource {
     fn read(
         &self,
         partition: &ScanPartition,
-        batches: &SyncSender<OperatorResult<Scanned>>,
+        batches: &SyncSender<OperatorResult<(Scanned, u64)>>,
         wake: &dyn Fn(),
     ) -> OperatorResult<()> {
         let Some(clause) = self.clauses.iter().find(|clause| clause.id() == partition.wanted) else {
@@ -378,33 +386,72 @@ impl JdbcSource {
             )));
         };
 
-        let mut session = self.open_session(partition)?;
+        let (mut session, has_shared_snapshot) = self.open_session(partition)?;
         let stored = self.database.describe(session.as_mut())?;
-        let (remaining, resumes_by_row_count) = self.remaining_rows_sql(partition, &stored, clause);
-        if resumes_by_row_count {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
-                 requires declaring the table's PRIMARY KEY from the database, with integer, date or \
-                 string columns. If rows were inserted or deleted in the meantime, some may be \
-                 missing or duplicated",
-                    self.database.redacted_url, self.database.table
-                ),
-            );
+        if !has_shared_snapshot {
+            self.check_without_snapshot(partition, &stored)?;
+        }
+        let (remaining, repeated_count) = self.remaining_rows_sql(partition, &stored, clause);
+        if repeated_count > 0 && partition.checksum.is_none() {
+            return Err(self.resume_error("the checkpoint has neither a key nor a checksum", KEY_REMEDY));
         }
 
+        self.database.check_zones(&stored, &self.columns)?;
         let mut columns = self.database.select(&stored, &self.columns);
         let query = format!("{} {remaining}", self.select_sql(&columns));
         // Without a resumable key, only the projected columns need decoding.
         if self.keys.is_empty() {
             columns.truncate(self.output_width);
         }
-        self.database.scan(session.as_mut(), &query, &mut self.database.decoder(columns), &mut |scanned| {
-            let is_sent = batches.send(Ok(scanned)).is_ok();
-            wake();
-            Ok(is_sent)
-        })
+        let checksum = RowChecksum::resume(partition.checksum.unwrap_or_default(), repeated_count);
+        let mut decoder = self.database.decoder(columns);
+        self.database.scan_with_checksum(
+            session.as_mut(),
+            &query,
+            &mut decoder,
+            Some(&checksum),
+            &mut |scanned| {
+                let is_sent = batches.send(Ok((scanned, checksum.sum()))).is_ok();
+                wake();
+                Ok(is_sent)
+            },
+        )?;
+        if checksum.has_mismatch() {
+            return Err(self.resume_error("the rows that it had read have changed", KEY_REMEDY));
+        }
+        Ok(())
+    }
+
+    fn resume_error(&self, cause: &str, remedy: &str) -> OperatorError {
+        OperatorError::fatal(format!(
+            "{}, table {}: cannot continue the scan without missing or repeating rows, because {cause}. Run the job \
+             again without its state. To prevent this, {remedy}",
+            self.database.redacted_url, self.database.table
+        ))
+    }
+
+    /// Checks that a partition may read other data than the other partitions. No row can move between them if their
+    /// column is part of the primary key.
+    fn check_without_snapshot(&self, partition: &ScanPartition, stored: &StoredTable) -> OperatorResult<()> {
+        let Some(name) = &self.partition_column else { return Ok(()) };
+        if stored.column(name).is_some_and(|column| column.is_primary_key) {
+            return Ok(());
+        }
+
+        let remedy = "set 'scan.partition.column' to a column of the primary key, or remove it";
+        if partition.shared.is_some() {
+            let cause = "the snapshot of its partitions is unavailable after a restart or on another host";
+            return Err(self.resume_error(cause, remedy));
+        }
+        notice::warn(
+            WarningKind::Chosen("scan.partition.column"),
+            format_args!(
+                "{}, table {}: the partitions share no snapshot, so a row whose `{name}` changes during the scan may \
+                 be missing or duplicated. To prevent this, {remedy}",
+                self.database.redacted_url, self.database.table
+            ),
+        );
+        Ok(())
     }
 
     /// Exports a snapshot for all partitions, and returns its name and the session that must stay open for
@@ -426,50 +473,31 @@ impl JdbcSource {
         std::thread::Builder::new().name("jdbc".into()).spawn(export).ok()?;
 
         let reason = match receive.recv_timeout(SNAPSHOT_EXPORT_TIMEOUT) {
-            Ok(Ok(Some(shared))) => return Some(shared),
-            Ok(Ok(None)) => {
-                let table = &self.database.table;
-                format!(
-                    "{redacted_url}, table {table}: rows that change during the scan may be missing or \
-                     duplicated. Without 'scan.partition.column' the table is read with a single \
-                     query"
-                )
-            }
+            Ok(Ok(shared)) => return shared,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{redacted_url} did not respond in time"),
         };
-        notice::warn(
-            WarningKind::Unreviewed,
-            format_args!("the partitions of a table are not read from one consistent snapshot: {reason}"),
-        );
+        tracing::info!("cannot export a snapshot for the partitions of a scan: {reason}");
         None
     }
 
-    /// Opens a session with the snapshot and row order that this partition needs.
-    fn open_session(&self, partition: &ScanPartition) -> OperatorResult<Box<dyn Session>> {
+    /// Opens a session with the row order that this partition needs. Returns whether it has the shared snapshot.
+    fn open_session(&self, partition: &ScanPartition) -> OperatorResult<(Box<dyn Session>, bool)> {
         let read_error = |e| self.database.operation_error("cannot read", e);
-        let redacted_url = &self.database.redacted_url;
-        let table = &self.database.table;
         if let Some(shared) = &partition.shared {
             let mut session = self.database.connect()?;
             match session.import_snapshot(Some(shared)) {
-                Ok(()) => return Ok(session),
+                Ok(()) => return Ok((session, true)),
                 Err(failure) if failure.is_transient => return Err(read_error(failure)),
-                // Fall back to the current data: a snapshot expires with the session that exported it.
-                Err(_) => notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "{redacted_url}, table {table}: a partition is read from the current data: the snapshot \
-                     of the other partitions is unavailable after a restart or on another host"
-                    ),
-                ),
+                // A snapshot expires with the session that exported it.
+                Err(failure) => tracing::debug!("cannot import the snapshot of a scan: {}", failure.message),
             }
         }
         let mut session = self.database.connect()?;
         if self.order.is_empty() {
             session.import_snapshot(None).map_err(read_error)?;
         }
-        Ok(session)
+        Ok((session, false))
     }
 }
 
@@ -509,8 +537,14 @@ mod tests {
             ("id", Arc::new(arrow::array::Int64Array::from(vec![3, 7]))),
         ]);
         let last = source.last_key(&batch.expect("columns"));
-        let partition =
-            ScanPartition { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
+        let partition = ScanPartition {
+            condition: "TRUE".into(),
+            read: 2,
+            last,
+            checksum: None,
+            wanted: String::new(),
+            shared: None,
+        };
         let partition: ScanPartition =
             serde_json::from_slice(&serde_json::to_vec(&partition).expect("the partition serializes"))
                 .expect("a valid partition state");
@@ -521,10 +555,10 @@ mod tests {
             stored
         };
 
-        let order = "ORDER BY \"id\", \"name\" OFFSET";
-        let after_key = format!("WHERE TRUE AND (\"id\", \"name\") > (7, 'it''s') {order} 0");
-        assert_eq!(source.remaining_rows_sql(&partition, &stored("text"), &Clause::TRUE), (after_key, false));
-        let by_row_count = (format!("WHERE TRUE {order} 2"), true);
+        let order = "ORDER BY \"id\", \"name\"";
+        let after_key = format!("WHERE TRUE AND (\"id\", \"name\") > (7, 'it''s') {order}");
+        assert_eq!(source.remaining_rows_sql(&partition, &stored("text"), &Clause::TRUE), (after_key, 0));
+        let by_row_count = (format!("WHERE TRUE {order}"), 2);
         assert_eq!(
             source.remaining_rows_sql(&partition, &stored("mood"), &Clause::TRUE),
             by_row_count,

@@ -1,14 +1,9 @@
 //! The conversions of older plan versions. The state and the sinks of a restored job hold their values.
 
 use streamkeeper_connector_api::capabilities::LEGACY_NOTATIONS;
-use streamkeeper_formats::column::Column;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::text::number::{Decimal, parse_decimal};
-use streamkeeper_types::text::time::TimestampFormat;
-
-use super::Fit;
 
 /// The option that selects the [`Conversions`]. The planner sets it for a job of an older plan version.
 pub(crate) const LEGACY_CONVERSIONS: OptionSpec =
@@ -20,7 +15,7 @@ pub(crate) enum Conversions {
     Current,
     /// As in plan version 4: `jdbc` reads and writes some types in other notations than CDC.
     Version4,
-    /// As up to plan version 3: also, a value that does not fit is replaced, and the server's settings apply.
+    /// As up to plan version 3: also, the server's settings apply.
     Version3,
 }
 
@@ -31,19 +26,4 @@ impl Conversions {
         }
         Ok(if options.bool(LEGACY_CONVERSIONS.name, false)? { Self::Version3 } else { Self::Current })
     }
-}
-
-/// Appends what [`Conversions::Version3`] reads for a value that does not fit.
-pub(super) fn push_replacement(column: &mut Column, text: &[u8]) -> Option<Fit> {
-    if let Column::Boolean(column) = column {
-        column.values.push(false);
-        return Some(Fit::Replaced);
-    }
-    if let Column::Decimal { precision, scale, .. } = column
-        && parse_decimal(text, *precision, *scale) == Some(Decimal::Overflow)
-    {
-        column.push_null();
-        return Some(Fit::Replaced);
-    }
-    (column.push_number(text) || column.push_time(text, TimestampFormat::Sql)).then_some(Fit::Replaced)
 }

@@ -10,9 +10,10 @@ use streamkeeper_types::text::time::to_epoch;
 use streamkeeper_types::zone::Zone;
 
 use super::Fit;
-use super::legacy::{Conversions, push_replacement};
+use super::legacy::Conversions;
 use super::moment::{Moment, time_of_day};
 use super::number::Number;
+use crate::db::mysql::values::is_zero_date;
 
 /// A table's options for values that do not fit their columns.
 #[derive(Debug, Clone, Copy)]
@@ -50,11 +51,8 @@ impl ReadRules {
             }
             _ => false,
         };
-        if is_out_of_range {
-            // The mode has its own warning.
-            return self.infinity.push(column, name, text).then_some(Fit::Exact);
-        }
-        if self.is_legacy() { push_replacement(column, text) } else { None }
+        // The mode has its own warning.
+        (is_out_of_range && self.infinity.push(column, name, text)).then_some(Fit::Exact)
     }
 }
 
@@ -81,7 +79,8 @@ fn push_scalar(column: &mut Column, text: &[u8]) -> Option<Fit> {
         Column::Float(column) => push(&mut column.values, Number::parse(text)?.to_float()?),
         Column::Double(column) => push(&mut column.values, Number::parse(text)?.to_double()?),
         Column::Decimal { values, precision, scale } => {
-            push(&mut values.values, Number::parse(text)?.to_decimal(*precision, *scale)?)
+            let decimal = Number::parse(text)?.to_decimal(*precision, *scale);
+            push(&mut values.values, decimal.filter(|(_, fit)| *fit == Fit::Exact)?)
         }
         Column::Time(column) => {
             let (time, fit) = time_of_day(text)?;
@@ -132,6 +131,14 @@ pub(crate) fn remedy(kind: &TypeKind, text: &[u8]) -> &'static str {
     match kind {
         _ if str::from_utf8(text).is_err() => "declare the column as BYTES to read it",
         _ if is_non_finite(text) => "declare the column as DOUBLE to read it",
+        TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)
+            if text.ends_with(b"infinity") =>
+        {
+            "declare the column as STRING, or set 'scan.infinity.mode' to LIMIT or NULL, to read it"
+        }
+        TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) if is_zero_date(text) => {
+            "declare the column as STRING, or set 'jdbc.properties.zeroDateTimeBehavior' = 'CONVERT_TO_NULL', to read it"
+        }
         TypeKind::Array(_) => {
             "declare the array's dimensions and a wider element type, or STRING, to read it"
         }

@@ -97,7 +97,8 @@ impl BinlogCaptureSpec {
                 if !self.projection.columns.iter().any(|field| is_same_column_name(&field.name, &column.name))
                 {
                     self.divergence.warn_of_unread_column(&table.name, &column.name);
-                } else if was_awaited && !is_null && table.read != SnapshotProgress::Nothing {
+                } else if !(was_awaited && is_null) && table.read != SnapshotProgress::Nothing {
+                    // Unless it was awaited, the column replaces one whose values the job has emitted.
                     self.divergence.report_missed_values(&table.name, &column.name)?;
                 }
                 if is_null {

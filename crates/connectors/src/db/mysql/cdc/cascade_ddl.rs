@@ -16,7 +16,7 @@ use super::options::CASCADES;
 use super::progress::{Name, Tables};
 use super::server::{Server, TableDefinition};
 use super::statements::{Catalog, TableChange};
-use super::tokenizer::{Token, TokenCursor};
+use super::tokenizer::TokenCursor;
 use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
 
 impl Cascades {
@@ -74,7 +74,7 @@ impl Cascades {
         server: &mut Server,
     ) -> OperatorResult<()> {
         self.needs_discovery = false;
-        self.abandon_resyncs(tables, spec.divergence_of(tables))?;
+        self.abandon_resyncs(tables, spec.divergence)?;
         if !is_enabled && self.graph.resyncs.is_empty() {
             self.drop_nodes(tables, |_| true)?;
             *self.redefine() = CascadeGraph::default();
@@ -83,7 +83,7 @@ impl Cascades {
 
         self.has_unchecked_changes &= !self.graph.assumed.is_empty();
         let mut graph = CascadeGraph::clone(&self.graph);
-        graph.discover(tables, server)?;
+        graph.discover(tables, spec.divergence, server)?;
         graph
             .sort_and_prune(tables, self.prefers_resyncs)
             .into_iter()
@@ -219,7 +219,7 @@ impl Cascades {
             TableChange::Altered(name, tokens) => {
                 self.alter_table(name, TokenCursor(tokens), tables, catalog)
             }
-            TableChange::RowsOmitted(head) => self.report_statement(head, divergence),
+            TableChange::RowsOmitted(name) => self.report_statement(name, divergence),
         }
     }
 
@@ -258,21 +258,12 @@ impl Cascades {
         self.drop_nodes(tables, |node| unusable.contains(&node.id))
     }
 
-    fn report_statement(&self, head: &[Token], divergence: DivergenceMode) -> OperatorResult<()> {
-        let is_named = |node: &&Node| {
-            head.iter().any(
-                |token| matches!(token, Token::Word(name) | Token::Quoted(name) if *name == node.table.table),
-            )
-        };
-        let Some(link) = self.graph.nodes.iter().filter(|node| !node.is_leaf()).find(is_named) else {
+    fn report_statement(&self, table: &Name, divergence: DivergenceMode) -> OperatorResult<()> {
+        if !self.graph.nodes.iter().any(|node| !node.is_leaf() && node.table == *table) {
             return Ok(());
-        };
-
-        // The name may be that of a column, so the job does not fail.
-        let mode = if divergence == DivergenceMode::Suspend { divergence } else { DivergenceMode::Warn };
-        mode.report(format_args!(
-            "a session whose binlog_format is not ROW seems to have changed table {}, whose changes cascade",
-            link.table
+        }
+        divergence.report(format_args!(
+            "a session whose binlog_format is not ROW has changed table {table}, whose changes cascade"
         ))
     }
 }

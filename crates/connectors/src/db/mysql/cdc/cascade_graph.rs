@@ -11,14 +11,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 use super::foreign_keys::{ForeignKey, Rule};
 use super::layout::TableLayout;
 use super::progress::{KeyColumn, Name, SnapshotProgress, Tables};
 use super::server::{Server, TableDefinition};
-use crate::db::cdc::shared;
+use crate::db::cdc::{DivergenceMode, shared};
 
 pub(super) type NodeId = u16;
 
@@ -237,7 +235,12 @@ impl CascadeGraph {
     }
 
     /// Adds the missing nodes, from the server's current definitions.
-    pub(super) fn discover(&mut self, tables: &Tables, server: &mut Server) -> OperatorResult<()> {
+    pub(super) fn discover(
+        &mut self,
+        tables: &Tables,
+        divergence: DivergenceMode,
+        server: &mut Server,
+    ) -> OperatorResult<()> {
         for table in &tables.read {
             if self.inspected.insert(table.name.clone()) {
                 self.assumed.insert(table.name.clone());
@@ -256,14 +259,10 @@ impl CascadeGraph {
 
         while let Some(key) = self.key_without_parent().cloned() {
             if let Some(obstacle) = find_obstacle(&key.parent, server)? {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "cascades from table {} by foreign key {} are not captured, because {obstacle}, and run \
-                     the job with --resnapshot",
-                        key.parent, key.name
-                    ),
-                );
+                divergence.report(format_args!(
+                    "cascades from table {} by foreign key {} cannot be captured ({obstacle})",
+                    key.parent, key.name
+                ))?;
                 self.nodes
                     .iter_mut()
                     .for_each(|node| node.foreign_keys.retain(|other| other.parent != key.parent));

@@ -113,7 +113,7 @@ impl Cascades {
         if !self.reported_nodes.insert(node) {
             return Ok(());
         }
-        output.spec.divergence_of(output.tables).report(format_args!(
+        output.spec.divergence.report(format_args!(
             "a cascade through table {} is not in the binlog, and cannot be derived, because {reason}",
             self.graph.node(node).table
         ))

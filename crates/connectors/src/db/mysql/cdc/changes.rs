@@ -359,8 +359,6 @@ mod tests {
             projection,
             key: Vec::new(),
             divergence: DivergenceMode::Fail,
-            ddl_divergence: DivergenceMode::Warn,
-            looks_ahead: true,
         };
         ChangeEmitter::new(&spec, Zone::UTC, progress)
     }

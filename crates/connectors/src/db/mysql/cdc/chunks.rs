@@ -49,7 +49,7 @@ impl Cursor {
         self.attempts += 1;
         if self.attempts == WARN_AFTER_ATTEMPTS {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Speed,
                 format_args!(
                     "the snapshot of table {table} is waiting for a moment without concurrent changes. A PRIMARY KEY \
                  would avoid this wait"

@@ -9,9 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::zone::Zone;
 
@@ -25,7 +23,7 @@ use super::pattern::Pattern;
 use super::progress::{Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
 use super::server::Server;
-use super::statements::{Catalog, DdlApplier, Statement};
+use super::statements::{Catalog, DdlApplier, Rewrite, Statement};
 use super::table_map::{self, LoggedColumn};
 use super::window::{Change, ChunkWindow, KeyComparator};
 use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, DivergenceMode, RESNAPSHOT};
@@ -42,20 +40,11 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) projection: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
-    /// Whether to fail or warn if the job has missed values of an added column.
+    /// The response to changes that the binlog lacks.
     pub(super) divergence: DivergenceMode,
-    /// The response to DDL that adds or removes rows, unless the tables are [strict](Tables::is_strict).
-    pub(super) ddl_divergence: DivergenceMode,
-    /// Whether an assumed layout is validated before its first use.
-    pub(super) looks_ahead: bool,
 }
 
 impl BinlogCaptureSpec {
-    /// The response to changes of these tables that the binlog lacks.
-    pub(super) fn divergence_of(&self, tables: &Tables) -> DivergenceMode {
-        if tables.is_strict { self.divergence } else { self.ddl_divergence }
-    }
-
     /// The projected columns and then the declared key, in lower case.
     pub(super) fn column_names(&self) -> Vec<String> {
         let projected = self.projection.columns.iter().map(|field| &field.name);
@@ -216,7 +205,7 @@ impl ChangeEmitter {
         statement: &Statement<'_>,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<()> {
-        let divergence = self.spec.divergence_of(&self.tables);
+        let divergence = self.spec.divergence;
         let before = Arc::clone(&self.tables);
         let pattern = &self.spec.pattern;
         let tables = &mut self.tables;
@@ -229,13 +218,20 @@ impl ChangeEmitter {
             columns: &self.spec.projection.columns,
             affected_tables: Vec::new(),
             changes: Vec::new(),
+            rewrites: Vec::new(),
         };
         applier.apply()?;
 
-        let DdlApplier { affected_tables, changes, .. } = applier;
+        let DdlApplier { affected_tables, changes, rewrites, .. } = applier;
         if let Some(cascades) = &mut self.cascades {
             for change in &changes {
                 cascades.apply_ddl(change, &self.tables, divergence, catalog)?;
+            }
+        }
+        for Rewrite { table, cause } in rewrites {
+            // A resync replaces all emitted rows of its table.
+            if !self.cascades.as_ref().is_some_and(|cascades| cascades.graph.withholds(&table)) {
+                divergence.report(cause)?;
             }
         }
         if !affected_tables.is_empty() {
@@ -274,15 +270,10 @@ impl ChangeEmitter {
         })?;
 
         if table.is_none() {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "table {} matches the pattern, but is not captured: it did not exist when the job \
-                 started. With 'scan.newly-added-table.enabled' = 'true', such tables are added when \
-                 the job is restored",
-                    name()
-                ),
-            );
+            self.spec.divergence.report(format_args!(
+                "table {} matches the pattern and has changed, but the job has not seen its definition",
+                name()
+            ))?;
         }
 
         let is_needed = |table: &Table| {

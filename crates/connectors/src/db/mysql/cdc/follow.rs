@@ -18,7 +18,7 @@ use super::lookahead::Lookahead;
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
-use super::setup::{check_variables, prepare_outputs, warn_of_cascades};
+use super::setup::{check_variables, prepare_outputs};
 use super::{MySqlStartupMode, Settings};
 use crate::db::cdc::{ChangeSender, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
@@ -112,8 +112,14 @@ impl<'a> Session<'a> {
             && outputs[0].spec.divergence != DivergenceMode::Suspend
             && !progress.iter().any(Progress::has_started)
         {
+            // With checkpoints, a keyed sink has an undo log by default. Without them, a job does not restart by default.
+            let option = if sender.can_resume {
+                "table.exec.sink.upsert-write-ahead"
+            } else {
+                "restart-strategy.type"
+            };
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen(option),
                 format_args!(
                     "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
                  sink without an undo log may keep the rows that were deleted in the meantime, \
@@ -138,7 +144,7 @@ impl<'a> Session<'a> {
                 let prefers_resyncs = settings.derives_cascades
                     && !server.logs_cascades()
                     && settings.spec.projection.has_kinds
-                    && settings.spec.divergence_of(&progress.tables) == DivergenceMode::Fail;
+                    && settings.spec.divergence == DivergenceMode::Fail;
                 let graph = Arc::clone(&progress.cascades);
                 let cascades = emitter.cascades.insert(Cascades::new(graph, store.clone(), prefers_resyncs));
                 cascades.resume(&settings.spec, &progress.tables).map_err(ReadFailure::of_output(output))?;
@@ -147,7 +153,7 @@ impl<'a> Session<'a> {
             let has_cascades =
                 server.logs_cascades() || (settings.derives_cascades && emitter.cascades.is_some());
             if has_log && !has_cascades && !emitter.is_restored {
-                warn_of_cascades(&progress.tables, &mut server)?;
+                settings.check_no_cascades(&progress.tables, &mut server)?;
             }
             emitters.push(emitter);
         }

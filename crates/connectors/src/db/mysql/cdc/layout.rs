@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use streamkeeper_types::schema::Field;
 
+use super::column_type::ColumnType;
 use super::tokenizer::{Token, TokenCursor};
 pub(super) use crate::db::mysql::values::Kind;
 
@@ -20,6 +21,9 @@ pub(super) struct TableLayout {
 pub(super) struct Column {
     pub(super) name: String,
     pub(super) kind: Kind,
+    /// `None` in the state of releases before 0.4.0, and in a layout from a table map event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) column_type: Option<ColumnType>,
 }
 
 /// A placeholder for the database's character set, until a layout is
@@ -305,6 +309,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     let arguments = words.take_parenthesized().map(TokenCursor::split_at_commas).unwrap_or_default();
     let labels = || arguments.iter().map(|argument| parse_label(*argument)).collect::<Option<Vec<String>>>();
 
+    let column_type = Some(ColumnType::parse(&type_name, &arguments, words));
     let mut charset = find_charset(words);
     let mut is_unsigned = false;
     let mut position = None;
@@ -350,7 +355,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
         "set" => Kind::Set(labels()?),
         _ => Kind::of_name(&type_name, is_unsigned),
     };
-    Some((Column { name, kind }, position))
+    Some((Column { name, kind, column_type }, position))
 }
 
 fn parse_label(argument: TokenCursor<'_>) -> Option<String> {

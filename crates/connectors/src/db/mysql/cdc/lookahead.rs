@@ -16,9 +16,8 @@ use super::events::{Body, Event, Query};
 use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, open, reader_closed_error};
 use super::layout::changes_columns;
-use super::options::DDL_LOOKAHEAD;
 use super::pattern::{NamePattern, Pattern, TableRouter};
-use super::progress::{AssumedLayout, BinlogPosition, Name, Table};
+use super::progress::{BinlogPosition, Name, Table};
 use super::statements::{Catalog, DdlApplier, Statement, TableChange, decode_text};
 use super::tokenizer::{TokenCursor, tokenize};
 use super::transactions::{Step, Transactions};
@@ -67,6 +66,7 @@ fn redefined_by(query: &Query<'_>, catalog: &mut dyn Catalog) -> OperatorResult<
         columns: &[],
         affected_tables: Vec::new(),
         changes: Vec::new(),
+        rewrites: Vec::new(),
     };
     applier.apply()?;
 
@@ -87,8 +87,7 @@ fn unknown_columns_error(table: &Name, redefined_at: &Offset) -> OperatorError {
     OperatorError::fatal(format!(
         "the columns of table {table} were changed at {redefined_at}, and its earlier columns are unknown. Start \
          after that position, or set 'scan.startup.mode' = 'initial'. {RESNAPSHOT}. Setting binlog_row_metadata \
-         = FULL on the server avoids this. If the current columns fit the earlier rows, '{DDL_LOOKAHEAD}' = 'false' \
-         reads those"
+         = FULL on the server avoids this"
     ))
 }
 
@@ -99,14 +98,6 @@ impl Session<'_> {
             let Table { name, assumed, .. } = self.changes.outputs[output].tables.read[table].clone();
             let start = self.changes.log.transaction_end();
             if let Some(assumed) = assumed.filter(|assumed| !start.is_at_or_after(&assumed.at)) {
-                let emitter = &mut self.changes.outputs[output];
-                if !emitter.spec.looks_ahead {
-                    // The job fails if it reaches DDL that has changed the columns.
-                    Arc::make_mut(&mut emitter.tables).read[table].assumed =
-                        Some(AssumedLayout { is_used: true, ..assumed });
-                    continue;
-                }
-
                 let lookahead = self.look_ahead_to(&assumed.at)?;
                 if let Some(at) = lookahead.last_redefinition(&name, &start, &assumed.at) {
                     return Err(ReadFailure::of_output(output)(unknown_columns_error(&name, at)));

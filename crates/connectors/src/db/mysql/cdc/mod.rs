@@ -34,6 +34,7 @@ mod changes;
 mod chunk_reader;
 mod chunks;
 mod collations;
+mod column_type;
 mod compression;
 mod emitter;
 mod events;
@@ -61,7 +62,7 @@ mod transactions;
 mod window;
 mod xa;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_connector_api::capabilities::Capabilities;
@@ -77,7 +78,7 @@ use streamkeeper_types::zone::Zone;
 
 use self::binlog_position::{Gtids, Offset};
 use self::emitter::BinlogCaptureSpec;
-use self::options::{IDENTICAL_COPIES, ONLINE_SCHEMA_CHANGE_COPIES};
+use self::options::IDENTICAL_COPIES;
 use self::pattern::{NamePattern, Pattern};
 use self::progress::BinlogPosition;
 use self::reader::BinlogReader;
@@ -118,7 +119,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "scan.incremental.snapshot.*",
         options::IDENTICAL_COPIES,
         options::CASCADES,
-        options::DDL_LOOKAHEAD,
+        "scan.ddl-lookahead.enabled",
     ];
     capabilities.rereading = Some(cdc::REREADING);
     capabilities.replays_changes = true;
@@ -159,8 +160,8 @@ struct Settings {
     /// The `server-time-zone` option. `None` uses the server's setting.
     zone: Option<Zone>,
     chunk_rows: usize,
-    /// Whether a restored job also captures tables that newly match the patterns.
-    adds_tables: bool,
+    /// Whether the user has turned the derivation of cascades off.
+    ignores_cascades: bool,
     derives_cascades: bool,
     /// Maximum number of retries after a lost connection.
     retries: u32,
@@ -213,6 +214,7 @@ fn parse_settings(
     }
 
     let startup_mode = startup_mode(options)?;
+    check_snapshot_mode(&startup_mode, options)?;
     let derives_cascades =
         options.bool(options::CASCADES, has_kinds && startup_mode == MySqlStartupMode::Initial)?;
     let settings = Settings {
@@ -225,12 +227,10 @@ fn parse_settings(
             projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
-            ddl_divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Warn),
-            looks_ahead: options.bool(options::DDL_LOOKAHEAD, true)?,
         },
         zone,
         chunk_rows,
-        adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
+        ignores_cascades: !options.bool(options::CASCADES, true)?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
     };
     options.finish()?;
@@ -239,9 +239,12 @@ fn parse_settings(
 
 fn table_pattern(options: &Options<'_>) -> Result<Pattern, ConnectorError> {
     Ok(Pattern {
-        database: parse_pattern("database-name", None, options)?,
-        table: parse_pattern("table-name", None, options)?,
-        identical_copies: parse_pattern(IDENTICAL_COPIES, Some(ONLINE_SCHEMA_CHANGE_COPIES), options)?,
+        database: parse_pattern("database-name", options)?,
+        table: parse_pattern("table-name", options)?,
+        identical_copies: match options.get(IDENTICAL_COPIES) {
+            None | Some("") => NamePattern::Exact(String::new()),
+            Some(_) => parse_pattern(IDENTICAL_COPIES, options)?,
+        },
     })
 }
 
@@ -260,24 +263,26 @@ fn log_position(options: &OptionMap) -> OperatorResult<u64> {
     Ok(Server::open(&address)?.binlog_end()?.to_number())
 }
 
-/// Compiles an option into a case-insensitive regular expression that matches whole names. The option is
-/// required unless it has a default.
-fn parse_pattern(
-    option: &str,
-    default: Option<&str>,
-    options: &Options<'_>,
-) -> Result<NamePattern, ConnectorError> {
-    let text = match default {
-        Some(default) => options.get(option).unwrap_or(default),
-        None => options.required(option)?,
+/// Compiles a required option into a case-insensitive regular expression that matches whole names.
+fn parse_pattern(option: &str, options: &Options<'_>) -> Result<NamePattern, ConnectorError> {
+    let text = options.required(option)?;
+    NamePattern::parse(text)
+        .map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
+}
+
+/// Rejects a Debezium snapshot mode that asks for other rows than `scan.startup.mode` reads.
+fn check_snapshot_mode(start: &MySqlStartupMode, options: &Options<'_>) -> Result<(), ConnectorError> {
+    const OPTION: &str = "debezium.snapshot.mode";
+    let Some(mode) = options.get(OPTION) else { return Ok(()) };
+    let agrees = match mode.to_ascii_lowercase().as_str() {
+        "initial" | "when_needed" => *start == MySqlStartupMode::Initial,
+        "initial_only" => *start == MySqlStartupMode::Snapshot,
+        "never" | "no_data" | "schema_only" | "schema_only_recovery" => {
+            !matches!(start, MySqlStartupMode::Initial | MySqlStartupMode::Snapshot)
+        }
+        _ => false,
     };
-    static DEFAULT_COPIES: OnceLock<Result<NamePattern, regex::Error>> = OnceLock::new();
-    let pattern = if text == ONLINE_SCHEMA_CHANGE_COPIES {
-        DEFAULT_COPIES.get_or_init(|| NamePattern::parse(text)).clone()
-    } else {
-        NamePattern::parse(text)
-    };
-    pattern.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
+    if agrees { Ok(()) } else { options.refuse(OPTION, "set 'scan.startup.mode' instead") }
 }
 
 fn startup_mode(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {

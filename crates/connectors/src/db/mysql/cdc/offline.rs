@@ -76,8 +76,6 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
         projection,
         key: Vec::new(),
         divergence: DivergenceMode::Warn,
-        ddl_divergence: DivergenceMode::Warn,
-        looks_ahead: true,
     };
     let progress = Progress::default();
     let emitter = ChangeEmitter::new(&spec, Zone::UTC, &progress);

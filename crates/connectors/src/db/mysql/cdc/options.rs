@@ -8,14 +8,8 @@ use crate::db::values::LEGACY_CONVERSIONS;
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
 
-/// The default of [`IDENTICAL_COPIES`]: the names of the shadow tables of gh-ost and pt-online-schema-change.
-pub(super) const ONLINE_SCHEMA_CHANGE_COPIES: &str = "_.+_(gho|new)";
-
 /// The option that derives the changes of cascading foreign keys.
 pub(super) const CASCADES: &str = "scan.cascades.enabled";
-
-/// The option that validates assumed layouts [before their first use](super::lookahead).
-pub(super) const DDL_LOOKAHEAD: &str = "scan.ddl-lookahead.enabled";
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
@@ -59,21 +53,16 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "epoch milliseconds; the binlog has a precision of seconds",
     ),
     text("scan.incremental.snapshot.chunk.size", "8096", "rows per snapshot query"),
-    flag(
-        "scan.newly-added-table.enabled",
-        "`false`",
-        "with `initial`, a restored job also captures tables that newly match the pattern",
-    ),
     text(
         IDENTICAL_COPIES,
-        "`_…_gho`, `_…_new`",
+        "none",
         "a regular expression for the names of tables that have the same rows as the captured table that they \
-         replace by RENAME TABLE; any other swap fails the job",
+         replace by RENAME TABLE, such as `_.+_gho`",
     ),
     choice(
         DIVERGENCE_MODE,
         &["fail", "warn", "suspend"],
-        "the response to [DDL that adds or removes rows](#schema-changes), and to a newly read column that \
+        "the response to [changes that the binlog lacks](#schema-changes), and to a newly read column that \
          already has values",
     ),
     BLOCKS_CHECKPOINTS,
@@ -81,12 +70,6 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         CASCADES,
         "`true` with `initial`, unless append-only",
         "captures [foreign key cascades](#foreign-key-cascades)",
-    ),
-    flag(
-        DDL_LOOKAHEAD,
-        "`true`",
-        "searches the backlog for DDL before it decodes old rows with a table's current columns. With `false`, the \
-         job fails only when it reaches such DDL, and its earlier rows can be wrong",
     ),
     SNAPSHOT_ID,
     APPEND_ONLY,
@@ -100,18 +83,20 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "the parameters of a [URL](jdbc.md#mysql-and-mariadb), such as those of [TLS](jdbc.md#tls)",
     ),
     text("debezium.database.ssl.mode", "`preferred`", "alias of `jdbc.properties.sslMode`"),
-    only("debezium.snapshot.mode", "initial"),
+    text("debezium.snapshot.mode", "none", "must agree with `scan.startup.mode`"),
     only("use.legacy.json.format", "false"),
     needless("chunk-key.even-distribution.factor.lower-bound"),
     needless("chunk-key.even-distribution.factor.upper-bound"),
     needless("chunk-meta.group.size"),
     needless("connection.pool.size"),
     needless("heartbeat.interval"),
+    needless("scan.ddl-lookahead.enabled"),
     needless("scan.incremental.close-idle-reader.enabled"),
     needless("scan.incremental.snapshot.backfill.skip"),
     needless("scan.incremental.snapshot.chunk.key-column"),
     needless("scan.incremental.snapshot.enabled"),
     needless("scan.incremental.snapshot.unbounded-chunk-first.enabled"),
+    needless("scan.newly-added-table.enabled"),
     needless("scan.parse.online.schema.changes.enabled"),
     needless("scan.snapshot.fetch.size"),
     needless("server-id"),

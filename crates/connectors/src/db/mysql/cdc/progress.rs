@@ -122,9 +122,6 @@ pub(super) struct Tables {
     /// The layouts of the most recently created uncaptured tables. Online schema change tools rename such a
     /// copy to replace a captured table.
     pub(super) others: Vec<(Name, TableLayout)>,
-    /// Tables that exist and match the patterns, but are not captured, because the patterns have changed.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) uncaptured: Vec<Name>,
     /// The default character sets of the matching databases, as far as they are known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) database_charsets: BTreeMap<String, String>,
@@ -137,10 +134,6 @@ pub(super) struct Tables {
     /// The projected columns that a later binlog event adds, in lower case. They read as NULL until then.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) awaited_columns: BTreeSet<(Name, String)>,
-    /// Whether DDL that adds or removes rows fails the job by default. False without a snapshot, and in the
-    /// state of earlier releases.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_strict: bool,
 }
 
 impl Tables {

@@ -13,7 +13,7 @@ use super::layout::Kind;
 use super::progress::{KeyColumn, Name, SnapshotProgress, Table, quoted};
 use super::statements::Catalog;
 use crate::db::cdc::ChangeBatchBuilder;
-use crate::db::mysql::values::{Charset, ValueReader, ZeroDates};
+use crate::db::mysql::values::{Charset, ValueReader};
 use crate::db::values::Row;
 
 /// A source column that the job reads.
@@ -174,7 +174,8 @@ impl ProjectedColumn {
         zone: Zone,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<Self> {
-        let reader = |kind, charset| ValueReader { kind, charset, zone, zero_dates: ZeroDates::Replace };
+        let zero_dates = catalog.zero_dates();
+        let reader = |kind, charset| ValueReader { kind, charset, zone, zero_dates };
         let Some(at) = table.layout.find(name) else {
             if awaited_columns.contains(&(table.name.clone(), name.to_lowercase())) {
                 return Ok(Self {

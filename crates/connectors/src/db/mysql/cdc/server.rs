@@ -7,14 +7,14 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::binlog_position::Offset;
 use super::foreign_keys::{ForeignKey, parse_foreign_keys};
-use super::layout::{TableLayout, is_same_column_name};
-use super::progress::{KeyColumn, Name};
+use super::layout::{Column, Kind, TableLayout, is_same_column_name};
+use super::progress::{KeyColumn, Name, quoted};
 use super::projection::ProjectedColumn;
 use super::statements::Catalog;
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use super::window::KeyComparator;
 use crate::db::mysql::client::{Address, Connection, Value};
-use crate::db::mysql::values::{Charset, CodeTable};
+use crate::db::mysql::values::{Charset, CodeTable, ZeroDates};
 use crate::db::values::TextRows;
 use crate::db::{DatabaseError, TargetServerType};
 
@@ -335,9 +335,31 @@ impl Server {
 
     fn parse_layout(&mut self, name: &Name, tokens: &[Token]) -> OperatorResult<TableLayout> {
         let layout = TableLayout::parse_create_table(TokenCursor(tokens));
-        let layout =
+        let mut layout =
             layout.ok_or_else(|| self.fatal_error(format!("cannot parse the definition of table {name}")))?;
+        if self.is_mariadb() {
+            layout.columns.iter_mut().try_for_each(|column| self.restore_labels(name, column))?;
+        }
         layout.with_resolved_charsets(|| self.charset_of_database(&name.database))
+    }
+
+    /// MariaDB shows an emoji in an ENUM or SET label as `?`. A variable of the column's type has the real label.
+    fn restore_labels(&mut self, table: &Name, column: &mut Column) -> OperatorResult<()> {
+        let is_set = matches!(column.kind, Kind::Set(_));
+        let (Kind::Enum(labels) | Kind::Set(labels)) = &mut column.kind else { return Ok(()) };
+        for (index, label) in labels.iter_mut().enumerate().filter(|(_, label)| label.contains('?')) {
+            let what = format!("cannot read the labels of column `{}` of table {table}", column.name);
+            let number = if is_set { format!("1 << {index}") } else { (index + 1).to_string() };
+            let block = format!(
+                "BEGIN NOT ATOMIC DECLARE label TYPE OF {}.{} DEFAULT {number}; \
+                 SET @streamkeeper_label = CONVERT(label USING utf8mb4); END",
+                table.quoted(),
+                quoted(&column.name)
+            );
+            self.execute(&what, &block)?;
+            [*label] = self.query_row(&what, "SELECT @streamkeeper_label")?;
+        }
+        Ok(())
     }
 
     /// A table's primary key, or else a unique key of NOT NULL columns. Empty if it has neither.
@@ -360,6 +382,10 @@ impl Server {
 }
 
 impl Catalog for Server {
+    fn zero_dates(&self) -> ZeroDates {
+        if self.address.zero_is_null { ZeroDates::Null } else { ZeroDates::Reject }
+    }
+
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
         loop {
             let before = self.current_layout(name)?;

@@ -20,7 +20,7 @@ use super::projection::TableProjection;
 use super::server::{Server, literal};
 use super::statements::Catalog;
 use super::{MySqlStartupMode, Settings};
-use crate::db::cdc::RESNAPSHOT;
+use crate::db::cdc::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::values::zone::ServerZone;
 
 /// Maximum attempts to read all table schemas without a concurrent schema change.
@@ -189,13 +189,12 @@ impl Settings {
             database_charsets = matching.cloned().map(Into::into).collect();
         }
 
-        let is_strict = self.startup_mode == MySqlStartupMode::Initial;
         *progress = Progress {
             server: progress.start_server.take().unwrap_or_else(|| server.identity().to_owned()),
             names: self.names.clone(),
             zone,
             at: earlier_start.unwrap_or_else(|| at.clone()),
-            tables: Arc::new(Tables { read: tables, database_charsets, is_strict, ..Tables::default() }),
+            tables: Arc::new(Tables { read: tables, database_charsets, ..Tables::default() }),
             ..Progress::default()
         };
         Ok(())
@@ -226,8 +225,7 @@ impl Settings {
         Ok(tables)
     }
 
-    /// Validates the tables, warns of changes or values that cannot be captured, and returns the server's
-    /// time zone.
+    /// Validates the tables, and returns the server's time zone.
     fn inspect_tables(&self, tables: &[Table], server: &mut Server) -> OperatorResult<String> {
         let mut needs_zone = false;
         for table in tables {
@@ -240,13 +238,14 @@ impl Settings {
             });
         }
 
-        tables.iter().for_each(warn_of_lossy_labels);
         let row: [String; 3] =
             server.query_row("cannot query the time zone", &ServerZone::query("@@global.time_zone"))?;
         let server_zone = ServerZone::parse(&row)
             .ok_or_else(|| server.fatal_error(format!("unknown server time zone {}", row[0])))?;
         if needs_zone && self.zone.is_none() {
-            server_zone.warn_if_approximate(&self.names, "'server-time-zone'");
+            server_zone
+                .require_rules(&self.names, "'server-time-zone'")
+                .map_err(|cause| server.fatal_error(cause))?;
         }
         Ok(server_zone.zone.to_string())
     }
@@ -254,7 +253,7 @@ impl Settings {
     /// Updates `progress` to match the server, the patterns and the columns.
     fn resume(&self, progress: &mut Progress, listing: &Listing, server: &mut Server) -> OperatorResult<()> {
         let is_other_server = progress.server != server.identity();
-        let Tables { read: tables, uncaptured, .. } = Arc::make_mut(&mut progress.tables);
+        let tables = &mut Arc::make_mut(&mut progress.tables).read;
         if is_other_server {
             server.identity().clone_into(&mut progress.server);
             refetch_assumed_layouts(tables, &std::mem::take(&mut progress.at.offset), server)?;
@@ -279,26 +278,55 @@ impl Settings {
                 table.name
             )));
         }
-        if self.adds_tables && self.startup_mode == MySqlStartupMode::Initial {
-            for name in self.matching_names(listing, server)? {
-                if tables.iter().all(|table| table.name != name)
-                    && let Some((layout, at)) = server.layout(&name)?
-                {
-                    let assumed = Some(AssumedLayout { at, is_used: false });
-                    tables.push(Table {
-                        name,
-                        layout: Arc::new(layout),
-                        assumed,
-                        read: SnapshotProgress::Nothing,
-                    });
-                }
-            }
-            uncaptured.clear();
-        } else if has_other_patterns {
-            *uncaptured = self.matching_names(listing, server)?;
-            uncaptured.retain(|name| tables.iter().all(|table| table.name != *name));
+        if self.startup_mode != MySqlStartupMode::Snapshot {
+            self.add_new_tables(tables, listing, server)?;
         }
         self.check_added_columns(Arc::make_mut(&mut progress.tables), server)
+    }
+
+    /// Adds the matching tables that the job does not know yet. With `initial`, they get a snapshot.
+    fn add_new_tables(
+        &self,
+        tables: &mut Vec<Table>,
+        listing: &Listing,
+        server: &mut Server,
+    ) -> OperatorResult<()> {
+        let read = match self.startup_mode {
+            MySqlStartupMode::Initial => SnapshotProgress::Nothing,
+            _ => SnapshotProgress::All,
+        };
+        for name in self.matching_names(listing, server)? {
+            if tables.iter().all(|table| table.name != name)
+                && let Some((layout, at)) = server.layout(&name)?
+            {
+                let assumed = Some(AssumedLayout { at, is_used: false });
+                tables.push(Table { name, layout: Arc::new(layout), assumed, read: read.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects the cascading keys of an output that does not derive their changes, unless the user accepts that.
+    pub(super) fn check_no_cascades(&self, tables: &Tables, server: &mut Server) -> OperatorResult<()> {
+        for Table { name, .. } in &tables.read {
+            for key in server.current_definition(name)?.foreign_keys {
+                let cause = format!(
+                    "cascading deletes and updates by foreign key {} in table {name} are not in the binlog, and are \
+                     not captured. A new job with '{CASCADES}' = 'true' derives them",
+                    key.name
+                );
+                let option = match self.spec.divergence {
+                    _ if self.ignores_cascades => CASCADES,
+                    DivergenceMode::Warn => DIVERGENCE_MODE,
+                    _ => {
+                        return Err(server
+                            .fatal_error(format!("{cause}; set it to 'false' if the key never cascades")));
+                    }
+                };
+                notice::warn(WarningKind::Chosen(option), cause);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -333,41 +361,6 @@ fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult
         ));
     }
     Ok(())
-}
-
-/// Warns of the cascading keys of an output that does not derive their changes.
-pub(super) fn warn_of_cascades(tables: &Tables, server: &mut Server) -> OperatorResult<()> {
-    for Table { name, .. } in &tables.read {
-        for key in server.current_definition(name)?.foreign_keys {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "cascading deletes and updates by foreign key {} in table {name} are not in the binlog, so as in \
-                 Flink they are not captured. A new job with '{CASCADES}' = 'true' derives them",
-                    key.name
-                ),
-            );
-        }
-    }
-    Ok(())
-}
-
-/// Warns of ENUM and SET labels that the server's catalog may have mangled: it shows an emoji as `?`.
-fn warn_of_lossy_labels(table: &Table) {
-    for column in &table.layout.columns {
-        if let Kind::Enum(labels) | Kind::Set(labels) = &column.kind
-            && labels.iter().any(|label| label.contains('?'))
-        {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "a label of column `{}` in table {} is read with a `?`: if that stands for an emoji, change the \
-                 column to VARCHAR",
-                    column.name, table.name
-                ),
-            );
-        }
-    }
 }
 
 /// Fetches the assumed layouts again after a failover, because their offsets refer to the previous server's

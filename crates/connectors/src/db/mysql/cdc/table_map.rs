@@ -224,7 +224,7 @@ pub(super) fn layout(
             None => break,
         };
         let kind = column.kind(tracked_index.map(|at| &tracked.columns[at].kind), catalog)?;
-        columns.push(Column { name, kind });
+        columns.push(Column { name, kind, column_type: None });
     }
     Ok(TableLayout { columns, charset: tracked.charset.clone() })
 }

@@ -13,6 +13,7 @@ pub(super) enum Token {
 /// The bits of `sql_mode` that change how a statement is tokenized.
 const ANSI_QUOTES: u64 = 1 << 2;
 const NO_BACKSLASH_ESCAPES: u64 = 1 << 20;
+const STRICT_MODES: u64 = 1 << 21 | 1 << 22;
 
 /// The server and session settings under which a statement was parsed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,6 +23,11 @@ pub(super) struct Syntax {
 }
 
 impl Syntax {
+    /// Whether `sql_mode` has STRICT_TRANS_TABLES or STRICT_ALL_TABLES.
+    pub(super) fn is_strict(self) -> bool {
+        self.sql_mode & STRICT_MODES != 0
+    }
+
     /// Whether a backslash is an escape character between these quotes.
     fn has_escapes(self, quote: char) -> bool {
         let is_identifier = quote == '`' || (quote == '"' && self.sql_mode & ANSI_QUOTES != 0);

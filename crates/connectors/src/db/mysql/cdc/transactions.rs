@@ -342,7 +342,7 @@ impl Transactions {
         self.at.offset.bytes = self.widen_offset(end);
         if self.at.gtids.take_if(|gtids| !gtid.is_some_and(|gtid| gtids.add(gtid))).is_some() {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Speed,
                 format_args!(
                     "the transaction before {} has no GTID: from now on the job resumes by file offset, and cannot \
                  fail over to another server",

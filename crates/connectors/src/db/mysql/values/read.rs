@@ -17,8 +17,6 @@ pub(crate) enum ZeroDates {
     Reject,
     /// As NULL, on the user's request.
     Null,
-    /// As in Flink CDC: as NULL, or as 1970 in a NOT NULL column.
-    Replace,
 }
 
 /// Converts the values of one column.
@@ -43,11 +41,12 @@ impl ValueReader {
         scratch.clear();
         let text = match (&self.kind, &mut *column) {
             (_, Column::Date(_) | Column::Timestamp { .. }) if is_zero_date(text) => {
-                return self.push_zero_date(column, field);
+                return self.push_zero_date(column);
             }
             (Kind::Date | Kind::DateTime | Kind::Timestamp, Column::Date(_) | Column::Timestamp { .. }) => {
-                let fit = self.push_datetime(column, text);
-                return fit.or_else(|| rules.push_substitute(column, &field.name, text));
+                let moment = self.convert_zone(Moment::parse(text)?, column)?;
+                return push_moment(column, moment)
+                    .or_else(|| rules.push_substitute(column, &field.name, text));
             }
             (Kind::Timestamp, Column::Text(_) | Column::Binary(_) | Column::Time(_))
                 if !is_zero_date(text) =>
@@ -96,31 +95,23 @@ impl ValueReader {
         rules.push(column, &field.name, text)
     }
 
-    fn push_datetime(&self, column: &mut Column, text: &[u8]) -> Option<Fit> {
-        let moment = Moment::parse(text)?;
+    /// Converts between an instant and a local time, as `column` needs. `None` for a time that the zone skips.
+    fn convert_zone(&self, moment: Moment, column: &Column) -> Option<Moment> {
         let wants_instant = matches!(column, Column::Timestamp { zoned: true, .. });
         match (self.kind == Kind::Timestamp, wants_instant) {
-            (true, false) => push_moment(column, moment.to_local(self.zone)),
-            (false, true) => {
-                let fit = push_moment(column, moment.to_utc(self.zone))?;
-                Some(if moment.is_in_gap(self.zone) { Fit::Replaced } else { fit })
-            }
-            _ => push_moment(column, moment),
+            (true, false) => Some(moment.to_local(self.zone)),
+            (false, true) => (!moment.is_in_gap(self.zone)).then(|| moment.to_utc(self.zone)),
+            _ => Some(moment),
         }
     }
 
-    fn push_zero_date(&self, column: &mut Column, field: &Field) -> Option<Fit> {
+    fn push_zero_date(&self, column: &mut Column) -> Option<Fit> {
         match self.zero_dates {
             ZeroDates::Reject => None,
             ZeroDates::Null => {
                 column.push_null();
                 Some(Fit::Exact)
             }
-            ZeroDates::Replace if field.data_type.nullable => {
-                column.push_null();
-                Some(Fit::Replaced)
-            }
-            ZeroDates::Replace => push_moment(column, Moment::default()).and(Some(Fit::Replaced)),
         }
     }
 }

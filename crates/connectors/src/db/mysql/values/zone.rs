@@ -80,18 +80,16 @@ impl ServerZone {
         format!("SET time_zone = '{}', {OFFSET_VARIABLE} = {minutes}", format_offset(minutes))
     }
 
-    /// Warns that the times of `subject` may be wrong, unless `option` is set.
-    pub(crate) fn warn_if_approximate(self, subject: &str, option: &str) {
-        if self.is_approximate {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "timestamps of {subject} are converted with the server's current offset {}, ignoring daylight \
-                 saving time: set {option} to the server's zone",
-                    format_offset(self.offset_minutes)
-                ),
-            );
+    /// Rejects a conversion of the times of `subject` in a zone whose rules are unknown. `option` names the zone.
+    pub(crate) fn require_rules(self, subject: &str, option: &str) -> Result<(), String> {
+        if !self.is_approximate {
+            return Ok(());
         }
+        Err(format!(
+            "the times of {subject} depend on the server's time zone, but it reports only its current offset {}, \
+             without daylight saving time: set {option} to the zone's name, such as Europe/Berlin",
+            format_offset(self.offset_minutes)
+        ))
     }
 }
 
@@ -117,28 +115,32 @@ impl TimeRules {
         self.configured.is_none() && self.server.is_approximate
     }
 
-    /// Warns if a column's values depend on a zone that may not be the intended one.
-    pub(crate) fn check_column(self, table: &str, field: &Field, kind: &Kind) {
-        let subject = format!("column `{}` of table {table}", field.name);
+    /// Rejects a local time as TIMESTAMP_LTZ if the zone's rules are unknown.
+    pub(crate) fn require_rules(self, table: &str, field: &Field, kind: &Kind) -> Result<(), String> {
         let is_instant = matches!(field.data_type.kind, TypeKind::TimestampLtz(_));
-        match (kind, self.configured) {
-            (Kind::Date | Kind::DateTime, None) if is_instant => {
-                self.server.warn_if_approximate(&subject, "serverTimezone in the URL");
-            }
-            (Kind::Timestamp, Some(zone)) if !is_instant => {
-                let now_ms = chrono::Utc::now().timestamp_millis();
-                if zone.offset_ms(now_ms) != self.server.zone.offset_ms(now_ms) {
-                    notice::warn(
-                        WarningKind::Unreviewed,
-                        format_args!(
-                            "{subject} has local times in {zone}, as serverTimezone says, but the server's zone is {}. \
-                         Remove that parameter, or declare the column as TIMESTAMP_LTZ",
-                            self.server.zone
-                        ),
-                    );
-                }
-            }
-            _ => {}
+        if is_instant && matches!(kind, Kind::Date | Kind::DateTime) && self.configured.is_none() {
+            let subject = format!("column `{}` of table {table}", field.name);
+            self.server.require_rules(&subject, "serverTimezone in the URL")?;
+        }
+        Ok(())
+    }
+
+    /// Warns if a `timestamp` column is read as a local time in another zone than the server's.
+    pub(crate) fn check_column(self, table: &str, field: &Field, kind: &Kind) {
+        let now_ms = chrono::Utc::now().timestamp_millis();
+        if let Some(zone) = self.configured
+            && *kind == Kind::Timestamp
+            && !matches!(field.data_type.kind, TypeKind::TimestampLtz(_))
+            && zone.offset_ms(now_ms) != self.server.zone.offset_ms(now_ms)
+        {
+            notice::warn(
+                WarningKind::Chosen("serverTimezone"),
+                format_args!(
+                    "column `{}` of table {table} has local times in {zone}, as serverTimezone says, but the server's \
+                     zone is {}. Remove that parameter, or declare the column as TIMESTAMP_LTZ",
+                    field.name, self.server.zone
+                ),
+            );
         }
     }
 

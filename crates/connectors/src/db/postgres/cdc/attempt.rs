@@ -57,19 +57,15 @@ impl<'a> Attempt<'a> {
         };
 
         let mut members = members.to_vec();
-        for (member, settings) in members.iter_mut().enumerate() {
+        for settings in &mut members {
             settings.slot = slot_name(&first.slot, suffix);
             settings.slot_suffix.clone_from(suffix);
             settings.is_slot_temporary = is_slot_temporary;
 
-            let progress = emitted.member(member);
-            settings.spec.divergence = match settings.divergence {
-                // A suspension restarts the reader, which a temporary slot does not survive.
-                Some(DivergenceMode::Suspend) if is_slot_temporary => DivergenceMode::Fail,
-                Some(mode) => mode,
-                None if progress.has_started() && !progress.is_strict => DivergenceMode::Warn,
-                None => DivergenceMode::Fail,
-            };
+            // A suspension restarts the reader, which a temporary slot does not survive.
+            if is_slot_temporary && settings.spec.divergence == DivergenceMode::Suspend {
+                settings.spec.divergence = DivergenceMode::Fail;
+            }
         }
         Self { members, sender, temporary_slot: Cell::new(None) }
     }

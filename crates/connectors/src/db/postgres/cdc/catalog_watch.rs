@@ -4,8 +4,6 @@
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 use super::attempt::{Attempt, AttemptResult};
 use super::catalog_query::literal_name;
@@ -61,7 +59,7 @@ impl<'a> CatalogWatch<'a> {
         }
     }
 
-    /// Runs the periodic check if it is due. Returns whether a catalog has changed.
+    /// Runs the periodic check if it is due. Returns whether a catalog may have changed.
     pub(super) fn poll(&mut self, now: Instant) -> bool {
         if now - self.checked_at <= self.interval.max(self.full_check_duration * MIN_INTERVAL_FACTOR) {
             return false;
@@ -71,8 +69,10 @@ impl<'a> CatalogWatch<'a> {
             Ok(visible) => return visible.is_none(),
             // No warning is needed, because the replication stream itself detects an unavailable server.
             Err(error) if error.is_recoverable() => tracing::debug!("{error}"),
+            // The reader then queries the catalogs itself, and fails if the error persists.
             Err(error) => {
-                notice::warn(WarningKind::Unreviewed, format_args!("cannot check for DDL: {error}"))
+                tracing::info!("cannot check for DDL: {error}");
+                return true;
             }
         }
         self.checked_at = Instant::now();

@@ -34,14 +34,12 @@ impl Settings {
             if current.has_deferrable_key(&self.spec.key) {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
-            if current.has_unmatched_children {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "the rows of tables that inherit from {current} are not captured: match those tables with a \
-                     pattern in 'table-name'"
-                    ),
-                );
+            // A mirror copies each inheriting table to a target of its own.
+            if current.has_unmatched_children && !self.suspends() {
+                self.report_divergence(format!(
+                    "the rows of tables that inherit from {current} are not captured (match those tables with a \
+                     pattern in 'table-name')"
+                ))?;
             }
 
             if let Some(before) = stored.table(table.oid) {
@@ -83,7 +81,7 @@ impl Settings {
         let Some(before) = &stored.publication else {
             if !omitted.is_empty() {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Chosen("publish"),
                     format_args!(
                         "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
                      'debezium.publication.name' if the tables have any"

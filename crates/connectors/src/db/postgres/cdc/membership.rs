@@ -99,16 +99,6 @@ impl Settings {
             if progress.tables.iter().any(|captured| captured.oid == table.oid) {
                 continue;
             }
-            if table.parent.is_none() && !self.adds_tables {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "table {table} matches 'table-name', but is not captured, because it did not when the job \
-                     started. Set 'scan.newly-added-table.enabled' = 'true' to add such tables"
-                    ),
-                );
-                continue;
-            }
 
             if let Err(error) = self.prepare_table(connection, server, table) {
                 // Only warn about an empty table and retry later, because its owner usually sets the replica
@@ -117,10 +107,7 @@ impl Settings {
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);
                 }
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!("table {table} is not captured yet: {error}"),
-                );
+                notice::warn(WarningKind::Retry, format_args!("table {table} is not captured yet: {error}"));
                 continue;
             }
             added.push(table.clone());
@@ -157,7 +144,7 @@ impl Settings {
     pub(super) fn warn_of_partial_identity(&self, table: &TableDefinition) {
         if self.spec.mode == Mode::All && !table.has_full_identity {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "the job cannot read an UPDATE or DELETE of the new table {table} until you run ALTER TABLE {} \
                  REPLICA IDENTITY FULL",

@@ -193,10 +193,6 @@ struct Settings {
     create: Publication,
     start: PostgresStartupMode,
     spec: WalCaptureSpec,
-    /// How to react to changes that the WAL lacks. If `None`, `is_strict` in the job's progress decides.
-    divergence: Option<DivergenceMode>,
-    /// Whether new matching tables are captured. New partitions always are.
-    adds_tables: bool,
     catalog_check_interval: Duration,
     /// Maximum number of retries after a lost connection.
     retries: u32,
@@ -329,10 +325,8 @@ fn parse_settings(
             projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             skips_snapshot: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
-            divergence: DivergenceMode::Fail,
+            divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
         },
-        divergence: DivergenceMode::from_options(options)?,
-        adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
         catalog_check_interval: options.duration("scan.catalog-check.interval", Duration::from_secs(5))?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
         retained_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),

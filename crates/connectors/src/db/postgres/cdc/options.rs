@@ -76,11 +76,6 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "`true`",
         "partitioned tables are captured with either value",
     ),
-    flag(
-        "scan.newly-added-table.enabled",
-        "`false`",
-        "also captures tables that start to match the pattern later",
-    ),
     text("scan.catalog-check.interval", "5 s", "how often the job checks for DDL and new partitions"),
     choice(
         DIVERGENCE_MODE,
@@ -101,6 +96,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("scan.incremental.snapshot.chunk.size"),
     needless("scan.incremental.snapshot.enabled"),
     needless("scan.incremental.snapshot.unbounded-chunk-first.enabled"),
+    needless("scan.newly-added-table.enabled"),
     needless("scan.snapshot.fetch.size"),
     needless("table-id.include-database"),
     // Debezium options that affect only performance, and not the data that is read.

@@ -274,10 +274,6 @@ pub(super) struct Progress {
     /// The publication and table definitions at the last check. Empty in the state of earlier releases.
     #[serde(default, with = "shared")]
     pub(super) catalog: Arc<Catalog>,
-    /// Whether changes that the WAL lacks fail the job by default. Jobs started by earlier releases only
-    /// warn.
-    #[serde(default)]
-    pub(super) is_strict: bool,
     /// The snapshot has rows from later transactions, whose old values the WAL lacks, until `next` reaches
     /// this position.
     #[serde(default)]

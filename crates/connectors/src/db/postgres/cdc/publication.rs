@@ -97,7 +97,7 @@ impl Settings {
                 Ok(None) => tracing::info!("{}: {statement}", self.endpoint()),
                 Ok(Some(blocked)) if covers_all_tables => {
                     notice::warn(
-                        WarningKind::Unreviewed,
+                        WarningKind::NoEffect,
                         format_args!(
                             "{}: publishing only the captured tables, because FOR ALL TABLES would make UPDATE \
                          and DELETE fail on table {}",
@@ -222,7 +222,7 @@ impl Settings {
                 }
                 Err(error) if error.is_transient => return Err(failed(error)),
                 Ok(false) | Err(_) => notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Chosen("the publication"),
                     format_args!(
                         "UPDATE and DELETE fail on table {table}: {reason}. Correct its replica identity, or remove it \
                      from publication '{}'",
@@ -298,7 +298,7 @@ impl Settings {
                 return Ok(Some(BlockedTable { path: path.to_owned(), reason: error.message }));
             }
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "{}: cannot verify that table {path} accepts UPDATE and DELETE once it is published: {}",
                     self.endpoint(),

@@ -8,8 +8,6 @@
 //! is compared with the checksum of the emitted rows, or else the doubt is reported.
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::catalog::TableDefinition;
@@ -17,7 +15,7 @@ use super::progress::{Recount, Table};
 use super::relations::Mode;
 use super::setup::first_value;
 use super::visibility::{VisibleTransactions, later_transaction};
-use crate::db::cdc::{Checksum, ChecksumBuilder, RESNAPSHOT};
+use crate::db::cdc::{Checksum, ChecksumBuilder};
 use crate::db::postgres::client::{Connection, quoted};
 use crate::db::postgres::values::for_each_copy_value;
 
@@ -153,17 +151,13 @@ impl Settings {
                 "table {table} was rewritten as by SET LOGGED, and the WAL lacks changes to an unlogged table"
             ));
         }
-        // A new column or pg_repack looks the same, and must not fail the job.
+        // A new column or pg_repack looks the same.
         if is_in_doubt {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "table {table} was rewritten, and the job cannot rule out that it was unlogged before. If it was, \
-                 changes are missing. {RESNAPSHOT}. The server rejects SET UNLOGGED for a table that publication \
-                 '{}' names",
-                    self.publication
-                ),
-            );
+            return self.report_divergence(format!(
+                "table {table} was rewritten, and the job cannot rule out that it was unlogged before (it can for a \
+                 table that publication '{}' names)",
+                self.publication
+            ));
         }
         Ok(())
     }

@@ -76,7 +76,7 @@ impl<'a> RowFetcher<'a> {
             if !has_warned && started.elapsed() > WARNING_DELAY {
                 has_warned = true;
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Retry,
                     format_args!(
                         "{}: waiting for transaction {transaction} to become visible, to read its large values. \
                      Check that the servers in synchronous_standby_names are up",

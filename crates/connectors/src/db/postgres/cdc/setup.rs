@@ -68,7 +68,6 @@ impl Settings {
             tables,
             origin: server.origin.clone(),
             slot_suffix: self.slot_suffix.clone(),
-            is_strict: true,
             is_slot_temporary: self.is_slot_temporary,
             ..Progress::default()
         })
@@ -128,7 +127,7 @@ impl Settings {
             self.publication
         );
         if self.spec.skips_snapshot {
-            notice::warn(WarningKind::Unreviewed, cause);
+            notice::warn(WarningKind::Chosen("the publication's WHERE"), cause);
             return Ok(());
         }
         self.report_divergence(cause)
@@ -181,11 +180,7 @@ impl Settings {
         let mut warn_at = Instant::now() + Duration::from_secs(10);
         while !is_reached(&self.current_snapshot(connection)?) {
             if Instant::now() > warn_at {
-                warn!(
-                    Unreviewed,
-                    "{}: waiting for transactions that started before the job",
-                    self.endpoint()
-                );
+                warn!(Retry, "{}: waiting for transactions that started before the job", self.endpoint());
                 warn_at += Duration::from_secs(60);
             }
             std::thread::sleep(Duration::from_millis(10));

@@ -117,7 +117,7 @@ impl Settings {
     pub(super) fn enable_failover(&self, connection: &mut Connection, server: &Server) -> OperatorResult<()> {
         if server.version < MIN_VERSION_FOR_FAILOVER {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
                  a failover the job needs a new snapshot (--resnapshot)",

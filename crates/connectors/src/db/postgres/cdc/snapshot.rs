@@ -232,7 +232,7 @@ impl Attempt<'_> {
                 Ok(connection) => connections.push(connection),
                 Err(error) if connections.is_empty() => return Err(error.into()),
                 Err(error) => {
-                    warn!(Unreviewed, "{error}; reading the snapshot over {} connections", connections.len());
+                    warn!(Speed, "{error}; reading the snapshot over {} connections", connections.len());
                     break;
                 }
             }

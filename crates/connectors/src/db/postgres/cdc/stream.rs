@@ -118,7 +118,7 @@ impl<'a> Stream<'a> {
                 Err(failure) if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT => {
                     if !has_warned && started.elapsed() > Duration::from_secs(2) {
                         has_warned = true;
-                        notice::warn(WarningKind::Unreviewed, settings.in_use_message(None));
+                        notice::warn(WarningKind::Retry, settings.in_use_message(None));
                     }
                     std::thread::sleep(started.elapsed().min(Duration::from_millis(200)));
                 }
