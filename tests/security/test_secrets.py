@@ -8,8 +8,10 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+import yaml
 
 from harness.checks import until
+from harness.connector_jars import compile_ledger, settings
 from harness.paths import ROOT
 from server import free_port
 
@@ -130,6 +132,57 @@ def test_table_with_encrypted_secrets_can_be_repeated_and_planned(cluster):
     assert len(set(stored(options | {"properties.vendor.pin": "rotated"})) - set(first)) == 1
     assert "already exists" in cluster.sql(table("k", options | {"topic": "other"}), check=False)
     assert "Sink" in cluster.sql("EXPLAIN INSERT INTO k VALUES (1)")
+    assert cluster.leaks() == {}
+
+
+def test_undeclared_options_of_hints_and_catalogs_are_secrets(cluster):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0")
+    topic = table("k", {"connector": "kafka", "topic": "t", "format": "json", "properties.bootstrap.servers": f"127.0.0.1:{free_port()}",
+                        "scan.startup.mode": "earliest-offset"})
+    hinted = f"SELECT n FROM k /*+ OPTIONS('properties.vendor.pin' = '{MARKER}', 'properties.group.id' = 'visible') */"
+    view = f"CREATE VIEW v AS {hinted};"
+    cluster.sql(topic + view)
+    assert "visible" in cluster.sql(view + "SHOW CREATE VIEW v")
+    assert "vendor.pin" in cluster.sql(f"{hinted} WHERE WHERE", check=False)
+
+    catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'lake', 's3.vendor.pin' = '{MARKER}');"
+    shown = cluster.sql(f"{catalog} SHOW CREATE CATALOG lake; DESCRIBE CATALOG EXTENDED lake; CREATE DATABASE lake.d; CREATE TABLE lake.d.t (n INT)")
+    assert shown.count("hadoop") == 2
+    for query in [hinted, "SELECT n FROM v"]:
+        job = json.loads(cluster.sql(f"{catalog} INSERT INTO lake.d.t {query}", "--detached", "--json").splitlines()[0])["jobid"]
+        cluster.run("info", job, "-m", cluster.rest)
+        cluster.get(f"/jobs/{job}/plan")
+        cluster.get(f"/v1/streamkeeper/jobs/{job}")
+    assert cluster.leaks() == {}
+
+
+@pytest.mark.needs("flink", "java-modules")
+def test_undeclared_option_of_a_jar_is_a_secret(cluster):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0")
+    jar = settings(compile_ledger(cluster.directory))
+    (ledger := cluster.directory / "out").mkdir()
+    cluster.sql(table("ledger", {"connector": "ledger", "path": str(ledger), "vendor.pin": MARKER}).replace("INT", "BIGINT"))
+    assert str(ledger) in cluster.sql("SHOW CREATE TABLE ledger")
+    cluster.sql(f"{jar} SET 'execution.checkpointing.interval' = '1 s'; INSERT INTO ledger VALUES (7)")
+    assert "".join(file.read_text() for file in ledger.glob("*.done")) == "7\n"
+    assert cluster.leaks() == {}
+
+
+def test_undeclared_option_of_a_pipeline_file_is_a_secret(cluster, postgres, tmp_path):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0")
+    postgres.ask("CREATE TABLE mirrored (n INT PRIMARY KEY); INSERT INTO mirrored VALUES (1)")
+    source = {"type": "postgres", "hostname": "127.0.0.1", "port": postgres.port, "username": "postgres", "password": MARKER,
+              "tables": "postgres.public.mirrored"}
+    catalog = {"type": "hadoop", "warehouse": f"{cluster.directory}/lake", "s3.vendor.pin": MARKER}
+    sink = {"type": "iceberg"} | {f"catalog.properties.{name}": value for name, value in catalog.items()}
+    (file := tmp_path / "pipeline.yaml").write_text(yaml.safe_dump({"source": source, "sink": sink}))
+
+    assert "s3.vendor.pin" in cluster.run("mirror", file, "--print-sql")
+    cluster.run("mirror", file, "-m", cluster.rest, "--detached")
+    until("the mirror has written a data file", lambda: any(cluster.directory.glob("lake/**/*.parquet")))
+    (job,) = json.loads(cluster.get("/jobs"))["jobs"]
+    cluster.run("info", job["id"], "-m", cluster.rest)
+    cluster.get(f"/v1/streamkeeper/jobs/{job['id']}")
     assert cluster.leaks() == {}
 
 

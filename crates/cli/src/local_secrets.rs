@@ -41,9 +41,10 @@ pub(crate) fn record(location: &str, rest_url: &str, hosts: &[String]) -> io::Re
 
 /// Adds the secret of the local cluster at `address` to a configuration that has none, if this user can read it.
 pub(crate) fn with_local_secret(config: Config, address: &str) -> Config {
-    let Some((host, port)) = split_address(address).filter(|_| config.get(HOSTS_SECRET).is_none()) else {
+    if config.get(HOSTS_SECRET).is_some() {
         return config;
-    };
+    }
+    let Some((host, port)) = split_address(address) else { return config };
     let name = file_name(host, port);
     let recorded =
         records_directory().and_then(|directory| std::fs::read_to_string(directory.join(&name)).ok());
@@ -60,7 +61,10 @@ pub(crate) fn with_local_secret(config: Config, address: &str) -> Config {
 /// The host and port of `HOST:PORT`, or of a URL without a path.
 fn split_address(address: &str) -> Option<(&str, u16)> {
     let authority = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
-    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.contains('/'))?;
+    if authority.contains('/') {
+        return None;
+    }
+    let (host, port) = authority.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 

@@ -19,10 +19,13 @@ use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_diagnostics::secret::{self, CIPHERTEXT_PREFIX, HIDDEN, hidden, is_secret, names_secret};
 use streamkeeper_diagnostics::sql_options::{
-    OptionList, SecretRule, is_secret_by_name, map_secrets, map_value,
+    OptionList, OptionOwner, SecretRule, is_secret_by_name, map_secrets, map_value,
 };
 
 use crate::planner::Planner;
+
+/// The fields of a pipeline's definition that hold connector options.
+const PIPELINE_OPTION_FIELDS: [&str; 2] = ["options", "table_properties"];
 
 /// This process's key. An invalid key is logged once, and treated as absent.
 fn key() -> Option<&'static Key> {
@@ -115,19 +118,15 @@ fn is_encrypted(options: &OptionList, name: &str) -> bool {
     names_secret(name) || options.values.get(name).is_some_and(|value| is_sealed(value))
 }
 
-/// Encrypts the passwords in a table's options for storage.
-pub(crate) fn seal_options(options: &mut BTreeMap<String, String>) {
+/// Encrypts the secrets in a table's options for storage.
+pub(crate) fn seal_options(options: &mut BTreeMap<String, String>, rule: SecretRule<'_>) {
     let Some(key) = sealing_key() else { return };
-    for (name, value) in options {
-        *value = map_value(name, names_secret(name), value, &|value| encrypt(key, value));
-    }
+    map_options(options, rule, &|value| encrypt(key, value));
 }
 
-/// Decrypts the passwords in a table's options, if this process has their key.
+/// Decrypts the secrets in a table's options, if this process has their key.
 pub(crate) fn open_options(options: &mut BTreeMap<String, String>) {
-    for (name, value) in options {
-        *value = map_value(name, names_secret(name), value, &|value| decrypt(key(), value));
-    }
+    map_options(options, &is_encrypted, &|value| decrypt(key(), value));
 }
 
 /// The spec to send to TaskManagers. Its passwords are decrypted if TaskManagers cannot have the key.
@@ -176,7 +175,7 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
 pub(crate) fn open_pipeline(spec: &JobSpec) -> Value {
     let JobRole::Pipeline { definition, .. } = spec.role() else { return Value::Null };
     let mut definition = definition.clone();
-    map_json_secrets("", &mut definition, &|value| decrypt(key(), value));
+    map_json_secrets("", &mut definition, &is_encrypted, &|value| decrypt(key(), value));
     definition
 }
 
@@ -303,19 +302,45 @@ fn map_job_secrets(spec: &mut JobSpec, rule: SecretRule<'_>, change: &dyn Fn(&st
         *value = map_value(key, is_secret(key), value, change);
     }
     if let JobRole::Pipeline { definition, .. } = &mut spec.details.role {
-        map_json_secrets("", definition, change);
+        map_json_secrets("", definition, rule, change);
     }
 }
 
-/// Applies `change` to the secrets in a JSON value, whose fields are named like table options.
-fn map_json_secrets(name: &str, value: &mut Value, change: &dyn Fn(&str) -> Option<String>) {
+/// Applies `change` to the secrets in a pipeline's definition. `rule` decides in its option maps, and the field's
+/// name elsewhere.
+fn map_json_secrets(
+    name: &str,
+    value: &mut Value,
+    rule: SecretRule<'_>,
+    change: &dyn Fn(&str) -> Option<String>,
+) {
+    if PIPELINE_OPTION_FIELDS.contains(&name)
+        && let Ok(mut options) = serde_json::from_value(value.clone())
+    {
+        map_options(&mut options, rule, change);
+        *value = serde_json::json!(options);
+        return;
+    }
+
     match value {
         Value::String(text) => *text = map_value(name, names_secret(name), text, change),
-        Value::Array(items) => items.iter_mut().for_each(|item| map_json_secrets(name, item, change)),
+        Value::Array(items) => items.iter_mut().for_each(|item| map_json_secrets(name, item, rule, change)),
         Value::Object(fields) => {
-            fields.iter_mut().for_each(|(name, field)| map_json_secrets(name, field, change))
+            fields.iter_mut().for_each(|(name, field)| map_json_secrets(name, field, rule, change))
         }
         _ => {}
+    }
+}
+
+/// Applies `change` to the secrets in a table's options.
+fn map_options(
+    options: &mut BTreeMap<String, String>,
+    rule: SecretRule<'_>,
+    change: &dyn Fn(&str) -> Option<String>,
+) {
+    let list = OptionList { owner: OptionOwner::Table, values: options.clone() };
+    for (name, value) in options {
+        *value = map_value(name, rule(&list, name), value, change);
     }
 }
 

@@ -1,17 +1,17 @@
-//! Decides which options of a table are secrets.
+//! Decides which options of a table, a hint or a catalog are secrets.
 //!
-//! Invariant: an option of a built-in or registered connector is secret unless it is declared public. A
-//! declaration with a wildcard, such as `properties.*`, makes nothing public. Every option that planning
-//! interprets must be public, because a cluster's clients plan with encrypted secrets.
+//! Invariant: an option is secret unless it is declared public. A declaration with a wildcard, such as
+//! `properties.*`, makes nothing public. Every option that a built-in connector's planning interprets must be
+//! public, because a cluster's clients plan with encrypted secrets.
 
 use std::collections::BTreeMap;
 
 use streamkeeper_diagnostics::secret::names_secret;
-use streamkeeper_diagnostics::sql_options::OptionList;
+use streamkeeper_diagnostics::sql_options::{OptionList, OptionOwner};
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::all_formats;
 
-use crate::registry::find;
+use crate::registry::{all_connectors, find};
 
 /// The options that select a format.
 const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
@@ -54,28 +54,60 @@ const PUBLIC_OPTIONS: &[(&[&str], &str)] = &[
     ),
 ];
 
+/// The last words of the option names that are public in JARs and catalogs, which declare nothing. They name
+/// addresses, objects, quantities and choices. A word such as `key` or `id` must not be added.
+const PUBLIC_LAST_WORDS: &str = "address attempts backoff branch bucket buckets bytes cache catalog charset class \
+    collection column columns compression count database delay delimiter dir directory driver endpoint engine \
+    fenodes field fields format function guarantee host hostname hosts identifier index interval level limit max \
+    method metastore millis min mode ms name namespace nodes num parallelism partition partitions path pattern \
+    policy port prefix producer protocol region retries rows schema separator server servers size strategy stream \
+    table tables timeout times timestamp topic ttl type uri url urls user username version warehouse zone";
+
 /// Whether the whole value of the option `name` must be encrypted and redacted, in a table with these `options`.
-///
-/// A connector JAR declares nothing, and Flink's factory must read its options, so only their names can mark secrets.
+/// Without a connector, they are properties that a catalog stores, and only their names mark secrets.
 pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
     if names_secret(name) {
         return true;
     }
-    let Some(connector) = options.get("connector").and_then(|connector| find(connector)) else {
-        return false;
-    };
+    let Some(connector) = options.get("connector") else { return false };
+
     let mut formats = FORMAT_OPTIONS.iter().filter_map(|option| options.get(*option));
-    if formats.any(|used| all_formats().all(|format| format.name != used)) {
-        return false;
+    let has_jar_format = formats.any(|used| all_formats().all(|format| format.name != used));
+    match find(connector) {
+        Some(connector) if !has_jar_format => {
+            let declaration = exact_declaration(connector.options, name).or_else(|| format_declaration(name));
+            declaration
+                .map_or_else(|| !is_listed(Some(connector.name), name), |option| option.kind == Kind::Secret)
+        }
+        _ => is_secret_of_unknown_connector(options, name),
+    }
+}
+
+/// Like [`is_secret`], for the options of a JAR, a catalog or a hint. An option is public if any connector or format
+/// declares it so, if its last word is a public one, or if its value is a boolean.
+pub fn is_secret_of_unknown_connector(options: &BTreeMap<String, String>, name: &str) -> bool {
+    if names_secret(name) {
+        return true;
+    }
+    let of_connector = all_connectors().find_map(|connector| exact_declaration(connector.options, name));
+    if let Some(declaration) = of_connector.or_else(|| format_declaration(name)) {
+        return declaration.kind == Kind::Secret;
     }
 
-    let declaration = exact_declaration(connector.options, name).or_else(|| format_declaration(name));
-    declaration.map_or_else(|| !is_listed(connector.name, name), |option| option.kind == Kind::Secret)
+    let last_word = name.rsplit(['.', '-', '_']).next().unwrap_or_default();
+    let has_public_word = PUBLIC_LAST_WORDS.split(' ').any(|word| word.eq_ignore_ascii_case(last_word));
+    let is_boolean =
+        options.get(name).is_some_and(|value| value.to_ascii_lowercase().parse::<bool>().is_ok());
+    !(has_public_word || is_boolean || is_listed(None, name))
 }
 
 /// Like [`is_secret`], for an option list of a SQL text.
 pub fn is_secret_in(list: &OptionList, name: &str) -> bool {
-    is_secret(&list.values, name)
+    match list.owner {
+        _ if list.values.contains_key("connector") => is_secret(&list.values, name),
+        OptionOwner::Table | OptionOwner::Catalog => is_secret_of_unknown_connector(&list.values, name),
+        OptionOwner::Other => names_secret(name),
+    }
 }
 
 fn exact_declaration(options: &'static [&'static [OptionSpec]], name: &str) -> Option<&'static OptionSpec> {
@@ -89,10 +121,11 @@ fn format_declaration(name: &str) -> Option<&'static OptionSpec> {
     exact_declaration(all_formats().find(|format| format.name == format_name)?.options, option)
 }
 
-fn is_listed(connector: &str, name: &str) -> bool {
-    let lists = PUBLIC_OPTIONS
-        .iter()
-        .filter(|(connectors, _)| connectors.is_empty() || connectors.contains(&connector));
+/// Whether [`PUBLIC_OPTIONS`] has an option for this connector, or for any one if that is `None`.
+fn is_listed(connector: Option<&str>, name: &str) -> bool {
+    let applies =
+        |names: &[&str]| names.is_empty() || connector.is_none_or(|connector| names.contains(&connector));
+    let lists = PUBLIC_OPTIONS.iter().filter(|(connectors, _)| applies(connectors));
     let mut patterns = lists.flat_map(|(_, patterns)| patterns.split(' '));
     patterns
         .any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix)))
@@ -121,14 +154,28 @@ mod tests {
     }
 
     #[test]
-    fn only_names_mark_the_secrets_of_a_jar() {
+    fn option_of_a_jar_is_secret_unless_its_name_is_public() {
         for (connector, format) in [("mongodb", "json"), ("kafka", "from-a-jar")] {
             assert!(is_secret_of(connector, format, "http.header.X-Auth"));
+            assert!(
+                is_secret_of(connector, format, "vendor.pin")
+                    && is_secret_of(connector, format, "access.key")
+            );
             assert!(!is_secret_of(connector, format, "scan.partition.strategy"));
         }
     }
 
-    /// Logs and hints do not say which connector an option belongs to.
+    #[test]
+    fn undeclared_options_of_hints_and_catalogs_are_redacted() {
+        let sql = "SET 'a.pin' = 'b'; CREATE CATALOG c WITH ('type' = 'x', 'pin' = '…', 'cached' = 'TRUE'); \
+                   SELECT * FROM t /*+ OPTIONS('properties.pin' = '…', 'properties.group.id' = 'g') */ WHERE 'a' = 'b'";
+        assert_eq!(
+            streamkeeper_diagnostics::sql_options::redacted(sql, &is_secret_in),
+            sql.replace('…', "******")
+        );
+    }
+
+    /// Logs do not say which connector an option belongs to.
     #[test]
     fn every_declared_secret_is_recognized_by_its_name() {
         for (name, kind) in registry::options(None) {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use streamkeeper_connectors::secrets::is_secret;
+use streamkeeper_connectors::secrets::is_secret_of_unknown_connector;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, with_passwords};
 
 use crate::worker::locked;
@@ -26,7 +26,7 @@ impl Secrets {
         };
         for (key, value) in options {
             // Logs are redacted line by line, so each line of a secret is added separately.
-            if is_secret(options, key) {
+            if is_secret_of_unknown_connector(options, key) {
                 value.lines().for_each(|line| drop(add(line.trim())));
             }
             with_passwords(value, &add);

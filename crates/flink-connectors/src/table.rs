@@ -18,6 +18,7 @@ use streamkeeper_connector_api::table::{ChangelogSupport, ScanTable, SinkTable, 
 use streamkeeper_connectors::upsert::merging_updates;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind, to_arrow_schema};
@@ -231,7 +232,25 @@ impl JarTable {
         let secrets = Secrets::default();
         secrets.add(&self.spec.options);
         let cause = secrets.redact(&cause.to_string());
-        ConnectorError::invalid(format!("cannot {action} {}: {cause}", self.subject))
+        ConnectorError::invalid(format!(
+            "cannot {action} {}: {cause}{}",
+            self.subject,
+            self.encryption_remedy()
+        ))
+    }
+
+    /// A cluster's client passes encrypted options to the factory, which may need their values.
+    fn encryption_remedy(&self) -> String {
+        let encrypted = self.spec.options.iter().filter(|(_, value)| value.starts_with(CIPHERTEXT_PREFIX));
+        let names = Vec::from_iter(encrypted.map(|(name, _)| name.as_str()));
+        if names.is_empty() {
+            return String::new();
+        }
+        format!(
+            "\nThis client has only encrypted values for {}. If the connector needs them for planning, repeat the \
+             CREATE TABLE in the script.",
+            names.join(", ")
+        )
     }
 
     /// The keys and SQL types of the metadata that can be read; `None` if the table cannot be read.

@@ -83,7 +83,7 @@ pub fn register_with(
     Ok(())
 }
 
-fn all_connectors() -> impl Iterator<Item = &'static Connector> {
+pub(crate) fn all_connectors() -> impl Iterator<Item = &'static Connector> {
     registrations().map(|(connector, _)| connector)
 }
 

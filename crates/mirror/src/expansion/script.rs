@@ -3,7 +3,8 @@
 //! Invariant: every name and option value is quoted.
 
 use streamkeeper_connector_api::jar::{CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION};
-use streamkeeper_diagnostics::secret::shown;
+use streamkeeper_connectors::secrets::is_secret;
+use streamkeeper_diagnostics::secret::{HIDDEN, shown};
 use streamkeeper_sql_parser::parser::quote;
 
 use super::identifier;
@@ -64,7 +65,11 @@ impl<'a> Script<'a> {
 
     fn with_clause(&self, options: &Options) -> String {
         let entries = options.iter().map(|(key, value)| {
-            let value = if self.is_standalone { shown(key, value) } else { value.clone() };
+            let value = match self.is_standalone {
+                true if is_secret(options, key) => HIDDEN.to_owned(),
+                true => shown(key, value),
+                false => value.clone(),
+            };
             format!("  {} = {}", quote(key), quote(&value))
         });
         format!("WITH (\n{}\n)", Vec::from_iter(entries).join(",\n"))

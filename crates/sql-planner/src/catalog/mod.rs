@@ -136,10 +136,17 @@ pub enum CatalogObject {
     View(CatalogView),
 }
 
-/// Whether `object` is a table whose option `name` is encrypted as a whole.
-fn has_encrypted(object: &CatalogObject, name: &str) -> bool {
-    let CatalogObject::Table(table) = object else { return false };
-    table.option(name).is_some_and(|value| value.starts_with(CIPHERTEXT_PREFIX))
+/// Whether two definitions differ at most in the options that are encrypted in the `stored` one.
+fn differs_only_in_secrets(stored: &str, new: &str) -> bool {
+    let encrypted = std::cell::RefCell::new(Vec::new());
+    let masked = redacted(stored, &|list, name| {
+        let is_encrypted = list.values.get(name).is_some_and(|value| value.starts_with(CIPHERTEXT_PREFIX));
+        encrypted.borrow_mut().push(is_encrypted);
+        is_encrypted
+    });
+    // Mask the options at the same positions.
+    encrypted.borrow_mut().reverse();
+    masked == redacted(new, &|_, _| encrypted.borrow_mut().pop().unwrap_or(false))
 }
 
 /// The outcome of a CREATE statement.
@@ -445,8 +452,8 @@ impl Catalog {
                 let text = |object: &CatalogObject| object.show_create(&path, temporary);
                 let is_same = existing.is_some_and(|existing| text(existing) == text(&object));
                 let may_be_same = existing.is_some_and(|existing| {
-                    let masked = |object| redacted(&text(object), &|_, name| has_encrypted(existing, name));
-                    text(existing).contains(CIPHERTEXT_PREFIX) && masked(existing) == masked(&object)
+                    let stored = text(existing);
+                    stored.contains(CIPHERTEXT_PREFIX) && differs_only_in_secrets(&stored, &text(&object))
                 });
                 if is_same || may_be_same && if_not_exists {
                     return Ok(CreateOutcome::Before);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::secrets::{is_secret, is_secret_in};
+use streamkeeper_connectors::secrets::{is_secret, is_secret_in, is_secret_of_unknown_connector};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, shown};
 use streamkeeper_diagnostics::sql_options::redacted;
@@ -96,7 +96,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
                 if_not_exists: false,
                 name: Ident::with_quote('`', name),
                 comment: entry.comment.clone(),
-                options: entry.options.iter().map(|(key, value)| (key.clone(), shown(key, value))).collect(),
+                options: shown_catalog_options(&entry.options),
             };
             Ok(StatementResult::Text(statement.to_string()))
         }
@@ -178,6 +178,15 @@ fn without_secrets(table: &CatalogTable) -> CatalogTable {
         *value = if is_secret(&options, name) { HIDDEN.to_owned() } else { shown(name, value) };
     }
     table
+}
+
+fn shown_catalog_options(options: &[(String, String)]) -> Vec<(String, String)> {
+    let values = options.iter().cloned().collect();
+    let redact = |(name, value): &(String, String)| {
+        let is_secret = is_secret_of_unknown_connector(&values, name);
+        (name.clone(), if is_secret { HIDDEN.to_owned() } else { shown(name, value) })
+    };
+    options.iter().map(redact).collect()
 }
 
 /// Executes SHOW for files that are queried by path. SHOW CREATE TABLE uses the plain name `table_name`, so
@@ -263,12 +272,13 @@ pub(super) fn describe_catalog(
     extended: bool,
 ) -> Result<StatementResult> {
     let (name, entry) = catalog.named_catalog(name)?;
-    let (kind, others): (Vec<_>, Vec<_>) = entry.options.iter().partition(|(key, _)| key == "type");
+    let (kind, others): (Vec<_>, Vec<_>) =
+        shown_catalog_options(&entry.options).into_iter().partition(|(key, _)| key == "type");
     let mut rows = vec![vec!["name".to_owned(), name]];
-    rows.extend(kind.into_iter().map(|(key, value)| vec![key.clone(), value.clone()]));
+    rows.extend(kind.into_iter().map(|(key, value)| vec![key, value]));
     rows.push(vec!["comment".to_owned(), entry.comment.clone().unwrap_or_default()]);
     if extended {
-        rows.extend(others.into_iter().map(|(key, value)| vec![format!("option:{key}"), shown(key, value)]));
+        rows.extend(others.into_iter().map(|(key, value)| vec![format!("option:{key}"), value]));
     }
     Ok(table_result(&["info name", "info value"], rows))
 }
