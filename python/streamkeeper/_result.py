@@ -153,6 +153,7 @@ class Result:
             while self._fetch(before_read=lambda: self._check_bounded(call)):
                 pass
         if self._is_cancelled:
+            # Warning kind: chosen, by cancelling.
             warn("the query was cancelled before its end, so rows may be missing")
 
     def _table(self, call: str) -> pa.Table:

@@ -144,6 +144,25 @@ def test_a_sink_that_partitions_is_exactly_once(binary: str, directory: str, par
     assert_each_once(routed_numbers(directory), count)
 
 
+@pytest.mark.nightly
+def test_a_commit_that_the_connector_gives_up_fails_the_job(binary: str, directory: str, cleanup: contextlib.ExitStack) -> None:
+    script = settings(compile_routed(Path(directory))) + KEYS.format(directory=directory) + table("t", "n BIGINT", "routed", path=directory)
+    script += table("numbers", "n BIGINT", "datagen", rows_per_second=100, fields__n__kind="sequence", fields__n__start=0, fields__n__end=10**6)
+    job = Job(binary, script + "INSERT INTO t SELECT * FROM numbers;", directory)
+    cleanup.callback(job.kill)
+    Path(directory, "expired").touch()
+
+    for _ in ("the first run", "its restore"):
+        Path(job.log).unlink(missing_ok=True)
+        job.start()
+        assert job.process is not None and job.process.wait(timeout=120) == 1
+        assert "the transaction has expired" in (log := Path(job.log).read_text()) and "--allow-non-restored-state" in log, log
+
+    job.start("--allow-non-restored-state")
+    wait_for(lambda: "dropping" in Path(job.log).read_text(), "the lost commit is dropped", job)
+    job.kill()
+
+
 def test_a_sink_with_its_own_operators_is_rejected_by_name(binary: str, directory: str) -> None:
     script = files("t", "n INT", directory) + "INSERT INTO t VALUES (1);"
     SqlRunner(binary, settings(forced="filesystem")).fails(script, "needs more of Flink's runtime", "StreamingFileWriter", "default_database.t")

@@ -96,6 +96,10 @@ public abstract class Routed implements Factory {
         }
 
         public void commit(Collection<CommitRequest<String>> files) {
+            if (new File(directory, "expired").exists()) {
+                files.forEach(file -> file.signalFailedWithKnownReason(new IOException("the transaction has expired")));
+                return;
+            }
             files.forEach(file -> new File(file.getCommittable()).renameTo(new File(file.getCommittable() + ".done")));
         }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use streamkeeper_dataflow::transport::channel::Signal;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 
 use crate::protocol::{Frame, tag};
 use crate::secrets::Secrets;
@@ -53,7 +53,7 @@ impl Route {
     }
 
     fn deliver(&self, frame: Frame) {
-        let is_failure = frame.tag == tag::FAILED;
+        let is_failure = matches!(frame.tag, tag::FAILED | tag::OUTPUT_LOST);
         if self.frames.send(frame).is_ok() {
             self.has_failed.fetch_or(is_failure, Ordering::Release);
             self.waker.iter().for_each(|waker| waker.notify());
@@ -128,7 +128,7 @@ fn read_frames(socket: UnixStream, routes: &Routes) {
     let mut input = BufReader::new(socket);
     while let Ok((id, frame)) = read_addressed_frame(&mut input) {
         // A delivery can block, so it must not hold the lock.
-        if id == OWNER_ID && frame.tag == tag::FAILED {
+        if id == OWNER_ID && matches!(frame.tag, tag::FAILED | tag::OUTPUT_LOST) {
             let all = Vec::from_iter(locked(routes).values().cloned());
             all.iter().for_each(|route| route.deliver(frame.clone()));
         } else if id != OWNER_ID && frame.tag == tag::FINISHED {
@@ -155,7 +155,7 @@ fn forward_log(log: PipeReader, secrets: &Secrets) {
     let mut log = BufReader::new(log);
     let mut line = Vec::new();
     while log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-        warn!(Unreviewed, "connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
+        relay_warning!("connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
         line.clear();
     }
 }

@@ -39,6 +39,7 @@ pub(crate) mod tag {
     pub(crate) const DONE: u8 = b'O';
     pub(crate) const REJECTED: u8 = b'R';
     pub(crate) const FAILED: u8 = b'E';
+    pub(crate) const OUTPUT_LOST: u8 = b'L';
     pub(crate) const BAD_ROW: u8 = b'D';
     pub(crate) const SPLIT_ADDED: u8 = b'A';
     pub(crate) const SPLIT_ENDED: u8 = b'Z';

@@ -163,6 +163,10 @@ impl Worker {
             Ok(Frame { tag: tag::FAILED, payload }) => {
                 Err(OperatorError::recoverable(self.secrets.redact(&String::from_utf8_lossy(&payload))))
             }
+            Ok(Frame { tag: tag::OUTPUT_LOST, payload }) => Err(OperatorError::fatal(format!(
+                "{}. To continue without them, restore the job with --allow-non-restored-state",
+                self.secrets.redact(&String::from_utf8_lossy(&payload))
+            ))),
             Ok(frame) => Ok(Some(frame)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {

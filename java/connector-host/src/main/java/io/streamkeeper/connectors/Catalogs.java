@@ -30,6 +30,7 @@ final class Catalogs {
             try {
                 catalog.close();
             } catch (RuntimeException e) {
+                // Warning kind: no effect.
                 System.err.println("cannot close the catalog: " + Errors.summary(e));
             }
         }

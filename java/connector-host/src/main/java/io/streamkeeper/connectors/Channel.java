@@ -49,6 +49,10 @@ final class Channel {
 
     /** Reports the error that ends a role, which is null if it could not be opened. */
     void sendFailure(Throwable failure, Role role) {
+        if (failure instanceof Commits.OutputLostException) {
+            sendError(Tag.OUTPUT_LOST, failure.getMessage());
+            return;
+        }
         String remedy = role != null && role.isBadRow(failure) ? role.badRowRemedy() : "";
         sendError(Tag.FAILED, Errors.withStackTrace(failure) + remedy);
     }

@@ -31,6 +31,7 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
     public void commit(List<byte[]> committables) throws IOException, InterruptedException {
         List<Request> open = Versioned.read(serializer, committables).stream().map(Request::new)
                 .collect(Collectors.toList());
+        List<Request> all = List.copyOf(open);
         for (int retries = 0; !open.isEmpty(); retries++) {
             if (retries > MAX_RETRIES) {
                 throw new IOException("Failed to commit " + open.size() + " committables after " + MAX_RETRIES
@@ -44,6 +45,13 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
             committer.commit(new ArrayList<>(open));
             open.removeIf(request -> !request.wantsRetry);
         }
+
+        // Fail only now, so that a restore which accepts the loss still commits the others.
+        for (Request request : all) {
+            if (request.loss != null) {
+                throw request.loss;
+            }
+        }
     }
 
     @Override
@@ -56,10 +64,20 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
         return InternalSinkCommitterMetricGroup.wrap(metrics);
     }
 
+    /** The connector reports that no retry can commit a committable, such as an expired transaction. */
+    static final class OutputLostException extends IOException {
+        private static final long serialVersionUID = 1L;
+
+        OutputLostException(Object committable, Throwable reason) {
+            super("cannot commit " + committable + ", whose rows may be lost: " + Errors.summary(reason));
+        }
+    }
+
     private static final class Request implements Committer.CommitRequest<Object> {
         private Object committable;
         private int retries;
         private boolean wantsRetry;
+        private OutputLostException loss;
 
         Request(Object committable) {
             this.committable = committable;
@@ -75,10 +93,10 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
             return retries;
         }
 
-        /** As in Flink, the job continues: no retry can commit it, and a restart would fail here again. */
+        /** Unlike in Flink, the job fails, because it would continue without these rows. */
         @Override
         public void signalFailedWithKnownReason(Throwable reason) {
-            System.err.println("cannot commit " + committable + ", whose rows may be lost: " + Errors.summary(reason));
+            loss = new OutputLostException(committable, reason);
         }
 
         @Override

@@ -69,6 +69,7 @@ public final class Main {
                 mailbox.postRequest(() -> handle(tag, new Input(payload)));
             }
         } catch (IOException e) {
+            // Warning kind: retry.
             System.err.println("the connection to the task is lost: " + e);
         } finally {
             halt(1);
@@ -135,6 +136,7 @@ public final class Main {
             }
             Catalogs.closeAll();
         } catch (Exception e) {
+            // Warning kind: no effect.
             System.err.println("cannot close the connector: " + Errors.summary(e));
         } finally {
             halt.run();

@@ -78,6 +78,7 @@ final class SharedWriters implements Role {
                     sink.close();
                 }
             } catch (Exception e) {
+                // Warning kind: no effect.
                 System.err.println("cannot close the connector: " + Errors.summary(e));
             } finally {
                 sink = null;

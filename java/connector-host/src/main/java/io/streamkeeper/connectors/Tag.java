@@ -62,6 +62,8 @@ final class Tag {
     static final byte REJECTED = 'R';
     /** The error with which the process, or a shared writer, ends. */
     static final byte FAILED = 'E';
+    /** Like {@link #FAILED}, for a commit that no restart can complete. */
+    static final byte OUTPUT_LOST = 'L';
     /** An error, and the record or lookup key that was skipped because of it. */
     static final byte BAD_ROW = 'D';
     /** The id of a split that holds back the watermark from now on. */

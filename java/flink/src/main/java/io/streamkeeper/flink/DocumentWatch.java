@@ -43,6 +43,7 @@ final class DocumentWatch {
             throw e;
         }
         if (shared.current == ConfigDocument.MISSING) {
+            // Warning kind: retry.
             LOG.warn("The configuration document {} does not exist yet.", path);
         }
         return shared;
@@ -80,6 +81,7 @@ final class DocumentWatch {
                 current = document;
             }
         } catch (IOException e) {
+            // Warning kind: no effect.
             LOG.warn("{} is ignored, because it is not a configuration document: {}", znode.path, e.getMessage());
         }
     }

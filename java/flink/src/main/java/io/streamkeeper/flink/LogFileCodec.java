@@ -77,6 +77,7 @@ final class LogFileCodec {
     static byte[] withoutChecksum(String file, byte[] bytes) {
         int length = bytes.length - Integer.BYTES;
         if (length <= 0 || ByteBuffer.wrap(bytes).getInt(length) != checksum(bytes, length)) {
+            // Warning kind: retry.
             LOG.warn("Skipping {}, which is incomplete. That is expected if its task ended while writing it.", file);
             return null;
         }

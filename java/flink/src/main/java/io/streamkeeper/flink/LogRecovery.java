@@ -105,6 +105,7 @@ final class LogRecovery {
                 storage.delete(storage.write(List.of()));
                 return directory;
             } catch (IOException e) {
+                // Warning kind: retry.
                 LOG.warn("Cannot write a replay log in {}, so it is stored elsewhere.", directory, e);
             }
         }
@@ -123,6 +124,7 @@ final class LogRecovery {
 
         List<String> ids = ids(log, entry -> entry.znode != null);
         if (!ids.isEmpty()) {
+            // Warning kind: retry.
             LOG.warn("Replaying {} znode values. The last ids are {}. If one keeps failing the job, {}<its id>",
                     ids.size(), last(ids), SkippedValues.HOW_TO_SKIP);
             LOG.debug("All ids are {}", ids);

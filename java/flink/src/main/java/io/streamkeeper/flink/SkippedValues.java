@@ -45,6 +45,7 @@ final class SkippedValues {
 
         Matcher parts = LINE.matcher(line);
         if (!parts.matches()) {
+            // Warning kind: no effect.
             LOG.warn("Ignoring '{}' in {}: write PATH@MZXID, PATH@FIRST..LAST or start-afresh JOB_ID.", line, PATH);
             return;
         }

@@ -118,6 +118,7 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
             ZnodeChange list = skippedValuesWatch.poll();
             return list == null ? "" : list.after.text();
         } catch (IOException e) {
+            // Warning kind: no effect.
             LOG.warn("Cannot read {}, so none of its requests apply.", SkippedValues.PATH, e);
             return "";
         }
@@ -142,6 +143,7 @@ final class ZnodeReader<T> implements SourceReader<T, ZnodeSplit> {
 
     private InputStatus waitForCheckpoint() {
         if (truncated.isDone()) {
+            // Warning kind: speed.
             LOG.warn("The replay log of {} is full, so changes wait for a checkpoint. Take them more often.",
                     selection);
             truncated = new CompletableFuture<Void>()

@@ -137,6 +137,7 @@ public final class ZnodeWatch implements AutoCloseable {
         try {
             followOneSession();
             while (!isClosed && !(readsOnce && isLoaded)) {
+                // Warning kind: retry.
                 LOG.warn("Not connected to {}. {} is read again when it responds.", settings, selection);
                 Thread.sleep(RECONNECT_DELAY_MS);
                 followOneSession();

@@ -50,6 +50,7 @@ final class AppendCompactor {
         } catch (InterruptedException e) {
             throw e;
         } catch (Exception e) {
+            // Warning kind: retry.
             System.err.println("cannot compact " + table.name() + ", which is retried later: " + e);
             nextRescanAt = Instant.MIN;
             round = CompletableFuture.completedFuture(List.of());

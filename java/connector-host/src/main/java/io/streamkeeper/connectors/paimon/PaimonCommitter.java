@@ -50,6 +50,7 @@ final class PaimonCommitter implements SinkCommitter {
     private void recover(PendingCommit pending) throws Exception {
         Optional<FileStoreTable> target = targetOf(pending);
         if (target.isEmpty()) {
+            // Warning kind: chosen, by dropping the table.
             System.err.println("the restored commit is skipped, because " + pending.location + " was dropped");
         } else if (!hasExpired(target.get().snapshotManager(), pending)) {
             commitSeparately(target.get(), pending);
