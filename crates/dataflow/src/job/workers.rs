@@ -74,8 +74,8 @@ pub trait Workers: Send {
     /// state.
     ///
     /// # Errors
-    /// When this process has lost leadership.
-    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
+    /// When this process has lost leadership, or the state is too large.
+    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> OperatorResult<Vec<u8>> {
         let _ = id;
         Ok(state)
     }

@@ -256,29 +256,29 @@ impl Workers for JobWorkers {
             }
             // REFRESH must be able to recompute a table whose checkpoints are lost.
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen("recomputing a materialized table"),
                 format_args!("{failure}. They are read in the order of their names"),
             );
             Ok(Vec::new())
         })
     }
 
-    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
+    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> OperatorResult<Vec<u8>> {
         let status = lock(&self.status).clone();
         if let Some(stored) = start_positions::load(&start_positions::of_status(&status), id) {
             return Ok(stored);
         }
 
         let state = start_positions::load(&self.spec.details.start_positions, id).unwrap_or(state);
-        if let Some(status) = start_positions::with_position(status, id, &state) {
-            self.store_update(JobUpdate::new(self.job.to_string()).status(status))?;
-        } else {
-            notice::warn(
-                WarningKind::Unreviewed,
-                "a source has too many partitions to store its start offsets, so a failover or rerun before the \
-                 first checkpoint skips records; to rule that out, start it from a timestamp",
-            );
-        }
+        let Some(status) = start_positions::with_position(status, id, &state) else {
+            return Err(OperatorError::fatal(
+                "cannot store the start offsets that a failover needs, because the job's sources have too many \
+                 partitions: set 'scan.startup.mode' to 'timestamp', with 'scan.startup.timestamp-millis'",
+            ));
+        };
+        self.store_update(JobUpdate::new(self.job.to_string()).status(status)).map_err(|LeadershipLost| {
+            OperatorError::recoverable("cannot store the source's start position: leadership is lost")
+        })?;
         Ok(state)
     }
 
