@@ -160,7 +160,14 @@ pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> 
         let name = names::snapshot_name(zxid, compression.unwrap_or_default());
         let path = dirs.snapshots.join(name);
         snapshot::copy(&RealDisk, &mut prefix.chain(stream), &path).map_err(receive)?;
-        let state = load(Arc::new(RealDisk), dirs, &RecoverOptions::default(), i64::MAX)?.recovered;
+        let state = match load(Arc::new(RealDisk), dirs, &RecoverOptions::default(), i64::MAX) {
+            Err(StorageError::UnfinishedSnapshot { .. }) => {
+                let what =
+                    "the server changed while it wrote the snapshot; use --data-dir on its host".to_owned();
+                return Err(BackupError::Damaged { path, what });
+            }
+            loaded => loaded?.recovered,
+        };
         if state.digest_mismatches > 0 {
             let what = "its znodes do not match its recorded digest".to_owned();
             return Err(BackupError::Damaged { path, what });

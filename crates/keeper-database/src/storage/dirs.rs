@@ -4,8 +4,6 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use streamkeeper_diagnostics::warn;
-
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
 use super::{install, names};
@@ -144,11 +142,7 @@ fn lock_file(file: File, dir: &Path, path: PathBuf) -> Result<File> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(Errno::WOULDBLOCK) => Err(StorageError::InUse(dir.into())),
-        Err(Errno::NOTSUP | Errno::NOSYS | Errno::NOLCK) => {
-            warn!(Unreviewed, path = %path.display(), "this file system does not support file locks; make sure that only one server uses the \
-             directory");
-            Ok(file)
-        }
+        Err(Errno::NOTSUP | Errno::NOSYS | Errno::NOLCK) => Err(StorageError::NoLocks(dir.into())),
         Err(error) => Err(StorageError::Io { action: "lock", path, source: error.into() }),
     }
 }

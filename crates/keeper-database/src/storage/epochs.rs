@@ -60,7 +60,7 @@ pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> 
     let epochs = Epochs { current: stored.current.max(log_epoch), ..stored };
     if epochs != stored {
         warn!(
-            Unreviewed,
+            Retry,
             from = stored.current,
             to = epochs.current,
             "the server stopped before it recorded the epoch of its newest transaction"

@@ -135,6 +135,37 @@ pub enum StorageError {
     /// Another server has the directory open.
     #[error("{} is in use by another server: stop that one, or use another directory", .0.display())]
     InUse(PathBuf),
+    /// The file system cannot keep a second server out of the directory.
+    #[error(
+        "cannot lock {}, because its file system has no file locks: use another one, or mount NFS with \
+         local_lock=flock",
+        .0.display()
+    )]
+    NoLocks(PathBuf),
+    /// Recovery needs transactions of a log file that does not exist.
+    #[error(
+        "a transaction log is missing in {}: the transactions after 0x{after:x} are lost. Put the file back, or \
+         restore a backup. On an ensemble member, move `version-2` away, so that it copies the leader's data",
+        .logs.display()
+    )]
+    MissingLog {
+        /// Directory of the logs.
+        logs: PathBuf,
+        /// The last zxid before the missing transactions.
+        after: i64,
+    },
+    /// A fuzzy snapshot may hold parts of transactions that no log completes.
+    #[error(
+        "the snapshot was written during the transactions up to 0x{zxid:x}, which are not in {}: add the server's \
+         log files. To accept that some of these transactions are incomplete, set digest.enabled=false",
+        .logs.display()
+    )]
+    UnfinishedSnapshot {
+        /// Directory of the logs.
+        logs: PathBuf,
+        /// The last transaction of which the snapshot may hold parts.
+        zxid: i64,
+    },
     /// A transaction is invalid, and cannot be logged.
     #[error("transaction 0x{zxid:x} cannot be logged: {what}")]
     BadTxn {

@@ -173,7 +173,7 @@ impl TxnLog {
         if let Some(mut open) = self.file.take() {
             // Only zeros follow the last entry, so the truncation needs no sync.
             if let Err(error) = open.file.set_len(open.end_offset) {
-                warn!(Unreviewed, path = %open.path.display(), %error, "cannot release the preallocated space");
+                warn!(Growth, path = %open.path.display(), %error, "cannot release the preallocated space");
             }
         }
         Ok(())

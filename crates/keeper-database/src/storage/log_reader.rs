@@ -41,7 +41,7 @@ pub struct LogReader {
     /// The number of torn tails that are not yet known to be harmless. The next zxid shows whether a
     /// transaction was lost in them.
     unverified_tails: usize,
-    gaps: usize,
+    missing_file_after: Option<i64>,
 }
 
 /// An incomplete tail of a log, which was never committed.
@@ -125,7 +125,7 @@ impl LogReader {
             torn: Vec::new(),
             last_file: None,
             unverified_tails: 0,
-            gaps: 0,
+            missing_file_after: None,
         })
     }
 
@@ -157,9 +157,9 @@ impl LogReader {
         self.range_end.as_ref()
     }
 
-    /// The number of gaps between zxids. Either the server failed to log transactions, or files are missing.
-    pub fn gaps(&self) -> usize {
-        self.gaps
+    /// The zxid before the first gap that precedes a file. A gap within a file is none: its server skipped zxids.
+    pub fn missing_file_after(&self) -> Option<i64> {
+        self.missing_file_after
     }
 
     /// Truncates torn tails, and syncs the entries that were read. A server that was killed between write and
@@ -167,7 +167,7 @@ impl LogReader {
     /// be called before anything is written to the directory.
     pub fn repair(&self) -> Result<()> {
         for TornTail { path, good_end, offset, what } in &self.torn {
-            warn!(Unreviewed,
+            warn!(NoEffect,
                 path = %path.display(), offset, what,
                 "the transaction log ends in an entry that was never committed; truncating it"
             );
@@ -226,9 +226,10 @@ impl LogReader {
             return Ok(None);
         }
 
-        if !continues {
-            self.gaps += 1;
-            warn!(Unreviewed, path = %file.path.display(), offset = at, "transaction 0x{zxid:x} comes after 0x{last:x}");
+        if !continues && file.entry_count == 0 {
+            self.missing_file_after.get_or_insert(last);
+        } else if !continues {
+            tracing::info!(path = %file.path.display(), offset = at, "transaction 0x{zxid:x} comes after 0x{last:x}");
         }
         // Skip duplicates, because a ZooKeeper follower may log a transaction twice.
         let is_new = zxid > self.after_zxid && (is_first || zxid > self.last_zxid);

@@ -129,7 +129,10 @@ fn recover_without_snapshot(
         reader.repair()?;
         snapshot::write(&*disk, &dirs.snapshots, &base.snapshot.tree.freeze(), &[], options.compression)?;
     } else {
-        warn!(Unreviewed, "there are transaction logs and no snapshot: snapshot.trust.empty permits it");
+        warn!(
+            Chosen("snapshot.trust.empty"),
+            "there are transaction logs and no snapshot: snapshot.trust.empty permits it"
+        );
     }
     replay(disk.clone(), dirs, options, base, i64::MAX)?.repair_and_sync(&*disk)
 }
@@ -271,7 +274,7 @@ fn replay(
             check.compare_with_logged(&tree, logged.version, logged.tree_digest);
         }
     }
-    check.finish(&tree);
+    check.finish();
 
     if let Some((damaged, zxid)) = newer_corrupt {
         let what = match is_gapless {
@@ -284,6 +287,16 @@ fn replay(
             return Err(StorageError::NoWayAround { damaged: Box::new(damaged), older, what });
         }
         tracing::error!(older = %older.display(), "recovered from an older snapshot and the later logs, because a newer snapshot is corrupt");
+    }
+
+    if let Some(after) = reader.missing_file_after() {
+        return Err(StorageError::MissingLog { logs: dirs.logs.clone(), after });
+    }
+    if let Some(SnapshotDigest { zxid, .. }) = check.snapshot {
+        if check.enabled {
+            return Err(StorageError::UnfinishedSnapshot { logs: dirs.logs.clone(), zxid });
+        }
+        warn!(Chosen("digest.enabled"), "the snapshot may hold parts of transactions up to 0x{zxid:x}");
     }
 
     let log = TxnLog::new(disk, &dirs.logs, tree.last_zxid(), options.log.clone());
@@ -379,7 +392,7 @@ impl DigestCheck {
         }
     }
 
-    fn finish(&mut self, tree: &Tree) {
+    fn finish(&mut self) {
         if let Some((zxid, computed, written)) = self.suspected_mismatch.take() {
             self.record_mismatch(zxid, computed, written);
         }
@@ -390,13 +403,6 @@ impl DigestCheck {
                  Keep a copy of dataDir and dataLogDir, compare the znodes with a backup or with \
                  what their applications expect, and report it; from the next snapshot on, digests \
                  reflect the current znodes"
-            );
-        }
-        if let Some(SnapshotDigest { zxid, .. }) = self.snapshot {
-            let last = tree.last_zxid();
-            warn!(
-                Unreviewed,
-                "the snapshot may hold parts of transactions up to 0x{zxid:x}, and the log ends with 0x{last:x}"
             );
         }
     }

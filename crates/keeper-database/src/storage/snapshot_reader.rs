@@ -6,7 +6,6 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use adler2::Adler32;
-use streamkeeper_diagnostics::warn;
 
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
@@ -205,7 +204,7 @@ fn read_contents(
     }
 
     if undefined > 0 {
-        warn!(Unreviewed, undefined, "the snapshot has znodes whose ACLs are defined only in the log");
+        tracing::info!(undefined, "the snapshot has znodes whose ACLs are defined only in the log");
     }
     Ok((sessions, loader))
 }

@@ -245,9 +245,20 @@ fn epoch_that_does_not_start_at_counter_1_is_a_gap() {
         ])
     };
     assert_eq!(start(&disk(EPOCH + 1)).unwrap().tree.last_zxid(), EPOCH + 2);
-    let mut reader = LogReader::open(Arc::new(disk(EPOCH + 3)), Path::new(DIR), 0).unwrap();
-    while reader.next().unwrap().is_some() {}
-    assert_eq!(reader.gaps(), 1);
+    let error = start(&disk(EPOCH + 3)).map(drop).unwrap_err();
+    assert!(matches!(error, StorageError::MissingLog { after: 4, .. }), "{error}");
+}
+
+#[test]
+fn missing_log_file_fails_recovery() {
+    let (snapshot, first, last) = (snapshot_of(0), log_of(1..=4), log_of(9..=12));
+    for (files, expected) in [
+        (&[("snapshot.0", &*snapshot), ("log.1", &first), ("log.9", &last)][..], 4),
+        (&[("snapshot.0", &*snapshot), ("log.9", &last)], 0),
+    ] {
+        let error = start(&disk_with_files(files)).map(drop).unwrap_err();
+        assert!(matches!(error, StorageError::MissingLog { after, .. } if after == expected), "{error}");
+    }
 }
 
 #[test]
