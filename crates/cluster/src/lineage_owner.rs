@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::checkpoint::storage::OWNER_FILE;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
 
@@ -74,12 +75,21 @@ impl LineageOwner {
     }
 
     /// Claims the lineage that the job's documents name, if it has no owner file. Returns the current owner
-    /// if that is another submission.
+    /// if that is another submission. Fails if it is unknown whether there is one.
     pub(crate) fn claim_existing(&self, location: &JobCheckpointLocation) -> io::Result<Option<Self>> {
-        let found = match Self::read(location)? {
-            None if self.create(location)? => None,
-            None => Self::read(location)?,
-            found => found,
+        let found = match Self::read(location) {
+            // No other submission can claim a lineage whose owner file is incomplete.
+            Err(error) if error.kind() == ErrorKind::InvalidData => None,
+            Ok(None) => match self.create(location) {
+                Ok(true) => None,
+                Ok(false) => Self::read(location)?,
+                // The lineage has no owner, and a full disk must not stop the job.
+                Err(error) => {
+                    warn!(Retry, "cannot write {}: {error}", owner_file(location).display());
+                    None
+                }
+            },
+            found => found?,
         };
         Ok(found.filter(|found| !found.is_submission(&self.job, self.submitted_ms)))
     }

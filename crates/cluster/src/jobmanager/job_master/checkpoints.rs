@@ -21,7 +21,6 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files, job_config};
-use streamkeeper_diagnostics::warn;
 
 use super::LeaderContext;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
@@ -90,7 +89,7 @@ impl JobCheckpoints {
                     lineage: details.lineage.clone(),
                 };
                 let storage = context.services.storage(&location)?;
-                check_owner(context, &owner, &location)?;
+                check_owner(context, &owner, &location, false)?;
                 Self { location, storage, restored: details.restored }
             }
         };
@@ -118,7 +117,7 @@ impl JobCheckpoints {
     ) -> Result<Self, StartError> {
         let location =
             JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
-        check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location)?;
+        check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location, true)?;
         let storage = context.services.unchecked_storage(&location)?;
         Ok(Self { location, storage, restored: details.restored })
     }
@@ -157,11 +156,13 @@ impl JobCheckpoints {
     }
 }
 
-/// Makes sure that no other job has claimed the lineage that a job's documents name.
+/// Makes sure that no other job has claimed the lineage that a job's documents name. A job whose tasks still
+/// run passed this check when they started, so it survives an outage of the storage.
 fn check_owner(
     context: &LeaderContext,
     owner: &LineageOwner,
     location: &JobCheckpointLocation,
+    is_running: bool,
 ) -> Result<(), StartError> {
     let path = location.directory.join(&location.lineage);
     match context.services.claim_existing(location, owner) {
@@ -172,11 +173,9 @@ fn check_owner(
             path.display(),
             other.cluster
         ))),
-        // Only warn: the job already uses the lineage, and a full disk or a corrupt owner file must not stop
-        // it.
+        Err(_) if is_running => Ok(()),
         Err(error) => {
-            warn!(Unreviewed, "cannot verify the owner of {}: {error}", path.display());
-            Ok(())
+            Err(StartError::Recoverable(format!("cannot verify the owner of {}: {error}", path.display())))
         }
     }
 }
