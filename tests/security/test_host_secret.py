@@ -112,8 +112,19 @@ def test_hosts_generate_a_secret_that_local_commands_find(binary, directory, cle
 
     # Host d runs no process of the cluster.
     assert "user admin" in cluster.run("d", "list", *where["a"])
-    assert "Insufficient permission" in cluster.shell("d", "a", f"ls {BASE}")
+    for login in [[], ["addauth digest any:password"]]:
+        for request in [f"ls {BASE}", "ls /", "get /zookeeper/config", "create /filler x"]:
+            assert "SessionClosedRequireSaslAuth" in cluster.shell("d", "a", *login, request), request
     cluster.write("login", cluster.run("b", "user", "admin", *where["b"]))
+
+    # Tables and the administrator are admitted to the keepers, but not to the cluster's znodes.
+    znodes = "CREATE TEMPORARY TABLE z (v STRING) WITH ('connector' = 'zookeeper', 'path' = '{}', 'format' = 'raw'{});"
+    for path, options in [("/anonymous", ""), ("/own", ", 'zookeeper.digest' = 'own:password'")]:
+        assert "error" not in cluster.run("a", "run", *where["a"], "-e", znodes.format(path, options) + "INSERT INTO z VALUES ('written')")
+    told = cluster.shell("d", "a", f"addauth digest {cluster.read('login').strip()}", "sync /", "get /anonymous", "get /own", "ls /", f"ls {BASE}")
+    assert told.count("written") == 2 and "filler" not in told and "Insufficient permission" in told, told
+    read = "SET 'execution.runtime-mode' = 'batch'; SET 'restart-strategy.type' = 'none';" + znodes.format(BASE, "") + "SELECT * FROM z"
+    assert "not permitted" in cluster.run("a", "sql", *where["a"], "-e", read)
     assert "kept" in cluster.run("d", "run", *where["a"], "--set", "security.rest.login=file:login", "-e", "SHOW TABLES")
 
 

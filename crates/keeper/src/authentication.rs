@@ -23,6 +23,9 @@ pub struct Authentication {
     /// A client must authenticate with one of these schemes before any other request
     /// (`enforce.auth.schemes`).
     pub enforced_schemes: Vec<String>,
+    /// Unless this is empty, a client must prove one of these `user:<hash>` identities before any other request.
+    /// Enforcing the scheme `digest` would not do, because that scheme accepts every password.
+    pub admitted_digests: Vec<String>,
     /// The names that the `ensemble` scheme accepts (`ensembleAuthName`). An empty list accepts any name, and
     /// `None` disables the scheme.
     pub ensemble_names: Option<Vec<String>>,
@@ -76,10 +79,14 @@ impl Authentication {
         }
     }
 
-    /// Checks that the client has authenticated with one of the enforced schemes, if there are any.
+    /// Checks that the client has authenticated with an enforced scheme and an admitted digest, if there are any.
     pub(crate) fn enforce(&self, ids: &[Id]) -> Result<(), Code> {
         let proved = |scheme: &String| ids.iter().any(|id| *id.scheme == **scheme);
-        match self.enforced_schemes.is_empty() || self.enforced_schemes.iter().any(proved) {
+        let has_scheme = self.enforced_schemes.is_empty() || self.enforced_schemes.iter().any(proved);
+        let is_admitted = |id: &Id| {
+            &*id.scheme == "digest" && self.admitted_digests.iter().any(|digest| **digest == *id.id)
+        };
+        match has_scheme && (self.admitted_digests.is_empty() || ids.iter().any(is_admitted)) {
             true => Ok(()),
             false => Err(Code::SessionClosedRequireSaslAuth),
         }

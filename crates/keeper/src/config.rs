@@ -348,6 +348,7 @@ impl Config {
                 digest_algorithm: security.digest_algorithm,
                 disabled_schemes,
                 enforced_schemes: security.enforced_schemes.clone(),
+                admitted_digests: security.admitted_digests.clone(),
                 ensemble_names: security.ensemble_names.clone(),
                 sasl: security.sasl_users.clone().map(|users| SaslSettings {
                     users,

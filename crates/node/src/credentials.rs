@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET, TRUSTED_NETWORK};
+use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET, TRUSTED_NETWORK, zookeeper};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private;
@@ -105,6 +105,30 @@ pub(crate) fn generate_if_needed(
         "the cluster is protected by the generated secret in {}. Without users, log in as `streamkeeper user admin` says",
         path.display()
     );
+    Ok(())
+}
+
+/// The `user:password` logins of which a client of a `--hosts` keeper needs one. Empty in a trusted network.
+pub(crate) fn keeper_logins(config: &Config) -> Result<Vec<String>, Error> {
+    let cluster = ClusterConfig::new(config.clone());
+    let Some(guest) = cluster.guest_login().map_err(Error::configuration)? else { return Ok(Vec::new()) };
+    let admin = cluster.admin_login().map_err(Error::configuration)?;
+
+    let mut config = config.clone();
+    config.reset_zookeeper_client();
+    let own = zookeeper(&config, "").map_err(Error::configuration)?.digest;
+
+    let derived = admin.into_iter().chain([guest]).map(|login| login.expose().to_owned());
+    Ok(derived.chain(own.map(|(user, password)| format!("{user}:{password}"))).collect())
+}
+
+/// Admits the `zookeeper` tables that this process plans or runs to the cluster's keepers.
+pub(crate) fn admit_tables(config: &Config) -> Result<(), Error> {
+    let cluster = ClusterConfig::new(config.clone());
+    if let Some((quorum, login)) = cluster.quorum().zip(cluster.guest_login().map_err(Error::configuration)?)
+    {
+        streamkeeper_zookeeper::set_guest_login(quorum, login.expose().to_owned());
+    }
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use streamkeeper_coordination::config::secret::Plain;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
 use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls};
@@ -41,12 +41,14 @@ pub(crate) fn generate_superuser() -> Result<(String, (String, String)), Error> 
     Ok((credentials, ("DigestAuthenticationProvider.superDigest".to_owned(), digest)))
 }
 
-/// The shared secret and TLS settings with which the hosts' keepers authenticate each other.
+/// The credentials with which the hosts' keepers authenticate each other, and their clients.
 pub(crate) struct EnsembleCredentials {
     /// The secret that all hosts share.
     pub(crate) secret: Plain,
     /// The TLS settings for internal connections.
     pub(crate) tls: Option<TlsSettings>,
+    /// The `user:password` logins of which a client needs one, unless there are none.
+    pub(crate) client_logins: Vec<String>,
 }
 
 impl EnsembleCredentials {
@@ -99,10 +101,15 @@ pub(crate) fn start(
     let (mut config, warnings) =
         Config::from_sources(Some(&path), pairs).map_err(|e| Error::Configuration(e.to_string()))?;
     if let (Some(ensemble_credentials), Some(ensemble)) = (ensemble_credentials, &mut config.ensemble) {
+        if !ensemble_credentials.client_logins.is_empty() {
+            let logins = ensemble_credentials.client_logins.iter().chain([&credentials]);
+            config.security.admitted_digests =
+                logins.map(|login| DigestAlgorithm::Sha1.digest_of(login.as_bytes())).collect();
+        }
         ensemble_credentials.apply_to(ensemble);
     }
     for warning in &warnings {
-        warn!(Unreviewed, "{warning}");
+        relay_warning!("{warning}");
     }
 
     let keeper = Keeper::from_config(&config, "").map_err(|error| Error::Failed(error.to_string()))?;
@@ -182,12 +189,12 @@ fn check_or_request_membership(
     server_spec: &str,
 ) -> Result<bool, ClientError> {
     let mut client = Client::connect_with(keeper, Options { keep_alive: false, ..Options::default() })?;
+    client.auth("digest", credentials.as_bytes())?;
     let (members, _) = client.get_data("/zookeeper/config", false)?;
     let members = String::from_utf8_lossy(&members.unwrap_or_default()).into_owned();
     let is_member = members.lines().any(|line| line.starts_with(&format!("{name}=")));
 
     if !is_member {
-        client.auth("digest", credentials.as_bytes())?;
         client.reconfig(Some(&format!("{name}={server_spec}")), None, None, -1)?;
     }
 

@@ -24,7 +24,7 @@ use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_dataflow::base::print;
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_jvm, state_memory};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{relay_warning, warn};
 use streamkeeper_files::private;
 use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;
@@ -96,14 +96,14 @@ fn verify_kerberos_login(config: &Config) -> Result<(), Error> {
         && !std::env::var("KRB5_CONFIG").is_ok_and(|current| current == path)
     {
         warn!(
-            Unreviewed,
+            NoEffect,
             "the Kerberos library does not use {path}: start this program with KRB5_CONFIG={path}"
         );
     }
 
     let login = settings.login().map_err(Error::configuration)?;
     match login.filter(|login| login.keytab.is_some()).map(|login| login.verify_client()) {
-        Some(Err(error)) if error.is_transient() => warn!(Unreviewed, "{error}"),
+        Some(Err(error)) if error.is_transient() => warn!(Retry, "{error}"),
         Some(Err(error)) => return Err(Error::configuration(error)),
         Some(Ok(())) | None => {}
     }
@@ -115,7 +115,7 @@ fn warn_about_jvm_options(config: &Config) {
     let ignored: Vec<&str> =
         config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
     if !ignored.is_empty() {
-        warn!(Unreviewed, "ignoring JVM options, because there is no JVM: {}", ignored.join(", "));
+        warn!(NoEffect, "ignoring JVM options, because there is no JVM: {}", ignored.join(", "));
     }
 }
 
@@ -378,12 +378,9 @@ fn start_keeper(
 
     if let Some(hosts) = hosts {
         let tls = ClusterConfig::new(config.clone()).tls().map_err(Error::configuration)?;
-        return host_keeper::start(
-            &data_dir,
-            pairs,
-            hosts,
-            shared_secret.map(|secret| EnsembleCredentials { secret, tls }),
-        );
+        let client_logins = credentials::keeper_logins(config)?;
+        let credentials = shared_secret.map(|secret| EnsembleCredentials { secret, tls, client_logins });
+        return host_keeper::start(&data_dir, pairs, hosts, credentials);
     }
 
     let (superuser_credentials, digest) = host_keeper::generate_superuser()?;
@@ -391,7 +388,7 @@ fn start_keeper(
     let (config, warnings) =
         streamkeeper_keeper::config::Config::from_sources(None, pairs).map_err(Error::configuration)?;
     for warning in &warnings {
-        warn!(Unreviewed, "{warning}");
+        relay_warning!("{warning}");
     }
     let keeper = Keeper::from_config(&config, "").map_err(|error| {
         Error::failed(format!(
@@ -410,6 +407,7 @@ fn start_job_manager(
     warnings: Vec<ProcessWarning>,
     planner: PlannerFactory<'_>,
 ) -> Result<JobManagerRole, Error> {
+    credentials::admit_tables(config)?;
     let cluster = ClusterConfig::new(config.clone());
     let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data_dir?.join("checkpoints")));
     let Some(checkpoints) = checkpoints else {
@@ -541,7 +539,7 @@ impl LogDestination {
             Ok(lease) => Ok(Self(Some(lease))),
             Err(error) if configured.is_none() => {
                 warn!(
-                    Unreviewed,
+                    NoEffect,
                     "cannot create a log file in {}: {error}; set env.log.dir to another directory",
                     directory.display()
                 );
@@ -580,6 +578,7 @@ fn start_task_manager(
     warnings: Vec<ProcessWarning>,
     planner: PlannerFactory<'_>,
 ) -> Result<TaskManagerRole, Error> {
+    credentials::admit_tables(config)?;
     let cluster = ClusterConfig::new(config.clone());
     let memory = state_memory(config, data_dir.map(Path::to_owned));
     let host_options = cluster.host_options(memory.directory());

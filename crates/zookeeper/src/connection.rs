@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::dispatcher::Dispatcher;
+use crate::guest;
 use crate::options::Options;
 
 /// Maximum size of a frame during the handshake, when the peer may be some other service.
@@ -189,8 +190,9 @@ impl Connector {
                 next_frame = exchange.answer(&link.round_trip(&frame).await?)?;
             }
         }
-        if let Some((user, password)) = &self.options.digest {
-            let credentials = format!("{user}:{password}");
+        let own_credentials =
+            self.options.digest.as_ref().map(|(user, password)| format!("{user}:{password}"));
+        for credentials in own_credentials.into_iter().chain(guest::credentials(&self.options, server)) {
             link.confirm(&Request::Auth { scheme: "digest".into(), auth: credentials.as_bytes() }).await?;
         }
         // A server that requires authentication rejects a client without it only at its first other request.

@@ -23,6 +23,7 @@
 //! [`ZooKeeper::sync`], read, and compare. [`Error::Suspended`] means that nothing was sent.
 //!
 //! - `options`: the connect string and timeouts
+//! - `guest`: the login of tables on a keeper that requires authentication
 //! - `status`: the session state machine
 //! - `session`: the handle; `session_task`: the task that maintains its session
 //! - `connection`: one connection to a server, with its handshake, pings and timeouts
@@ -38,6 +39,7 @@ mod connection;
 mod dispatcher;
 mod error;
 mod four_letter;
+mod guest;
 mod metrics;
 mod multi;
 mod one_shot;
@@ -54,6 +56,7 @@ mod watchers;
 
 pub use error::Error;
 pub use four_letter::{four_letter_word, four_letter_word_by};
+pub use guest::set_guest_login;
 pub use metrics::Metrics;
 pub use multi::{Multi, Outcome};
 pub use options::{Access, Options};

@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::WarningKind::Chosen;
+use streamkeeper_diagnostics::{Warning, relay_warning};
 use streamkeeper_files::private;
 use streamkeeper_keeper::config::{Config, Ensemble};
 use streamkeeper_keeper::server::Keeper;
@@ -66,7 +67,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         crate::krb5_conf::apply(path)?;
     }
     for warning in &warnings {
-        warn!(Unreviewed, "{warning}");
+        relay_warning!("{warning}");
     }
 
     // Ignore a read error: the file was just parsed, and only the admin server needs its raw text.
@@ -76,7 +77,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         .and_then(|path| streamkeeper_text::read_file(path, u64::MAX).ok())
         .unwrap_or_default();
     let keeper = Keeper::from_config(&config, &text).map_err(Failure::job)?;
-    exposure_warnings(&keeper, &config).iter().for_each(|warning| warn!(Unreviewed, "{warning}"));
+    exposure_warnings(&keeper, &config).iter().for_each(|warning| relay_warning!("{warning}"));
 
     let core = keeper.core().clone();
     streamkeeper_node::signals::on_end(move || core.stop())
@@ -99,7 +100,6 @@ fn default_to_loopback(config: &mut Config) {
     let listeners = [
         ("clientPortAddress", config.client.as_mut()),
         ("secureClientPortAddress", config.secure_client.as_mut()),
-        ("admin.serverAddress", config.admin.as_mut().map(|admin| &mut admin.listen)),
         ("metricsProvider.httpHost", http_metrics),
         ("metricsProvider.httpHost", https_metrics),
     ];
@@ -133,20 +133,20 @@ fn write_server_id(id: u8, directory: &Path) -> Result<(), Failure> {
 }
 
 /// One warning for each unprotected port that other machines can reach.
-fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<String> {
+fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<Warning> {
     let exposed = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
     let metrics = exposed(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
-        format!(
+        Chosen("metricsProvider.className").warning(format_args!(
             "the metrics on {address} require no authentication: anyone who can reach the port sees the \
-         server's status and client names"
-        )
+             server's status and client names"
+        ))
     });
     let admin = exposed(keeper.admin_address()).map(|address| {
-        format!(
+        Chosen("admin.serverAddress").warning(format_args!(
             "the admin server on {address} exposes the server's status, configuration and clients to \
              anyone who can reach it; set admin.serverAddress=127.0.0.1 to restrict it to this \
              machine"
-        )
+        ))
     });
 
     let authenticates_peers = |ensemble: &Ensemble| {
@@ -162,9 +162,10 @@ fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<String> {
     let exposed_ensemble =
         config.ensemble.as_ref().filter(|ensemble| !authenticates_peers(ensemble) && !is_local(ensemble));
     let quorum = exposed_ensemble.map(|_| {
-        "the quorum and election ports accept any peer as a server: let only the other servers reach \
-         them, or set sslQuorum or quorum.auth.enableSasl"
-            .to_owned()
+        Chosen("server.N").warning(
+            "the quorum and election ports accept any peer as a server: let only the other servers reach \
+             them, or set sslQuorum or quorum.auth.enableSasl",
+        )
     });
 
     let clients = keeper.client_address().and_then(|address| client_port_warning(address, config));
@@ -172,17 +173,17 @@ fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<String> {
 }
 
 /// The warning for a client port that is exposed without authentication.
-fn client_port_warning(address: SocketAddr, config: &Config) -> Option<String> {
+fn client_port_warning(address: SocketAddr, config: &Config) -> Option<Warning> {
     let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
     if !is_open {
         return None;
     }
 
-    Some(format!(
+    Some(Chosen("--listen, or clientPort in a zoo.cfg").warning(format_args!(
         "clients on {address} need no authentication: anyone who can reach the port can read and \
          change all znodes without ACLs. Restrict access to the port, or set \
          enforce.auth.enabled and enforce.auth.schemes"
-    ))
+    )))
 }
 
 fn banner(keeper: &Keeper, config: &Config) -> String {

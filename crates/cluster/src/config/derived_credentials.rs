@@ -36,6 +36,19 @@ impl ClusterConfig {
         Ok(hosts_secret(&self.0)?.map(login))
     }
 
+    /// The `user:password` that admits tables to the keepers of `standalone --hosts`, but not to the cluster's znodes.
+    ///
+    /// # Errors
+    /// When the shared secret cannot be read.
+    pub fn guest_login(&self) -> Result<Option<Plain>> {
+        if !self.derives_credentials() {
+            return Ok(None);
+        }
+        let login =
+            |secret: Plain| Plain::new(format!("guest:{}", secret.derived("guest of ZooKeeper").expose()));
+        Ok(hosts_secret(&self.0)?.map(login))
+    }
+
     /// The TLS settings of RPC and the data exchange: the [configured ones](Self::tls), or else the derived ones.
     ///
     /// # Errors

@@ -448,7 +448,7 @@ const SECURITY_KEYS: &[KeyDeclaration] = &[
 /// The keys of the AdminServer.
 const ADMIN_KEYS: &[KeyDeclaration] = &[
     key("admin.enableServer", Flag(true), "enable the [AdminServer](keeper-monitoring.md#adminserver)"),
-    key("admin.serverAddress", Other("0.0.0.0"), "the address of the AdminServer"),
+    key("admin.serverAddress", Other("127.0.0.1"), "the address of the AdminServer; in Apache, 0.0.0.0"),
     port("admin.serverPort", "8080", "the port of the AdminServer"),
     key("admin.commandURL", Other("`/commands`"), "the path of its commands"),
     key("admin.snapshot.enabled", Flag(true), "enable the `snapshot` command"),

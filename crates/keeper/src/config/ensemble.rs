@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_zk_client::config::{ConfigError, Result};
 
 use super::listen::Server;
@@ -165,7 +166,7 @@ impl Ensemble {
         if let Some(kind) = s.take("peerType")
             && (kind.value.eq_ignore_ascii_case("observer")) != own_member.observer
         {
-            s.warn(&kind, format!("conflicts with server.{id}, which takes precedence"));
+            s.warn(NoEffect, &kind, format!("conflicts with server.{id}, which takes precedence"));
         }
         if let Some(algorithm) = s.take("electionAlg").filter(|algorithm| algorithm.value.trim() != "3") {
             return Err(algorithm.wrong("only fast leader election is supported", "3"));
@@ -181,6 +182,7 @@ impl Ensemble {
             }
             if !Path::new(&oracle.value).is_file() {
                 s.warn(
+                    Chosen("oraclePath"),
                     oracle,
                     "the file does not exist; it must contain `1` before this server can continue alone",
                 );
@@ -190,9 +192,14 @@ impl Ensemble {
         if voters == 2 && oracle.is_some() {
             // With an oracle, two voters tolerate one failure, so there is no warning.
         } else if voters == 2 {
-            s.warn(first, "two voting servers tolerate no failure, just like one; use three");
+            s.warn(
+                Chosen("server.N"),
+                first,
+                "two voting servers tolerate no failure, just like one; use three",
+            );
         } else if voters % 2 == 0 {
             s.warn(
+                Chosen("server.N"),
                 first,
                 format!(
                     "{voters} voting servers tolerate no more failures than {}; use an odd number",

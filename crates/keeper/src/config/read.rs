@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_tls::ClientAuth;
 use streamkeeper_zk_client::config::ConfigError;
 
@@ -123,8 +124,8 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     for (key, setting) in s.rest() {
         match effect_in_apache(&key, config.ensemble.is_some()) {
             _ if SILENTLY_IGNORED_KEYS.contains(&key.as_str()) => {}
-            Some(effect) => s.warn(&setting, format!("has no effect here: it {effect}")),
-            None => s.warn(&setting, "unknown key; it has no effect"),
+            Some(effect) => s.warn(NoEffect, &setting, format!("has no effect here: it {effect}")),
+            None => s.warn(NoEffect, &setting, "unknown key; it has no effect"),
         }
     }
     Ok((config, std::mem::take(&mut settings.warnings)))
@@ -145,7 +146,7 @@ fn consume_fixed_flags(s: &mut Settings) -> Result<()> {
         if let Some(setting) = s.take(key)
             && setting.flag()? != *fixed_value
         {
-            s.warn(&setting, format!("has no effect here: {effect}"));
+            s.warn(NoEffect, &setting, format!("has no effect here: {effect}"));
         }
     }
     Ok(())
@@ -351,7 +352,7 @@ fn snap_retain_count(s: &mut Settings) -> Result<u32> {
     s.add(setting);
     let count = s.int("autopurge.snapRetainCount")?;
     if count < 3 {
-        s.warn(&copy, "at least 3 snapshots are retained");
+        s.warn(NoEffect, &copy, "at least 3 snapshots are retained");
     }
     Ok(count.max(3) as u32)
 }
@@ -382,6 +383,7 @@ fn force_sync(s: &mut Settings) -> bool {
     match setting.value.as_str() {
         "no" => {
             s.warn(
+                Chosen("forceSync"),
                 &setting,
                 "writes are acknowledged before they are synced to disk, and are lost in a power failure",
             );
@@ -389,7 +391,7 @@ fn force_sync(s: &mut Settings) -> bool {
         }
         "yes" => true,
         _ => {
-            s.warn(&setting, "only `no` disables it; writes are still synced to disk");
+            s.warn(NoEffect, &setting, "only `no` disables it; writes are still synced to disk");
             true
         }
     }
@@ -418,7 +420,7 @@ fn four_letter_words(s: &mut Settings) -> FourLetterWords {
         if FourLetterWords::KNOWN.contains(&word) {
             words.insert(word.to_owned());
         } else {
-            s.warn(&setting, format!("unknown command `{word}`"));
+            s.warn(NoEffect, &setting, format!("unknown command `{word}`"));
         }
     }
     FourLetterWords::These(words)
@@ -428,7 +430,7 @@ fn read_admin(s: &mut Settings) -> Result<Option<Admin>> {
     let is_admin_enabled = s.flag("admin.enableServer")?;
     let admin = Admin {
         listen: ListenAddress {
-            host: Some(s.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned())),
+            host: Some(s.text("admin.serverAddress").unwrap_or_else(|| "127.0.0.1".to_owned())),
             port: s.port("admin.serverPort")?.unwrap_or(8080),
         },
         command_url: s.text("admin.commandURL").unwrap_or_else(|| "/commands".to_owned()),
@@ -484,6 +486,7 @@ fn read_metrics(s: &mut Settings) -> Result<Option<Metrics>> {
                 .any(|known| class.value == *known || !known.is_empty() && class.value.ends_with(known))
         {
             s.warn(
+                NoEffect,
                 &class,
                 "unknown metrics provider; metrics are available through the four-letter word `mntr` \
                  and the AdminServer",

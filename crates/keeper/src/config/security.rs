@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_tls::{Secret, Settings as TlsSettings};
 pub(super) use streamkeeper_zk_client::config::security::JaasConfig;
 use streamkeeper_zk_client::config::{ConfigError, Result, jaas};
@@ -40,6 +41,8 @@ pub struct Security {
     /// It comes from `enforce.auth.schemes` if `enforce.auth.enabled` is set, and
     /// `sessionRequireClientSASLAuth` sets it to `sasl`.
     pub enforced_schemes: Vec<String>,
+    /// The only `digest` identities that may send requests. No key sets it, and empty admits all clients.
+    pub admitted_digests: Vec<String>,
     /// The names that the `ensemble` scheme accepts (`ensembleAuthName`).
     pub ensemble_names: Option<Vec<String>>,
 }
@@ -63,6 +66,7 @@ impl Security {
                 "EnsembleAuthenticationProvider" => has_ensemble_provider = true,
                 "DigestAuthenticationProvider" | "IPAuthenticationProvider" => {}
                 _ => s.warn(
+                    NoEffect,
                     &setting,
                     format!("the provider `{name}` is a Java class, which this server cannot load"),
                 ),
@@ -99,6 +103,7 @@ impl Security {
             any_sasl_user: s.text("letAnySaslUserDoX"),
             allow_sasl_failed_clients: s.flag("allowSaslFailedClients")?,
             enforced_schemes: enforced_schemes(s, available)?,
+            admitted_digests: Vec::new(),
             ensemble_names: ensemble_names.or_else(|| has_ensemble_provider.then(Vec::new)),
         })
     }
@@ -109,12 +114,12 @@ fn skip_acl(s: &mut Settings) -> bool {
     let Some(setting) = s.take("skipACL") else { return false };
     match setting.value.as_str() {
         "yes" => {
-            s.warn(&setting, "ACL checks are disabled: every client has all permissions");
+            s.warn(Chosen("skipACL"), &setting, "ACL checks are disabled: every client has all permissions");
             true
         }
         "no" => false,
         _ => {
-            s.warn(&setting, "only `yes` disables ACL checks; they remain enabled");
+            s.warn(NoEffect, &setting, "only `yes` disables ACL checks; they remain enabled");
             false
         }
     }
@@ -188,7 +193,7 @@ fn sasl_users(
             return Err(section.wrong(&problem, "the name of a section"));
         }
         if !quorum_sasl {
-            s.warn(setting, format!("it has no section `{name}`; SASL is disabled"));
+            s.warn(NoEffect, setting, format!("it has no section `{name}`; SASL is disabled"));
         }
         return Ok(None);
     };
@@ -198,6 +203,7 @@ fn sasl_users(
     };
     if let Some(module) = modules.iter().find(|module| !is_supported(module)) {
         s.warn(
+            NoEffect,
             setting,
             format!("{} is not supported; use DigestLoginModule or Krb5LoginModule", module.class),
         );

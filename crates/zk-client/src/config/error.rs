@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::{fmt, io};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::Origin;
 
 /// Why the configuration cannot be loaded.
@@ -88,6 +90,8 @@ pub struct Warning {
     pub key: String,
     /// The warning message.
     pub text: String,
+    /// The reason why it is safe to continue.
+    pub kind: WarningKind,
 }
 
 impl fmt::Display for Warning {

@@ -7,6 +7,8 @@ use std::num::IntErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_diagnostics::WarningKind;
+
 use super::properties;
 use super::{ConfigError, InvalidValue, Result, Warning};
 
@@ -115,6 +117,7 @@ impl Settings {
             && setting.origin != Origin::Option
         {
             self.warn(
+                WarningKind::NoEffect,
                 &setting,
                 format!("duplicate key (previous value: {}); the last value is used", earlier.origin),
             );
@@ -122,10 +125,10 @@ impl Settings {
         }
     }
 
-    pub fn warn(&mut self, setting: &Setting, text: impl Into<String>) {
+    pub fn warn(&mut self, kind: WarningKind, setting: &Setting, text: impl Into<String>) {
         let origin = setting.origin.clone();
         let key = setting.key.clone();
-        self.warnings.push(Warning { origin: Some(origin), key, text: text.into() });
+        self.warnings.push(Warning { origin: Some(origin), key, text: text.into(), kind });
     }
 
     /// Consumes a setting.
