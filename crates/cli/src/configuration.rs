@@ -2,7 +2,7 @@
 
 use streamkeeper_cluster::config::{check_security_keys, is_of_processes};
 use streamkeeper_dataflow::config::{Config, file};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 use streamkeeper_sql::config;
 
@@ -40,7 +40,7 @@ pub(crate) fn set(config: &mut Config, key: &str, value: &str) -> Result<(), Fai
     if let Some(warning) = warning
         && !is_of_processes(key)
     {
-        warn!(Unreviewed, "{warning}");
+        relay_warning!("{warning}");
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch_with_reset, max_parallelism};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_node::live_config::LiveConfig;
@@ -52,7 +52,7 @@ pub(crate) fn start_job(
         },
     )?;
     if !quiet {
-        job.start_notices().iter().for_each(|notice| warn!(Unreviewed, "{notice}"));
+        job.start_notices().iter().for_each(|notice| relay_warning!("{notice}"));
     }
     if let Some(live_config) = live_config {
         let subscription = live_config.follow(job.reconfigurer()).map_err(Failure::live_config)?;

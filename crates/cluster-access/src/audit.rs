@@ -120,7 +120,7 @@ impl AuditLogWriter {
         let rejected_log =
             RotatingFile::open(&rejected_log_path(path), *max_bytes, *kept).inspect_err(|error| {
                 warn!(
-                    Unreviewed,
+                    Retry,
                     "rejected requests are recorded in this log instead, because {} cannot be written: \
                  {error}",
                     rejected_log_path(path).display()
@@ -157,7 +157,7 @@ impl AuditLogWriter {
         // Serialization cannot fail: every field is representable in JSON.
         let line = one_line(&serde_json::to_string(&line).unwrap_or_default()).into_owned() + "\n";
         let file = if is_rejected { self.rejected_log.as_ref() } else { Some(&self.accepted_log) };
-        let Some(file) = file else { return warn!(Unreviewed, "refused: {}", line.trim_end()) };
+        let Some(file) = file else { return warn!(NoEffect, "refused: {}", line.trim_end()) };
 
         let mut file = lock(file);
         if let Err(error) = file.append(line.as_bytes()) {

@@ -176,7 +176,7 @@ impl OidcProvider {
             match self.fetch_keys().await {
                 Ok(keys) => (state.keys, state.last_response_at) = (keys, Some(Instant::now())),
                 Err(reason) => {
-                    warn!(Unreviewed, "cannot fetch the JWKS from {}: {reason}", self.issuer);
+                    warn!(Retry, "cannot fetch the JWKS from {}: {reason}", self.issuer);
                     if state.keys.is_empty() {
                         return Err(format!("Cannot fetch the JWKS of {}: {reason}.", self.issuer));
                     }

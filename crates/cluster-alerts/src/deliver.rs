@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use axum::http::{Request, header};
 use serde_json::Value;
-use streamkeeper_diagnostics::warn;
 use streamkeeper_net::client::{Client, ClientSettings, trusting, whole};
 use streamkeeper_net::response::ResponseClass;
 
@@ -156,18 +155,16 @@ fn run_command(
         .spawn()
         .map_err(|error| format!("cannot run {program}: {error}"))?;
 
+    let (error_sender, write_errors) = std::sync::mpsc::channel();
     if let Some(mut input) = child.stdin.take() {
         // Write on a separate thread, because a program that does not read its input must not block delivery.
         let payload = payload.to_string() + "\n";
         let writer = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
-            match input.write_all(payload.as_bytes()) {
-                Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                    warn!(
-                        Unreviewed,
-                        "cannot write the whole alert message to the command's standard input: {error}"
-                    )
-                }
-                _ => {}
+            if let Err(error) = input.write_all(payload.as_bytes())
+                && error.kind() != ErrorKind::BrokenPipe
+            {
+                // Ignore a send error: the delivery may have timed out.
+                let _ = error_sender.send(format!("cannot write to the command's standard input: {error}"));
             }
         });
         writer.map_err(|error| error.to_string())?;
@@ -176,7 +173,9 @@ fn run_command(
     let started_at = Instant::now();
     loop {
         match child.try_wait() {
-            Ok(Some(status)) if status.success() => return Ok(()),
+            Ok(Some(status)) if status.success() => {
+                return write_errors.try_recv().map_or(Ok(()), |reason| Err(reason.into()));
+            }
             Ok(Some(status)) => return Err(format!("{program} failed with {status}").into()),
             Ok(None) if started_at.elapsed() < COMMAND_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(20))

@@ -79,10 +79,7 @@ impl DeliveryRetry {
 
         if self.error.as_ref() != Some(&reason) {
             let consequence = if is_done { "the other recipients got it" } else { "retrying" };
-            warn!(
-                Unreviewed,
-                "cannot deliver alert message {message_id} to {receiver}: {reason}; {consequence}"
-            );
+            warn!(Retry, "cannot deliver alert message {message_id} to {receiver}: {reason}; {consequence}");
         }
 
         self.error = Some(reason);

@@ -514,7 +514,7 @@ async fn accept_loop(shared: Weak<ExchangeState>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(Unreviewed, %error, "cannot accept a connection from another TaskManager");
+                warn!(Retry, %error, "cannot accept a connection from another TaskManager");
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -530,7 +530,7 @@ async fn accept_loop(shared: Weak<ExchangeState>, listener: TcpListener) {
                     tracing::debug!(%from, "a data exchange connection was closed before the handshake");
                     return;
                 }
-                warn!(Unreviewed, %from, %error, "rejected a data exchange connection");
+                warn!(NoEffect, %from, %error, "rejected a data exchange connection");
             }
             drop(permit);
         });

@@ -99,7 +99,7 @@ pub fn warn(peer: impl std::fmt::Display, reason: &str) {
     let text = format!("cannot communicate with {peer}: {reason}");
     if should_log(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now())
     {
-        warn!(Unreviewed, "{text}");
+        warn!(Retry, "{text}");
     }
 }
 

@@ -57,7 +57,7 @@ impl ClusterKey {
                 Ok(key) => cache.key = key,
                 Err(error) => {
                     warn!(
-                        Unreviewed,
+                        Retry,
                         "cannot load the cluster key, so processes may fail to authenticate each other: \
                      {error}"
                     )

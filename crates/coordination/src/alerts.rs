@@ -54,7 +54,7 @@ impl AlertDocument {
         let version = found.as_ref().map(|(_, stat)| stat.version);
         let state = found.and_then(|(text, _)| {
             let read = document::decode(&text);
-            read.inspect_err(|reason| warn!(Unreviewed, "ignoring and replacing {path}: {reason}")).ok()
+            read.inspect_err(|reason| warn!(Retry, "ignoring and replacing {path}: {reason}")).ok()
         });
         Ok(Some((Self { cluster: cluster.clone(), guard, version }, state)))
     }

@@ -58,7 +58,7 @@ impl Cluster {
 
         if self.blocking_errors().record(operation, error.to_string()) {
             let location = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
-            warn!(Unreviewed, "cannot {operation} at {location}: {error}; retrying");
+            warn!(Retry, "cannot {operation} at {location}: {error}; retrying");
         }
 
         match error {

@@ -502,7 +502,7 @@ impl Catalog {
             }
 
             if before.problems.get(&path) != Some(&reason) {
-                warn!(Unreviewed, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
+                warn!(NoEffect, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
             }
             catalog.problems.insert(path, reason);
         }
@@ -519,7 +519,7 @@ impl SubtreeView for Catalog {
             Some((database, object)) => self.observe_object((database.to_owned(), object.to_owned()), found),
         };
         if let Some(reason) = problem {
-            warn!(Unreviewed, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
+            warn!(NoEffect, "ignoring catalog/{path}; its previous content stays in effect: {reason}");
             self.problems.insert(path.to_owned(), reason);
         }
     }

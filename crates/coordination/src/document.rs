@@ -44,7 +44,7 @@ pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
         });
     }
     if text.len() > WARN_BYTES {
-        warn!(Unreviewed, "{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
+        warn!(Growth, "{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
     }
     Ok(text)
 }

@@ -42,7 +42,7 @@ impl SubtreeView for Drains {
     fn observe(&mut self, _: &str, found: Option<(&[u8], &Stat)>) {
         match found.map_or_else(|| Ok(Self::default()), |(text, _)| decode(text)) {
             Ok(drains) => *self = drains,
-            Err(reason) => warn!(Unreviewed, "ignoring the content of the `drains` znode: {reason}"),
+            Err(reason) => warn!(NoEffect, "ignoring the content of the `drains` znode: {reason}"),
         }
     }
 }

@@ -49,7 +49,7 @@ impl Cluster {
             };
             match read(&path, &text) {
                 Ok(value) => drop(intents.insert(name, Versioned { value, version: stat.version })),
-                Err(error) => warn!(Unreviewed, "{error}"),
+                Err(error) => warn!(NoEffect, "{error}"),
             }
         }
         Ok(intents)

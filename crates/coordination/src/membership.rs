@@ -276,9 +276,9 @@ impl SubtreeView for TaskManagers {
                 self.members.insert(path.to_owned(), Arc::new(member));
             }
             Ok(value) => {
-                warn!(Unreviewed, "ignoring taskmanagers/{path}: its document has the id {}", value.id)
+                warn!(NoEffect, "ignoring taskmanagers/{path}: its document has the id {}", value.id)
             }
-            Err(reason) => warn!(Unreviewed, "ignoring taskmanagers/{path}: {reason}"),
+            Err(reason) => warn!(NoEffect, "ignoring taskmanagers/{path}: {reason}"),
         }
     }
 }

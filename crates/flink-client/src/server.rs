@@ -81,7 +81,7 @@ fn accept_connections(listener: &TcpListener, token: &Arc<str>, calls: &Sender<C
             std::thread::Builder::new().name("program-requests".into()).spawn(serve)
         });
         if let Err(error) = accepted {
-            warn!(Unreviewed, "cannot accept a connection from the program: {error}");
+            warn!(Retry, "cannot accept a connection from the program: {error}");
             std::thread::sleep(ACCEPT_RETRY_DELAY);
         }
     }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_diagnostics::warn;
 use streamkeeper_sql::config::dialect;
 use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
@@ -177,7 +177,7 @@ impl ProgramSession {
         let result = self.session.execute(statement);
         for warning in [self.session.take_warnings(), self.session.take_notes()].concat() {
             if self.logged_warnings.len() < MAX_WARNINGS && self.logged_warnings.insert(warning.clone()) {
-                warn!(Unreviewed, "{warning}");
+                relay_warning!("{warning}");
             }
         }
         result.map_err(|error| RequestError::sql(&error, sql))

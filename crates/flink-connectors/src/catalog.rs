@@ -151,10 +151,7 @@ impl JarCatalog {
         let mut worker = match running.take() {
             Some(worker) if !worker.has_failed() => worker,
             _ => {
-                warn!(
-                    Unreviewed,
-                    "the JVM of catalog `{}` has failed, so the catalog is opened again", self.name
-                );
+                warn!(Retry, "the JVM of catalog `{}` has failed, so the catalog is opened again", self.name);
                 self.start_worker()?.0
             }
         };

@@ -54,7 +54,7 @@ fn subscribe_with_retries<S: Send + Sync + 'static>(
     match attempt() {
         Ok(subscription) => return Some(Box::new(subscription)),
         Err(error) => {
-            warn!(Unreviewed, job, "cannot watch the job's configuration documents; retrying: {error}")
+            warn!(Retry, job, "cannot watch the job's configuration documents; retrying: {error}")
         }
     }
 

@@ -1,20 +1,20 @@
 //! Warnings about ports that other machines can reach without TLS, or without credentials in a trusted network.
-//! The process that opens a port logs the
-//! warning, and reports it on request.
+//! The process that opens a port logs the warning, and reports it on request.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
-use streamkeeper_cluster::config::HOSTS_SECRET;
-use streamkeeper_cluster_common::process_warning::{ProcessWarning, WarningKind};
-use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_cluster::config::{HOSTS_SECRET, TRUSTED_NETWORK};
+use streamkeeper_cluster_common::process_warning::{ProcessRisk, ProcessWarning};
+use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST, ZOOKEEPER_QUORUM};
+use streamkeeper_diagnostics::WarningKind::Chosen;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_files::private::is_open_to_others;
 
 /// Logs the warnings and returns them.
 pub(crate) fn log_all(warnings: impl IntoIterator<Item = ProcessWarning>) -> Vec<ProcessWarning> {
     let warnings = Vec::from_iter(warnings);
-    warnings.iter().for_each(|warning| warn!(Unreviewed, "{}", warning.text));
+    warnings.iter().for_each(|warning| relay_warning!("{}", warning.text));
     warnings
 }
 
@@ -30,17 +30,21 @@ pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -
     if address.ip().is_loopback() || has_tls && has_auth {
         return None;
     }
-    Some(WarningKind::Exposure.warning(match has_auth {
-        false => format!(
-            "The REST API listens on {address} without authentication: anyone who can reach it can \
+    let choice = if has_auth { "rest.bind-address or --hosts" } else { TRUSTED_NETWORK };
+    Some(ProcessRisk::Exposure.warning(
+        Chosen(choice),
+        match has_auth {
+            false => format!(
+                "The REST API listens on {address} without authentication: anyone who can reach it can \
              run jobs with this process's privileges. See docs/security.md (Authentication) to set up \
              authentication."
-        ),
-        true => format!(
-            "The REST API listens on {address} without TLS: anyone on the network path can read \
+            ),
+            true => format!(
+                "The REST API listens on {address} without TLS: anyone on the network path can read \
              passwords. See docs/security.md (TLS) to set up TLS."
-        ),
-    }))
+            ),
+        },
+    ))
 }
 
 /// The warning for an internal port that is exposed without TLS.
@@ -57,7 +61,7 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
             ("The TaskManager's data port", "anyone who can reach it can read and inject the rows of jobs")
         }
     };
-    Some(WarningKind::Exposure.warning(format!(
+    Some(ProcessRisk::Exposure.warning(Chosen(TRUSTED_NETWORK), format!(
         "{port_name} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/security.md, Mutual TLS between processes)."
     )))
 }
@@ -66,11 +70,14 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
 /// authentication.
 pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<ProcessWarning> {
     is_open.then(|| {
-        WarningKind::Exposure.warning(format!(
-            "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
+        ProcessRisk::Exposure.warning(
+            Chosen(ZOOKEEPER_QUORUM),
+            format!(
+                "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
              change the cluster's znodes, including its jobs, without authentication. Set \
              {ZOOKEEPER_ACL}: creator, and {ZOOKEEPER_DIGEST} (docs/security.md, ZooKeeper authentication)."
-        ))
+            ),
+        )
     })
 }
 
@@ -96,21 +103,27 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<ProcessWarning> {
     let names: Vec<String> = accessible.iter().map(|path| path.display().to_string()).collect();
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
-        WarningKind::OpenDirectories.warning(format!(
-            "Other users of this machine can read this process's data: run chmod 700 {names} to \
+        ProcessRisk::OpenDirectories.warning(
+            Chosen("the permissions of an existing directory"),
+            format!(
+                "Other users of this machine can read this process's data: run chmod 700 {names} to \
              prevent that."
-        ))
+            ),
+        )
     })
 }
 
 /// The warning for a keeper ensemble without a shared secret. `host` is this keeper's bind address.
 pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<ProcessWarning> {
     (!has_secret && !is_loopback_host(host)).then(|| {
-        WarningKind::Exposure.warning(format!(
-            "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
+        ProcessRisk::Exposure.warning(
+            Chosen(TRUSTED_NETWORK),
+            format!(
+                "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
              all hosts (docs/security.md, Shared secret)."
-        ))
+            ),
+        )
     })
 }
 

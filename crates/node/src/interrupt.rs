@@ -29,7 +29,7 @@ pub fn cancel_jobs_on_signal() {
     before_jobs(|| {
         if let Err(error) = signals::on_end_if_unseen(cancel_jobs_and_exit) {
             warn!(
-                Unreviewed,
+                Growth,
                 "cannot install signal handlers, so jobs will not be cancelled when this process is \
              terminated: {error}"
             );

@@ -124,7 +124,7 @@ impl LiveConfig {
         let zookeeper = store.zookeeper().clone();
         let watcher = block_on(Watcher::start(store, names.values().cloned().collect()))?;
         for (scope, problem) in watcher.problems() {
-            warn!(Unreviewed, "configuration document {scope}: {problem}");
+            warn!(NoEffect, "configuration document {scope}: {problem}");
         }
         Ok(Self { zookeeper, watcher, names })
     }
@@ -161,7 +161,7 @@ impl LiveConfig {
 
         // The job may have been planned with older revisions, and the watcher reports only future changes.
         if let Err(error) = job.reconfigure(Arc::new(build_snapshot(&watcher, &names))) {
-            warn!(Unreviewed, "ignoring a configuration change: {error}");
+            warn!(NoEffect, "ignoring a configuration change: {error}");
         }
 
         let follow = move || {
@@ -181,7 +181,7 @@ impl LiveConfig {
 
                 for (scope, outcome) in &outcomes {
                     if let UpdateOutcome::Ignored(reason) = outcome {
-                        warn!(Unreviewed, "configuration document {scope}: {reason}");
+                        warn!(NoEffect, "configuration document {scope}: {reason}");
                         report(&scope.to_string(), Err(reason));
                     }
                 }
@@ -194,7 +194,7 @@ impl LiveConfig {
                 let applied =
                     job.reconfigure(Arc::new(build_snapshot(&watcher, &names))).map_err(|e| e.to_string());
                 if let Err(error) = &applied {
-                    warn!(Unreviewed, "ignoring a configuration change: {error}");
+                    warn!(NoEffect, "ignoring a configuration change: {error}");
                 }
 
                 for (scope, _) in changed {

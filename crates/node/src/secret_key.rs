@@ -8,9 +8,10 @@
 use std::path::Path;
 
 use streamkeeper_cluster::config::{HOSTS_SECRET, hosts_secret};
-use streamkeeper_cluster_common::process_warning::{ProcessWarning, WarningKind};
+use streamkeeper_cluster_common::process_warning::{ProcessRisk, ProcessWarning};
 use streamkeeper_coordination::config::secret::{KEY_FILE_ENV, Key, Plain, Sharing, is_in_environment};
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_files::private;
 
 use crate::roles::Error;
@@ -77,11 +78,14 @@ pub(crate) fn init_from_config(config: &Config) -> Result<Option<ProcessWarning>
         return Ok(None);
     }
     Ok((!is_in_environment()).then(|| {
-        WarningKind::NoSecretKey.warning(format!(
-            "There is no key for passwords in SQL: tables and jobs with secrets are rejected. Set \
+        ProcessRisk::NoSecretKey.warning(
+            WarningKind::NoEffect,
+            format!(
+                "There is no key for passwords in SQL: tables and jobs with secrets are rejected. Set \
              {KEY_FILE_ENV} to a file with the same key for all JobManagers and TaskManagers, or set \
              {HOSTS_SECRET} (docs/security.md, Passwords in SQL)."
-        ))
+            ),
+        )
     }))
 }
 

@@ -148,7 +148,7 @@ impl ZnodeOwner {
             Ok(0) => true,
             Ok(changed) if *self.acl == **OPEN_ACL_UNSAFE => {
                 warn!(
-                    Unreviewed,
+                    Chosen("removing security.rest.users or security.hosts.secret"),
                     "{changed} znodes below {} are open to everyone again, because the cluster no \
                      longer has users or a shared secret",
                     self.base
@@ -168,10 +168,7 @@ impl ZnodeOwner {
                 false
             }
             Err(error) => {
-                warn!(
-                    Unreviewed,
-                    "znodes below {} may still be open to everyone: {error}; retrying", self.base
-                );
+                warn!(Retry, "znodes below {} may still be open to everyone: {error}; retrying", self.base);
                 false
             }
         }

@@ -229,7 +229,7 @@ fn cipher_suites(names: SettingNames, configured: &[String]) -> Result<Vec<Suppo
     }
     let find_suite = |name: &String| all.iter().find(|suite| java_name(suite.suite()) == *name).copied();
     for name in configured.iter().filter(|name| find_suite(name).is_none()) {
-        warn!(Unreviewed, suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
+        warn!(NoEffect, suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
     }
     let suites: Vec<_> = configured.iter().filter_map(find_suite).collect();
     if suites.is_empty() {

@@ -84,7 +84,7 @@ impl<T: Clone> Reloadable<T> {
             Err(reason) if state.last_logged_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
                 warn!(
-                    Unreviewed,
+                    NoEffect,
                     "{}: cannot reload the changed files, keeping the old ones: {reason}", self.name
                 );
                 state.last_logged_error = Some(reason);

@@ -130,7 +130,7 @@ impl ZooKeeper {
             timeout(max_wait, task_end).await.map_err(|_| Error::Closed)
         };
         if on_runtime("close", ended).await.is_err() {
-            warn!(Unreviewed, "timed out closing the session; it will expire");
+            warn!(Retry, "timed out closing the session; it will expire");
         }
     }
 

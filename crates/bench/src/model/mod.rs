@@ -151,7 +151,7 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
         Some(error) if is_explicit => Err(Failure::job(error)),
         // Only warn, because the user did not request the measurement.
         Some(error) => {
-            warn!(Unreviewed, "{error}");
+            warn!(NoEffect, "{error}");
             Ok(())
         }
         None => Ok(()),

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::monitoring::resource_usage::{Usage, process_start_ms};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{relay_warning, warn};
 use streamkeeper_sql::session::{PlannedJob, StatementResult};
 use streamkeeper_sql_parser::parser::{Spanned, Statement};
 
@@ -69,7 +69,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
         }
         let result = session.execute(&statement.node);
         for warning in session.take_warnings() {
-            warn!(Unreviewed, "{warning}");
+            relay_warning!("{warning}");
         }
         let notes = session.take_notes();
         if !args.quiet {
@@ -266,10 +266,13 @@ fn warn_about_dropped_rows(job: &JobHandle) {
         malformed += metrics.num_records_in_errors.get();
     }
     if late > 0 {
-        warn!(Unreviewed, "{late} late rows were dropped");
+        warn!(Chosen("WATERMARK"), "{late} late rows were dropped");
     }
     if malformed > 0 {
-        warn!(Unreviewed, "{malformed} malformed fields or records were set to NULL or skipped");
+        warn!(
+            Chosen("ignore-parse-errors"),
+            "{malformed} malformed fields or records were set to NULL or skipped"
+        );
     }
 }
 

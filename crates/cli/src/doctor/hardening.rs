@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 use streamkeeper_cluster::has_plain_passwords;
-use streamkeeper_cluster_common::process_warning::WarningKind;
+use streamkeeper_cluster_common::process_warning::ProcessRisk;
 use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private::is_open_to_others;
@@ -217,7 +217,7 @@ fn check_passwords(facts: &Facts) -> ChecklistItem {
     let managers = facts.job_managers.iter().map(|manager| &manager.warnings);
     let mut warnings = managers.chain(facts.task_managers.iter().map(|worker| &worker.warnings)).flatten();
     match plaintext_count {
-        0 if warnings.any(|warning| warning.kind == WarningKind::NoSecretKey) => failed_item(
+        0 if warnings.any(|warning| warning.risk == ProcessRisk::NoSecretKey) => failed_item(
             "passwords",
             "the processes have no key to encrypt passwords in SQL",
             PASSWORDS_REMEDY,
@@ -253,7 +253,7 @@ fn check_files(facts: &Facts) -> ChecklistItem {
         local.partition(|path| is_open_to_others(Path::new(path)));
 
     let mut warnings = facts.task_managers.iter().flat_map(|worker| &worker.warnings);
-    if let Some(warning) = warnings.find(|warning| warning.kind == WarningKind::OpenDirectories) {
+    if let Some(warning) = warnings.find(|warning| warning.risk == ProcessRisk::OpenDirectories) {
         return failed_item("files", &warning.text, FILES_REMEDY);
     }
 
@@ -298,6 +298,8 @@ pub(super) fn as_json(items: &[ChecklistItem]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_diagnostics::WarningKind::NoEffect;
+
     use super::super::facts::{TaskManagerFacts, ZnodeFacts};
     use super::*;
 
@@ -345,8 +347,10 @@ mod tests {
         open.table_ddl = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];
         assert_eq!(check_statuses(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);
 
-        open.task_managers[0].warnings =
-            vec![WarningKind::OpenDirectories.warning("Other users can look into /x: chmod 700 /x".into())];
+        open.task_managers[0].warnings = vec![
+            ProcessRisk::OpenDirectories
+                .warning(NoEffect, "Other users can look into /x: chmod 700 /x".into()),
+        ];
         assert_eq!(check_statuses(&open)[6], NotOk);
 
         let mut hardened = facts(&[
@@ -370,7 +374,7 @@ mod tests {
         hardened.servers[0].four_letter_responses.insert("srvr", Some(version.into()));
         assert_eq!(check_statuses(&hardened), [Fine; 8]);
 
-        hardened.job_managers[0].warnings = vec![WarningKind::NoSecretKey.warning("no key".into())];
+        hardened.job_managers[0].warnings = vec![ProcessRisk::NoSecretKey.warning(NoEffect, "no key".into())];
         assert_eq!((check_statuses(&hardened)[5], failed_count(&evaluate_checklist(&hardened))), (NotOk, 1));
 
         assert_eq!(check_statuses(&Facts::new("1")), [Unknown; 8]);

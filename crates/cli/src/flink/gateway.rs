@@ -184,7 +184,7 @@ impl Drop for GatewaySession {
             let failure = Failure::from(error);
             let reason = failure.reason();
             warn!(
-                Unreviewed,
+                Growth,
                 "cannot close the session, which stays open until the gateway expires it: {reason}"
             );
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sqlparser::ast::{Expr, ObjectName, OrderByKind, Query, Value};
 use sqlparser::tokenizer::{Location, Span};
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_sql::config::MAX_RESULT_ROWS;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
@@ -171,7 +171,7 @@ impl ComparisonPlanner<'_> {
     }
 
     fn print_notices(&mut self) {
-        self.session.take_warnings().iter().for_each(|warning| warn!(Unreviewed, "{warning}"));
+        self.session.take_warnings().iter().for_each(|warning| relay_warning!("{warning}"));
         crate::output::screen::print_notes(&self.session.take_notes());
     }
 }

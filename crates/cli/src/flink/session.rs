@@ -109,7 +109,7 @@ impl Script {
         for (statement, translated) in self.statements.iter().zip(&translated) {
             for dropped in &translated.dropped_options {
                 let location = self.location(statement.line);
-                warn!(Unreviewed, "{location}: {dropped} is omitted: Flink does not support it");
+                warn!(NoEffect, "{location}: {dropped} is omitted: Flink does not support it");
             }
         }
         Ok(translated)
@@ -152,7 +152,7 @@ impl Script {
             match options::translate_setting(&key, &value, &self.directory) {
                 OptionTranslation::Changed(value) => drop(translated.insert(key, value)),
                 OptionTranslation::Dropped => {
-                    warn!(Unreviewed, "the configuration key '{key}' is omitted: Flink does not support it")
+                    warn!(NoEffect, "the configuration key '{key}' is omitted: Flink does not support it")
                 }
                 _ => drop(translated.insert(key, value)),
             }

@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use streamkeeper_connector_api::collect::RowConsumer;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
@@ -353,7 +353,7 @@ impl Shell {
         };
 
         for warning in session.take_warnings() {
-            warn!(Unreviewed, "{warning}");
+            relay_warning!("{warning}");
         }
         print_notes(&session.take_notes());
         match (statement, &mut self.open_statement_set) {

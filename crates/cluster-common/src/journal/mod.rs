@@ -153,7 +153,7 @@ impl Journal {
         if let Err(lost) = self.try_record(entry) {
             let missed = self.0.unwritten_event_count.fetch_add(lost, Ordering::Relaxed) + lost;
             warn!(
-                Unreviewed,
+                Retry,
                 missed, "events were left out of the journal file, because writes to it are too slow"
             );
         }

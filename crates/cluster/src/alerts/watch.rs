@@ -265,7 +265,7 @@ impl AlertingThread {
             match Settings::read(&document.data) {
                 Ok(settings) => snapshot.settings = Arc::new(settings),
                 Err(reason) => {
-                    warn!(Unreviewed, "ignoring revision {revision} of the alert settings: {reason}");
+                    warn!(NoEffect, "ignoring revision {revision} of the alert settings: {reason}");
                     snapshot.problem = Some(format!("revision {revision} is ignored: {reason}"));
                     return;
                 }
@@ -318,7 +318,7 @@ impl AlertingThread {
             let _ = events.send(AlertingEvent::Servers(sample_servers(&options)));
         });
         if let Err(error) = spawned {
-            warn!(Unreviewed, "cannot query the ZooKeeper servers: {error}");
+            warn!(Retry, "cannot query the ZooKeeper servers: {error}");
         }
     }
 
@@ -346,7 +346,7 @@ impl AlertingThread {
         });
 
         if let Err(error) = spawned {
-            warn!(Unreviewed, "cannot check the checkpoint disk: {error}");
+            warn!(Retry, "cannot check the checkpoint disk: {error}");
             self.disks_polled_ms = Some(now);
         }
     }
@@ -651,7 +651,7 @@ impl AlertingThread {
                     });
                     if let Err(error) = sending {
                         retry.is_busy = false;
-                        warn!(Unreviewed, "cannot start a thread to deliver an alert: {error}");
+                        warn!(Retry, "cannot start a thread to deliver an alert: {error}");
                     }
                 }
             }

@@ -43,7 +43,7 @@ pub(super) fn release(findings: &[GcFinding]) {
         if entries.is_ok_and(|entries| entries.iter().all(|(name, _)| !name.starts_with("chk-")))
             && let Err(error) = lineage_owner::release(&location)
         {
-            warn!(Unreviewed, "cannot delete {}: {error}", directory.display());
+            warn!(Growth, "cannot delete {}: {error}", directory.display());
         }
     }
 }

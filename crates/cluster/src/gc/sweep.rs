@@ -28,7 +28,7 @@ pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     tracing::info!("deleted the files of {} orphaned checkpoints, {bytes} bytes", orphans.len());
     if let Some((path, reason)) = failed.iter().next() {
         warn!(
-            Unreviewed,
+            Growth,
             "cannot delete {} files of orphaned checkpoints, including {}: {reason}",
             failed.len(),
             path.display()

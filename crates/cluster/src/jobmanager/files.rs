@@ -23,10 +23,7 @@ impl JobManagerHandle {
         let mut local = Vec::new();
         if spec.details.files.is_none() && self.files().max_bytes() > 0 {
             local = self.planner().local_files(spec).unwrap_or_else(|reason| {
-                warn!(
-                    Unreviewed,
-                    "job {} reads its files from their paths on each host: {reason}", spec.name
-                );
+                warn!(NoEffect, "job {} reads its files from their paths on each host: {reason}", spec.name);
                 Vec::new()
             });
             self.files().add(&local)?;

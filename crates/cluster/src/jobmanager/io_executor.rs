@@ -91,7 +91,7 @@ impl IoExecutor {
         let shared = queues.clone();
         let thread = std::thread::Builder::new().name("jobmanager-io".into()).spawn(move || serve(&shared));
         if let Err(error) = thread {
-            warn!(Unreviewed, "cannot start an I/O thread, so the work runs on the calling thread: {error}");
+            warn!(Speed, "cannot start an I/O thread, so the work runs on the calling thread: {error}");
             serve(queues);
         }
     }

@@ -204,7 +204,7 @@ impl Leader {
             context.notify_dispatcher(Event::StorageProbed(probe.directory, results.unwrap_or_default()));
         };
         if let Err(error) = std::thread::Builder::new().name("storage-probe".into()).spawn(run) {
-            warn!(Unreviewed, "cannot probe the checkpoint storage: {error}");
+            warn!(Retry, "cannot probe the checkpoint storage: {error}");
             self.context.notify_dispatcher(Event::StorageProbed(directory, ProbeResults::new()));
         }
     }
@@ -229,7 +229,7 @@ impl Leader {
             context.notify_dispatcher(Event::Dead(worker));
         };
         if let Err(error) = std::thread::Builder::new().name("probe".into()).spawn(probe) {
-            warn!(Unreviewed, "cannot probe whether a TaskManager is dead: {error}");
+            warn!(Speed, "cannot probe whether a TaskManager is dead: {error}");
         }
     }
 }

@@ -234,7 +234,7 @@ impl MainThread {
         };
         if self.presumed_dead.contains(&leader.leader) {
             return warn!(
-                Unreviewed,
+                Retry,
                 "the leader's port {} refuses connections again; check the firewall", leader.rpc_address
             );
         }
@@ -409,7 +409,7 @@ impl MainThread {
                         leader.add_connection(id, number, connection.with_protocol(hello.protocol))
                     }
                     Err(error) => {
-                        warn!(Unreviewed, "cannot set up the connection of TaskManager {id}: {error}")
+                        warn!(Retry, "cannot set up the connection of TaskManager {id}: {error}")
                     }
                 }
             }
@@ -425,7 +425,7 @@ impl MainThread {
                     |_: connection::Event<FromTaskManager>| (),
                 ) {
                     Ok(connection) => self.standbys.push(connection),
-                    Err(error) => warn!(Unreviewed, "cannot set up the connection of standby {id}: {error}"),
+                    Err(error) => warn!(Retry, "cannot set up the connection of standby {id}: {error}"),
                 }
             }
         }

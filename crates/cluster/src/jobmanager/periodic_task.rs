@@ -35,7 +35,7 @@ impl PeriodicTask {
                 if reason != last_reason
                     && let Some(reason) = &reason
                 {
-                    warn!(Unreviewed, "{failure}: {reason}");
+                    warn!(Retry, "{failure}: {reason}");
                 }
                 last_reason = reason;
             }

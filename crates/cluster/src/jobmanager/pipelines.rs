@@ -167,7 +167,7 @@ impl JobManagerHandle {
     fn report_problems(&self, job: JobId, problems: Vec<String>) {
         let known = lock(&self.pipeline_problems).insert(job, problems.clone()).unwrap_or_default();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
-            warn!(Unreviewed, "job {job}: {problem}");
+            warn!(Retry, "job {job}: {problem}");
             self.journal()
                 .record(JournalEntry::new(Kind::JobWarning).job(job).actor("leader").reason(problem));
         }

@@ -122,7 +122,7 @@ impl SlotReleaser {
             Step::Dismiss => Ok(true),
             Step::Retain(job) => {
                 warn!(
-                    Unreviewed,
+                    Growth,
                     "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
                 );
                 Ok(true)
@@ -140,7 +140,7 @@ impl SlotReleaser {
             return true;
         }
         if self.reported.insert(slot.to_string()) {
-            warn!(Unreviewed, "{reason} The leader keeps retrying");
+            warn!(Retry, "{reason} The leader keeps retrying");
         }
         self.failed_at = Some(Instant::now());
         handle.revisit_intents(IntentKind::SlotRelease);

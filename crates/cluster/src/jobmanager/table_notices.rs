@@ -79,7 +79,7 @@ impl JobManagerHandle {
         if self.table_details(table).is_ok_and(|details| details.jobs().all(|referenced| referenced != job))
             && let Err(error) = self.wait_for(job, |job| job.result.is_some())
         {
-            warn!(Unreviewed, "cannot wait for the end of job {job}: {error}");
+            warn!(NoEffect, "cannot wait for the end of job {job}: {error}");
         }
     }
 

@@ -40,7 +40,7 @@ impl JobManagerHandle {
         self.revisit_intents(IntentKind::SlotRelease);
         let problems = released.unwrap_or_else(|error| vec![format!("cannot release its sources: {error}")]);
         for problem in problems {
-            warn!(Unreviewed, "job {job} of table {table}: {problem}");
+            warn!(Growth, "job {job} of table {table}: {problem}");
             let entry = JournalEntry::new(Kind::Request).job(job).actor("leader").subject("release");
             self.journal().record(entry.reason(problem));
         }

@@ -163,7 +163,7 @@ impl JobManagerHandle {
             Ok(true) => drop(self.wait_for(job, |job| job.result.is_some())),
             Ok(false) => {}
             Err(error) => warn!(
-                Unreviewed,
+                Retry,
                 "cannot cancel job {job} of table {table} now; it will be cancelled later if it is \
                  unused: {error}"
             ),

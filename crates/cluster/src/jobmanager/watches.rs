@@ -136,7 +136,7 @@ async fn forward_snapshots<T, F>(
                     }
                     match subtree.changed().await {
                         Ok(updated) => snapshot = updated,
-                        Err(error) => break warn!(Unreviewed, "{error}; re-establishing the watch"),
+                        Err(error) => break warn!(Retry, "{error}; re-establishing the watch"),
                     }
                 }
             }

@@ -151,11 +151,11 @@ impl RestListener {
             }
             Err(Error::Bind { address, reason, .. }) => {
                 warn!(
-                    Unreviewed,
+                    NoEffect,
                     "the Prometheus reporter cannot listen on {address}: {reason}; change its `port`"
                 );
             }
-            Err(error) => warn!(Unreviewed, "the Prometheus reporter cannot listen: {error}"),
+            Err(error) => warn!(NoEffect, "the Prometheus reporter cannot listen: {error}"),
         }
     }
 

@@ -65,7 +65,7 @@ pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
     if view.is_leader {
         match api.handle.table_reports() {
             Ok(tables) => tables.iter().for_each(|table| page.add_table(table)),
-            Err(error) => warn!(Unreviewed, "the metrics omit the materialized tables: {error}"),
+            Err(error) => warn!(Retry, "the metrics omit the materialized tables: {error}"),
         }
     }
 

@@ -6,6 +6,7 @@ use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::jobs::SubmitOutcome;
 use streamkeeper_dataflow::config::{Config, FROM_NOW, REREAD, RESET_EVENT_TIME};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::upgrade::await_visibility;
@@ -71,10 +72,10 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
 
     warnings.extend(notices);
     if !api.handle.mixed_targets(job)?.is_empty() {
-        warnings.push(
-            "a sink may hold rows of an upgrade that did not complete, until the new job has backfilled it"
-                .to_owned(),
+        let warning = WarningKind::Retry.warning(
+            "a sink may hold rows of an upgrade that did not complete, until the new job has backfilled it",
         );
+        warnings.push(warning.text);
     }
 
     request.audit(format!("submit job {new_id}"));

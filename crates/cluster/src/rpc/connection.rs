@@ -122,7 +122,7 @@ impl Connection {
             return;
         }
         let encoded = frame::encode_up_to(message, frame::MAX_MESSAGE_BYTES).or_else(|reason| {
-            warn!(Unreviewed, "cannot send an RPC message: {reason}");
+            warn!(Retry, "cannot send an RPC message: {reason}");
             frame::encode(&message.substitute(&reason).ok_or(reason)?)
         });
         let Ok(frame) = encoded else { return self.close() };
@@ -134,7 +134,7 @@ impl Connection {
             self.queue.try_send(frame).map_err(|e| e.to_string())
         };
         if let Err(reason) = sent {
-            warn!(Unreviewed, "closing a connection whose peer is not keeping up: {reason}");
+            warn!(Retry, "closing a connection whose peer is not keeping up: {reason}");
             self.close();
         }
     }

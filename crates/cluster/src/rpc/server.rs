@@ -122,7 +122,7 @@ impl Server {
 
                 if let Err(error) = std::thread::Builder::new().name("rpc-greet".into()).spawn(run_handshake)
                 {
-                    warn!(Unreviewed, "cannot start an RPC handshake: {error}");
+                    warn!(Retry, "cannot start an RPC handshake: {error}");
                 }
             }
         };

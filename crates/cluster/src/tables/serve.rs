@@ -65,7 +65,7 @@ fn authenticate(connection: &mut TableConnection, key: &ClusterKey) -> io::Resul
     if block_on(key.for_signing()).is_some_and(|key| !verify_signature(&key, &nonce, proof.as_bytes())) {
         block_on(key.mark_suspect());
         let reason = "the reader did not authenticate with the cluster's key";
-        warn!(Unreviewed, "rejected a request for a table's rows: {reason}");
+        warn!(NoEffect, "rejected a request for a table's rows: {reason}");
         connection.write_message(&Message::End(Err(ShardError::Passing(reason.into()))))?;
         return connection.flush().and(Err(protocol_error(reason)));
     }

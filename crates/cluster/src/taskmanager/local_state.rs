@@ -50,7 +50,7 @@ impl LocalState {
         let claimed = self.claimed_directory.get_or_init(|| {
             let warn = |error: &io::Error| {
                 warn!(
-                    Unreviewed,
+                    Speed,
                     "cannot store local copies of state in {}: {error}; restores read the checkpoint \
                      directory. Set taskmanager.state.local.root-dirs to another directory",
                     self.root.display()
@@ -116,7 +116,7 @@ pub(super) fn discard(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != io::ErrorKind::NotFound
     {
-        warn!(Unreviewed, "cannot delete the local state in {}: {error}", directory.display());
+        warn!(Growth, "cannot delete the local state in {}: {error}", directory.display());
     }
 }
 

@@ -254,7 +254,7 @@ impl TaskManager {
                 Err(reason) => break reason,
             }
         };
-        warn!(Unreviewed, "shutting down before all jobs have moved: {reason}");
+        warn!(Retry, "shutting down before all jobs have moved: {reason}");
         false
     }
 

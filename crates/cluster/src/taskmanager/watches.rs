@@ -85,7 +85,7 @@ pub(super) fn follow(
                 match changed {
                     Ok(latest) => snapshot = latest,
                     Err(error) => {
-                        warn!(Unreviewed, "{error}; re-establishing the watch");
+                        warn!(Retry, "{error}; re-establishing the watch");
                         break;
                     }
                 }

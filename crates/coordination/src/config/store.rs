@@ -96,11 +96,11 @@ impl ConfigStore {
         match Document::decode(&text) {
             Ok(document) if document.revision == revision => Ok(Some(document)),
             Ok(document) => {
-                warn!(Unreviewed, "{path} is ignored: it holds revision {}", document.revision);
+                warn!(NoEffect, "{path} is ignored: it holds revision {}", document.revision);
                 Ok(None)
             }
             Err(reason) => {
-                warn!(Unreviewed, "{path} is ignored: {reason}");
+                warn!(NoEffect, "{path} is ignored: {reason}");
                 Ok(None)
             }
         }

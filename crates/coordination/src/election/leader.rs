@@ -19,7 +19,7 @@ impl SubtreeView for Option<LeaderDocument> {
                     *self = Some(new);
                 }
             }
-            Err(reason) => warn!(Unreviewed, "ignoring leader/epoch: {reason}"),
+            Err(reason) => warn!(NoEffect, "ignoring leader/epoch: {reason}"),
         }
     }
 }

@@ -153,7 +153,7 @@ impl Election {
     /// so it is safe even if that process is alive.
     pub fn depose(&self, leader: &str) {
         if self.commands.try_send(leader.to_owned()).is_err() {
-            warn!(Unreviewed, "cannot depose {leader}: too many such requests are queued");
+            warn!(Speed, "cannot depose {leader}: too many such requests are queued");
         }
     }
 }

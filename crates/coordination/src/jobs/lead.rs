@@ -195,7 +195,7 @@ impl Leadership {
                     if batch.iter().any(|(_, pending)| pending.values().any(conflicts_with_client)) {
                         return Err(Error::Changed { path });
                     }
-                    warn!(Unreviewed, "{path} was modified externally; overwriting it");
+                    warn!(Retry, "{path} was modified externally; overwriting it");
                     last_conflict = Some(path);
                 }
                 Err(error) => return Err(error),
@@ -258,7 +258,7 @@ impl Leadership {
             cache.versions.remove(&JobPart::Spec);
             match self.write("restore a job's spec", &[write]).await {
                 Ok(()) => return Ok(true),
-                Err(Error::Changed { path }) => warn!(Unreviewed, "{path} was modified externally again"),
+                Err(Error::Changed { path }) => warn!(Retry, "{path} was modified externally again"),
                 Err(error) => return Err(error),
             }
         }
@@ -319,7 +319,7 @@ impl Leadership {
                     cache.checkpoint = Some(Versioned { value: pointer.clone(), version });
                     return Ok(PointerUpdate::Written);
                 }
-                Err(Error::Changed { path }) => warn!(Unreviewed, "{path} was modified externally"),
+                Err(Error::Changed { path }) => warn!(Retry, "{path} was modified externally"),
                 Err(error) => return Err(error),
             }
         }
@@ -397,7 +397,7 @@ impl Leadership {
                     return Ok(());
                 }
                 Err(Error::Changed { path }) => {
-                    warn!(Unreviewed, "{path} was modified externally");
+                    warn!(Retry, "{path} was modified externally");
                     // If an old result cannot be evicted, end the job without evicting any.
                     may_evict = path.starts_with(&format!("{}/", layout.job(job))) && may_evict;
                 }

@@ -63,7 +63,7 @@ impl Job {
                 self.problems.remove(&part);
             }
             Err(reason) => {
-                warn!(Unreviewed, "ignoring a job's {part}; its previous content stays in effect: {reason}");
+                warn!(NoEffect, "ignoring a job's {part}; its previous content stays in effect: {reason}");
                 self.problems.insert(part, reason);
             }
         }

@@ -174,7 +174,7 @@ impl Core {
         let rejected = limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
             && self.proposed_large_bytes + bytes > limits.large_request_bytes;
         if rejected {
-            warn!(Unreviewed, bytes, "closed a client connection: too many large requests are in progress");
+            warn!(Retry, bytes, "closed a client connection: too many large requests are in progress");
             self.counters.large_requests_rejected += 1;
             self.close(id);
         }
@@ -224,7 +224,7 @@ impl Core {
     pub(super) fn close_slow_client(&mut self, id: ConnectionId) {
         self.counters.slow_clients_closed += 1;
         if let Some(connection) = self.connections.get(&id) {
-            warn!(Unreviewed, peer = %connection.peer, "closed the connection of a client that does not read its notifications");
+            warn!(Retry, peer = %connection.peer, "closed the connection of a client that does not read its notifications");
         }
         self.close(id);
     }

@@ -16,7 +16,7 @@ impl Core {
     pub(super) fn requested_membership(&self, request: &Request, zxid: i64) -> Option<Result<String, Code>> {
         let Request::Reconfig(change) = request else { return None };
         Some(self.validate_reconfig(change, zxid).inspect_err(|code| {
-            warn!(Unreviewed, ?change, %code, "rejected a reconfiguration of the ensemble");
+            warn!(NoEffect, ?change, %code, "rejected a reconfiguration of the ensemble");
         }))
     }
 

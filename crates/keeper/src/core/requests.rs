@@ -41,7 +41,7 @@ impl Core {
         }
         if is_new && self.read_only {
             if !std::mem::replace(&mut self.logged_session_rejection, true) {
-                warn!(Unreviewed, "rejecting all new sessions: the disk is full");
+                warn!(Retry, "rejecting all new sessions: the disk is full");
             }
             return self.close(id);
         }

@@ -39,7 +39,7 @@ impl Core {
                 self.respond_to_sasl(id, header, 0, reply.token.as_deref());
             }
             Err(error) => {
-                warn!(Unreviewed, peer = %connection.peer, %error, "SASL authentication of a client failed");
+                warn!(NoEffect, peer = %connection.peer, %error, "SASL authentication of a client failed");
                 self.counters.auth_failed += 1;
                 let required = authentication.requires_sasl();
                 if settings.allow_failed && !required {

@@ -228,7 +228,7 @@ impl Learner {
                 // Reconnect to request a snapshot. Retain the local state until it arrives, so that no
                 // committed transaction is lost.
                 warn!(
-                    Unreviewed,
+                    Retry,
                     to = format_args!("0x{to:x}"),
                     "truncating the log would not result in the leader's history; requesting a snapshot"
                 );
@@ -239,7 +239,7 @@ impl Learner {
             }
             Packet::Trunc(to) if self.phase == Phase::EpochAcked => {
                 warn!(
-                    Unreviewed,
+                    NoEffect,
                     from = format_args!("0x{:x}", self.received_zxid),
                     to = format_args!("0x{to:x}"),
                     "truncating transactions that were never committed"

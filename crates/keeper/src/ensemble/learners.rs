@@ -64,7 +64,7 @@ pub(super) fn admit(
     common: &mut CommonPeerState,
 ) -> bool {
     if info.config_version > common.servers.current.version {
-        warn!(Unreviewed, server = info.id, "rejected a learner that has a newer configuration");
+        warn!(Retry, server = info.id, "rejected a learner that has a newer configuration");
         common.effects.push(Effect::HangUp(link));
         return false;
     }
@@ -148,7 +148,7 @@ pub(super) fn on_other_packet(
         packet => {
             let what = common.protocol_violation(format!("{packet:?}"));
             let server = learners.remove(&link).map(|learner| learner.info.id);
-            warn!(Unreviewed, server, what, "a learner sent an unexpected packet");
+            warn!(Retry, server, what, "a learner sent an unexpected packet");
             common.effects.push(Effect::HangUp(link));
         }
     }
@@ -168,7 +168,7 @@ pub(super) fn disconnect_timed_out(learners: &mut Learners, common: &mut CommonP
         let timed_out = now_ms - learner.last_packet_ms > limit_ms
             || learner.awaited_ack.is_some_and(|(_, since_ms)| now_ms - since_ms > sync_ms);
         if timed_out {
-            warn!(Unreviewed, server = learner.info.id, "a learner timed out");
+            warn!(Retry, server = learner.info.id, "a learner timed out");
             effects.push(Effect::HangUp(*link));
         }
         !timed_out

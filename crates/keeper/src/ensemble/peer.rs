@@ -207,7 +207,7 @@ impl Peer {
     /// Sets whether the oracle allows this server to continue alone. Pass `false` if it was not consulted.
     pub(crate) fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
-            warn!(Unreviewed, "the oracle allows this server to continue without the other one");
+            warn!(Chosen("oraclePath"), "the oracle allows this server to continue without the other one");
         }
         self.common.servers.oracle = self.common.servers.oracle.map(|_| permits);
     }
@@ -242,9 +242,9 @@ impl Peer {
         if let Err(reason) = self.handle_event(event) {
             match &self.role {
                 PeerRole::Learning(learner) => {
-                    warn!(Unreviewed, leader = learner.leader(), reason, "disconnecting from the leader");
+                    warn!(Retry, leader = learner.leader(), reason, "disconnecting from the leader");
                 }
-                _ => warn!(Unreviewed, reason, "stepping down as leader"),
+                _ => warn!(Retry, reason, "stepping down as leader"),
             }
             self.look_for_leader();
         }
@@ -450,7 +450,7 @@ impl Peer {
             if let PeerRole::Leading(leader) = &mut self.role
                 && let Err(reason) = leader.on_learner_info(link, info, &mut self.common)
             {
-                warn!(Unreviewed, reason, "stepping down as leader");
+                warn!(Retry, reason, "stepping down as leader");
                 self.disconnect_waiting_learners();
                 return self.look_for_leader();
             }

@@ -264,11 +264,11 @@ impl DurableLog {
                     purged_zxid.store(since, Ordering::Relaxed);
                     tracing::info!(files, "removed old snapshots and logs");
                 }
-                Err(error) => warn!(Unreviewed, %error, "cannot remove old snapshots and logs"),
+                Err(error) => warn!(Growth, %error, "cannot remove old snapshots and logs"),
             }
         });
         if let Err(error) = spawned {
-            warn!(Unreviewed, %error, "cannot start a thread to remove old files");
+            warn!(Growth, %error, "cannot start a thread to remove old files");
         }
     }
 
@@ -438,7 +438,7 @@ fn write_log(
         }
         if slow {
             warn!(
-                Unreviewed,
+                Speed,
                 ms = log.last_sync().as_millis() as u64,
                 "slow fsync of the transaction log is delaying clients"
             );
@@ -465,7 +465,7 @@ fn write_log(
         if close_signal.is_some()
             && let Err(error) = log.roll()
         {
-            warn!(Unreviewed, %error, "cannot close the transaction log");
+            warn!(Growth, %error, "cannot close the transaction log");
         }
     }
 }

@@ -355,7 +355,7 @@ impl EventLoop {
         tree.set_last_zxid(zxid);
         self.replica.log.install(&tree, &sessions)?;
         warn!(
-            Unreviewed,
+            Chosen("restore"),
             zxid = format_args!("0x{zxid:x}"),
             znodes = tree.len(),
             "replaced all data with a snapshot"

@@ -73,7 +73,7 @@ fn set_backlog(_: &TcpListener, _: Option<u32>) -> std::io::Result<()> {
 pub(super) fn keep_alive(stream: &mio::net::TcpStream) {
     #[cfg(unix)]
     if let Err(error) = rustix::net::sockopt::set_socket_keepalive(stream, true) {
-        warn!(Unreviewed, %error, "cannot set clientTcpKeepAlive on a client's socket");
+        warn!(NoEffect, %error, "cannot set clientTcpKeepAlive on a client's socket");
     }
     #[cfg(not(unix))]
     let _ = stream;

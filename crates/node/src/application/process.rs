@@ -180,14 +180,14 @@ fn submit(
                 tracing::info!("{error}; it will not be run again");
             }
             Err(ClusterError::Coordination(CoordinationError::JobExists { .. })) => warn!(
-                Unreviewed,
+                NoEffect,
                 "job {id} ({}) already exists with a different configuration, which it keeps; cancel \
                  the job first to change it",
                 spec.name
             ),
             Err(error @ ClusterError::InvalidJob { .. }) => return Err(Error::InvalidJob(error.to_string())),
             Err(error) => {
-                warn!(Unreviewed, "job {id} ({}) cannot be submitted yet: {error}", spec.name);
+                warn!(Retry, "job {id} ({}) cannot be submitted yet: {error}", spec.name);
                 match stop_signal.recv_timeout(RETRY_DELAY) {
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(false),

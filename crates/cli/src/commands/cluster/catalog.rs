@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::catalog::{LoadedCatalog, define};
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_sql::session::Session;
@@ -42,7 +42,7 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
     let response: CatalogResponse = serde_json::from_value(client.get(CATALOG_PATH)?)
         .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
     for (object, reason) in &response.problems {
-        warn!(Unreviewed, "catalog/{object} in ZooKeeper is ignored: {reason}");
+        relay_warning!("catalog/{object} in ZooKeeper is ignored: {reason}");
     }
 
     let databases =
@@ -80,7 +80,7 @@ fn post_changes(
 
     let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes, "dry_run": dry_run }))?;
     for notice in response["notices"].as_array().into_iter().flatten().filter_map(|notice| notice.as_str()) {
-        warn!(Unreviewed, "{notice}");
+        relay_warning!("{notice}");
     }
     Ok(())
 }

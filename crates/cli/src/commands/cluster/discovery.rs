@@ -74,7 +74,7 @@ impl LeaderDiscovery {
 
         let Some(lookup) = leader_unless_slow(cluster) else {
             let address = cluster.rest_address().unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
-            warn!(Unreviewed, "ZooKeeper does not respond; trying {address} (rest.address) instead");
+            warn!(Retry, "ZooKeeper does not respond; trying {address} (rest.address) instead");
             return unconfirmed(address);
         };
 
@@ -86,7 +86,7 @@ impl LeaderDiscovery {
             )),
             // Fall back to `rest.address`: jobs keep running without ZooKeeper, and can still be inspected.
             (Err(error), Some(address)) => {
-                warn!(Unreviewed, "{error}; trying {address} (rest.address) instead");
+                warn!(Retry, "{error}; trying {address} (rest.address) instead");
                 unconfirmed(address)
             }
             (Err(error), None) => Err(Failure::job(error)),

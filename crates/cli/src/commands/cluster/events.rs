@@ -65,7 +65,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
         let response = match client.get(&events_path(job.as_deref(), since, limit)) {
             // With `--follow`, keep polling through a leader failover.
             Err(failure) if has_polled && failure.code == 1 => {
-                warn!(Unreviewed, "{}", failure.message);
+                warn!(Retry, "{}", failure.message);
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
@@ -76,7 +76,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
             for missing in response["missing"].as_array().into_iter().flatten() {
                 let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
                 let reason = missing["reason"].as_str().unwrap_or_default();
-                warn!(Unreviewed, "the journal of {jobmanager} is unavailable: {reason}");
+                warn!(NoEffect, "the journal of {jobmanager} is unavailable: {reason}");
             }
             if !args.follow && response["events"].as_array().is_none_or(Vec::is_empty) {
                 return print("No events.\n");

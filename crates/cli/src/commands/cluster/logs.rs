@@ -94,7 +94,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     let (job, process) = split_selectors(&words)?;
     if args.stdout && job.is_some() {
         warn!(
-            Unreviewed,
+            Chosen("--stdout"),
             "only lines that contain the job's ID are shown; for the rows of a print sink, use \
              `logs TASKMANAGER --stdout`"
         );
@@ -109,7 +109,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
         match new_lines {
             Ok(new_lines) => lines.extend(new_lines),
             // With several processes, only warn about one whose log cannot be read.
-            Err(failure) if has_multiple_sources => warn!(Unreviewed, "{}: {}", source.name, failure.message),
+            Err(failure) if has_multiple_sources => warn!(NoEffect, "{}: {}", source.name, failure.message),
             Err(failure) => return Err(failure),
         }
     }
@@ -141,7 +141,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
                     lines.extend(new_lines.into_iter().filter(|line| !must_reopen || line.time > latest_time))
                 }
                 // Only warn, because the process may be reachable again at the next poll.
-                Err(failure) => warn!(Unreviewed, "{}: {}", source.name, failure.message),
+                Err(failure) => warn!(Retry, "{}: {}", source.name, failure.message),
             }
         }
         if has_leader_changed {

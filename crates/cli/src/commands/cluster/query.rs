@@ -16,7 +16,7 @@ use serde::Deserialize;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{relay_warning, warn};
 use streamkeeper_net::backoff::Backoff;
 
 use super::client::Client;
@@ -137,7 +137,7 @@ impl NoticeLog {
             if self.logged.len() < submit::MAX_NOTICES
                 && self.logged.insert(str_field(notice, "text").to_owned())
             {
-                warn!(Unreviewed, "{}", format_notice(notice).trim_start_matches("warning: "));
+                relay_warning!("{}", format_notice(notice).trim_start_matches("warning: "));
             }
         }
     }
@@ -191,7 +191,7 @@ impl Query {
         if let Err(failure) = cancelled {
             let reason = failure.reason();
             warn!(
-                Unreviewed,
+                Retry,
                 "cannot cancel job {}, which keeps running until its client heartbeat times out: {reason}",
                 self.job
             );

@@ -96,12 +96,13 @@ pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
             let hosts = Hosts::new(&args.hosts, args.host.as_deref())?;
             ClusterProcess::on_hosts(config, &args.data_dir, args.zookeeper_port, &hosts, &planner)?
         };
-        let generated_secret = process.config().get(HOSTS_SECRET).filter(|_| !has_configured_secret);
-        if let Some((location, rest_url)) = generated_secret.zip(process.rest_url())
+        if !has_configured_secret
+            && let Some(location) = process.config().get(HOSTS_SECRET)
+            && let Some(rest_url) = process.rest_url()
             && let Err(error) = local_secrets::record(location, &rest_url, &args.hosts)
         {
             warn!(
-                Unreviewed,
+                NoEffect,
                 "commands will not find the secret ({error}): pass them --set {HOSTS_SECRET}={location}"
             );
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::config::dialect;
@@ -104,7 +104,7 @@ pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<
         let result =
             session.execute(&statement.node).map_err(|error| script.rejection(error, statement, session))?;
         for warning in session.take_warnings() {
-            warn!(Unreviewed, "{warning}");
+            relay_warning!("{warning}");
         }
         crate::output::screen::print_notes(&session.take_notes());
 

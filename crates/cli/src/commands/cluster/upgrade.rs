@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::config::REREAD;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql_planner::catalog::ExternalChanges;
@@ -303,7 +303,7 @@ pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) 
 /// Prints the warnings in a JobManager's response to standard error.
 pub(super) fn print_warnings(response: &Value) {
     for warning in array_field(response, "warnings").filter_map(Value::as_str) {
-        warn!(Unreviewed, "{warning}");
+        relay_warning!("{warning}");
     }
 }
 

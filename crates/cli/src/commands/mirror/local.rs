@@ -101,7 +101,7 @@ pub(super) fn run(
     }
     let control = ControlSocket::bind(directory.path()).inspect_err(|error| {
         let path = directory.path().display();
-        warn!(Unreviewed, "`verify` is unavailable: cannot create a socket in {path}: {error}");
+        warn!(NoEffect, "`verify` is unavailable: cannot create a socket in {path}: {error}");
     });
     let mut mirror = LocalMirror {
         pipeline,
@@ -177,7 +177,7 @@ impl LocalMirror<'_> {
         else {
             return Err(Failure::job(format!("mirror {} failed in {cause}", self.pipeline.definition.name)));
         };
-        warn!(Unreviewed, "the job restarts with new SQL, after it failed in {cause}");
+        warn!(Retry, "the job restarts with new SQL, after it failed in {cause}");
         Ok(next)
     }
 

@@ -38,7 +38,7 @@ impl StatusPrinter {
     /// Warns of the problems that are new.
     pub(super) fn problems(&mut self, problems: Vec<String>) {
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            self.indicator.suspend(|| warn!(Unreviewed, "{problem}"));
+            self.indicator.suspend(|| warn!(Retry, "{problem}"));
         }
         self.problems = problems;
     }

@@ -66,7 +66,7 @@ impl Drop for StatementLock {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.undo.as_ref().map(UndoDirectory::resolve) {
             warn!(
-                Unreviewed,
+                Retry,
                 "cannot clean up the session's table files, so the next statement will retry: {error}"
             );
         }

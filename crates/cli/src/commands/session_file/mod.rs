@@ -14,7 +14,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Warning, WarningKind, relay_warning};
 use streamkeeper_files::durable::sync_parent;
 use streamkeeper_node::sql::scan::pieces;
 use streamkeeper_sql::session::{Session, StatementResult};
@@ -84,7 +84,7 @@ pub(crate) struct SessionFile {
 }
 
 /// Replays a file's statements, if it exists. Returns a warning for each that has failed.
-fn replay(path: &Path, session: &mut Session) -> Result<Vec<String>, Failure> {
+fn replay(path: &Path, session: &mut Session) -> Result<Vec<Warning>, Failure> {
     let text = match streamkeeper_text::read_file(path, MAX_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?,
@@ -99,10 +99,10 @@ fn replay(path: &Path, session: &mut Session) -> Result<Vec<String>, Failure> {
         if let Err(error) = session.execute(&statement.node) {
             let source = one_line(text.get(statement.span).unwrap_or_default()).into_owned();
             let source: String = source.chars().take(60).collect();
-            warnings.push(format!(
+            warnings.push(WarningKind::NoEffect.warning(format_args!(
                 "cannot restore a statement of the saved session: {source}: {}",
                 error.message
-            ));
+            )));
         }
     }
     session.set_external_changes(ExternalChanges::Made);
@@ -144,7 +144,7 @@ impl SessionFile {
         let length = length(path);
         let initial_config = session.config().clone();
         for warning in replay(path, session)? {
-            warn!(Unreviewed, "{warning}");
+            relay_warning!("{warning}");
         }
 
         // Enable table storage only after the replay, because a replayed DROP must not delete the rows of a

@@ -27,7 +27,7 @@ pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     drawing.elements.iter().for_each(|element| canvas.paint(element));
     if let Some(missing) = canvas.missing_glyph {
         warn!(
-            Unreviewed,
+            Chosen("-o FILE.png"),
             "the PNG font has no glyph for '{missing}', which is drawn as a box: use .svg or .html \
              instead"
         );

@@ -139,7 +139,7 @@ impl Settings {
         let mode = config.get(RESULT_MODE).unwrap_or("TABLE").trim();
         if !["TABLE", "CHANGELOG", "TABLEAU"].iter().any(|valid_mode| mode.eq_ignore_ascii_case(valid_mode)) {
             warn!(
-                Unreviewed,
+                NoEffect,
                 "'{RESULT_MODE}' must be TABLE, CHANGELOG or TABLEAU, not '{mode}': showing a table"
             );
         }

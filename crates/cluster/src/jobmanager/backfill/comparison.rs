@@ -11,7 +11,6 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::queryable::{ShardError, TableLocation};
 use streamkeeper_dataflow::snapshot::sink_audit::{KeyChange, SinkAudit, StoredRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
 
 use super::gate::{Comparison, Deletion, Evidence, MIN_GUARDED_ROWS, truncate};
 use super::key_sample::KeySample;
@@ -164,9 +163,9 @@ impl Comparer {
             StoredRows::Visited => sample.row_count(),
             StoredRows::Counted(count) => count,
             StoredRows::Unknown => {
-                warn!(
-                    Unreviewed,
-                    "the connector of {} cannot tell how many rows its backfill deletes", sink.name
+                tracing::info!(
+                    "the connector of {} cannot tell how many rows its backfill deletes",
+                    sink.name
                 );
                 0
             }

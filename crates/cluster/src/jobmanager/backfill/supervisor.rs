@@ -256,7 +256,7 @@ impl JobManagerHandle {
         if *outcome == Outcome::Unknown {
             for slot in record.old_slots.iter().chain(&record.new_slots) {
                 warn!(
-                    Unreviewed,
+                    Growth,
                     "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
                 );
             }

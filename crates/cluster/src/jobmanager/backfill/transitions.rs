@@ -45,10 +45,7 @@ pub(crate) fn next_record(
         Ok(Some(phase)) => phase,
         Err(error @ Error::InvalidJob { .. }) if record.phase == Phase::Finishing => {
             let job = observed.job;
-            warn!(
-                Unreviewed,
-                "job {job} keeps the sink writers of its backfill until its next upgrade: {error}"
-            );
+            warn!(Speed, "job {job} keeps the sink writers of its backfill until its next upgrade: {error}");
             Phase::CleaningUp(Outcome::Completed)
         }
         Err(Error::InvalidJob { reason, .. }) if !matches!(record.phase, Phase::CleaningUp(_)) => {

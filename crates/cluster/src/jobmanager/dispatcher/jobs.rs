@@ -30,7 +30,7 @@ impl Dispatcher {
 
     fn apply_documents(&mut self, id: &str, documents: &Arc<Job>) {
         let Ok(id) = id.parse::<JobId>() else {
-            warn!(Unreviewed, "ignoring job `{id}`: its id is not 32 hexadecimal digits");
+            warn!(NoEffect, "ignoring job `{id}`: its id is not 32 hexadecimal digits");
             return;
         };
         self.on_submitted(id, String::new());

@@ -54,7 +54,7 @@ impl Dispatcher {
                 self.cancel(id, &format!("to stop at the last checkpoint, because {obstacle}"));
             }
             (Err(reason), Obstacle::Backpressure) => {
-                warn!(Unreviewed, "the stop of job {id} keeps waiting for its savepoint: {reason}");
+                warn!(Retry, "the stop of job {id} keeps waiting for its savepoint: {reason}");
                 pending.fallback = StopFallback::Unavailable;
             }
             (Err(_), Obstacle::Failed(error)) if job.all_tasks_run() => {

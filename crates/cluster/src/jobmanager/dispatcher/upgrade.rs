@@ -118,7 +118,7 @@ impl Dispatcher {
                     return self.upgrade_from_last_checkpoint(id, Obstacle::Failed(reason));
                 }
 
-                warn!(Unreviewed, "the upgrade of job {id} ({}) is postponed: {reason}", job.name);
+                warn!(Retry, "the upgrade of job {id} ({}) is postponed: {reason}", job.name);
                 let savepoint = match step {
                     UpgradeStep::Checkpoint(savepoint) => savepoint,
                     _ => None,

@@ -399,7 +399,7 @@ impl RemainingCheckpoints {
         let failed = |error: &dyn std::fmt::Display| {
             let lineage_path = location.directory.join(&location.lineage);
             warn!(
-                Unreviewed,
+                Growth,
                 "cannot clean up the checkpoints of an ended job in {}: {error}",
                 lineage_path.display()
             );

@@ -40,7 +40,7 @@ pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) 
             context.record(entry.reason(why));
         }
         Ok(false) | Err(StoreError::Deposed) => {}
-        Err(StoreError::Refused(error)) => warn!(Unreviewed, "cannot restore the spec of job {job}: {error}"),
+        Err(StoreError::Refused(error)) => warn!(Retry, "cannot restore the spec of job {job}: {error}"),
     }
 }
 

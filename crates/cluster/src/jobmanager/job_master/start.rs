@@ -15,7 +15,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::graph::pacing::aligned_timeout;
 use streamkeeper_dataflow::job::{MasterSetup, job_config};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{relay_warning, warn};
 
 use super::LeaderContext;
 use super::adoption::{self, AdoptionPlan, ReplanReason};
@@ -157,7 +157,7 @@ fn try_start(
     let AdoptionPlan { start_mode: begin, paused_hosts, hosts_to_stop, replanned } = adopted;
     let JobCheckpoints { location, storage, .. } = match (opened, &recovered.details) {
         (Err(_), Some(details)) if may_adopt_all && handover.snapshot_for(&graph, &begin).is_some() => {
-            warn!(Unreviewed, "job {job} adopts its tasks, although its latest checkpoint is unreadable");
+            warn!(Retry, "job {job} adopts its tasks, although its latest checkpoint is unreadable");
             JobCheckpoints::open_unchecked(context, job, &recovered, details)?
         }
         (opened, _) => opened?,
@@ -173,7 +173,7 @@ fn try_start(
     }
 
     for warning in graph.plan_info().into_iter().flat_map(|info| info.warnings()) {
-        warn!(Unreviewed, "job {job} ({}): {warning}", spec.name);
+        relay_warning!("job {job} ({}): {warning}", spec.name);
     }
 
     let open = OpenJob {

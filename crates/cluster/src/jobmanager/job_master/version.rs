@@ -203,7 +203,7 @@ fn prepare_switch(
                 }
             };
             if let Some(Err(error)) = savepoint.as_deref().map(expire_earlier_upgrades) {
-                warn!(Unreviewed, "cannot delete the savepoints of earlier upgrades of job {job}: {error}");
+                warn!(Growth, "cannot delete the savepoints of earlier upgrades of job {job}: {error}");
             }
             if recovered.details.is_some() {
                 // The checkpoint has recorded the reset, which must not be repeated.
@@ -224,10 +224,7 @@ fn prepare_switch(
         }
         NextVersion::Previous(reason) => {
             let Some(previous) = recovered.previous_version() else {
-                warn!(
-                    Unreviewed,
-                    "job {job} keeps its new version, which has already completed a checkpoint"
-                );
+                warn!(NoEffect, "job {job} keeps its new version, which has already completed a checkpoint");
                 return None;
             };
             let stored = stored_upgrade_status(&lock(status));

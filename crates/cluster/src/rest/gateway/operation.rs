@@ -335,7 +335,7 @@ impl Query {
             && let Err(error) = cancel(handle, self.job)
         {
             warn!(
-                Unreviewed,
+                Retry,
                 "cannot cancel job {}, which keeps running until its client heartbeat times out: {}",
                 self.job,
                 error.message

@@ -101,7 +101,7 @@ impl TaskManagerThread {
             connection.send(&FromTaskManager::Log(request_id, reply));
         };
         if let Err(error) = std::thread::Builder::new().name("log-read".into()).spawn(read) {
-            warn!(Unreviewed, "cannot read the log: {error}");
+            warn!(NoEffect, "cannot read the log: {error}");
         }
     }
 
@@ -179,7 +179,7 @@ impl TaskManagerThread {
 
     /// Closes a job that cannot run here, and records the cause.
     fn fail_job(&mut self, id: JobId, reason: OperatorError) {
-        warn!(Unreviewed, "giving up job {id} on this TaskManager: {reason}");
+        warn!(Retry, "giving up job {id} on this TaskManager: {reason}");
         self.close(id);
         self.failed_jobs.insert(id, reason);
     }
@@ -208,7 +208,7 @@ impl TaskManagerThread {
                 self.jobs.insert(id, job);
             }
             Err(reason) => {
-                warn!(Unreviewed, "cannot run job {id} on this TaskManager: {reason}");
+                warn!(Retry, "cannot run job {id} on this TaskManager: {reason}");
                 self.failed_jobs.insert(id, reason);
             }
         }

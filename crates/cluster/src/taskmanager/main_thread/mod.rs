@@ -217,7 +217,7 @@ impl TaskManagerThread {
                     self.on_command(attempt, command);
                 } else if !matches!(command, Command::Heartbeat) {
                     warn!(
-                        Unreviewed,
+                        NoEffect,
                         "ignoring a command from epoch {epoch}: the current epoch is {}",
                         self.link.epoch()
                     );
@@ -313,7 +313,7 @@ impl TaskManagerThread {
         let hosted: Vec<JobId> = self.jobs.keys().chain(self.pending_jobs.keys()).copied().collect();
         let sweep = move || local.sweep(&hosted, ORPHAN_TIMEOUT);
         if let Err(error) = std::thread::Builder::new().name("local-state".into()).spawn(sweep) {
-            warn!(Unreviewed, "cannot delete orphaned local state: {error}");
+            warn!(Growth, "cannot delete orphaned local state: {error}");
         }
     }
 
@@ -333,7 +333,7 @@ impl TaskManagerThread {
                 }
                 Effect::Pause(pause) => {
                     if pause {
-                        warn!(Unreviewed, "neither ZooKeeper nor a leader is reachable: pausing sources");
+                        warn!(Retry, "neither ZooKeeper nor a leader is reachable: pausing sources");
                     }
                     self.jobs.values().for_each(|job| job.pause_sources(pause));
                 }
@@ -386,7 +386,7 @@ impl TaskManagerThread {
         let events = self.events.clone();
         let run = move || drop(events.send(Event::Surveyed(survey(&cluster, &tls, epoch, &leader))));
         if let Err(error) = std::thread::Builder::new().name("survey".into()).spawn(run) {
-            warn!(Unreviewed, "cannot check which JobManagers are reachable: {error}");
+            warn!(Retry, "cannot check which JobManagers are reachable: {error}");
             self.surveys.on_finished(monotonic_ms());
         }
     }
@@ -403,7 +403,7 @@ impl TaskManagerThread {
         };
         match std::thread::Builder::new().name("storage-probe".into()).spawn(probe) {
             Ok(_) => self.running_storage_probes += 1,
-            Err(error) => warn!(Unreviewed, "cannot probe the checkpoint storage: {error}"),
+            Err(error) => warn!(Retry, "cannot probe the checkpoint storage: {error}"),
         }
     }
 
@@ -423,7 +423,7 @@ impl TaskManagerThread {
         match Connection::open(stream, self.setup.heartbeat, &heartbeat, on_event) {
             Ok(connection) => self.connection = Some((attempt, connection.with_protocol(protocol))),
             Err(error) => {
-                warn!(Unreviewed, "cannot set up the connection to the leader: {error}");
+                warn!(Retry, "cannot set up the connection to the leader: {error}");
                 let _ = self.events.send(Event::Link(link::Event::Closed(attempt)));
                 return;
             }

@@ -101,7 +101,7 @@ pub(super) fn authenticate_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) 
             if sasl.required {
                 return Err(error);
             }
-            warn!(Unreviewed, %error, "another server failed to authenticate; accepting it, since authentication is not required");
+            warn!(Chosen("quorum.auth.enableSasl without serverRequireSasl"), %error, "another server failed to authenticate; accepting it, since authentication is not required");
         }
     }
     Ok(())

@@ -141,7 +141,7 @@ impl ElectionConnections {
             }
         });
         if let Err(error) = spawned {
-            warn!(Unreviewed, server = to, %error, "cannot open an election connection");
+            warn!(Retry, server = to, %error, "cannot open an election connection");
             self.state().dialling.remove(&to);
         }
     }
@@ -205,7 +205,7 @@ impl ElectionConnections {
 
         let own_id = self.0.id;
         if greeting.id == own_id {
-            warn!(Unreviewed, peer = %stream.peer_address()?, id = own_id, "another server has the same id as this one; each needs a unique `myid`");
+            warn!(NoEffect, peer = %stream.peer_address()?, id = own_id, "another server has the same id as this one; each needs a unique `myid`");
             stream.shut_down();
         } else if greeting.id < own_id {
             stream.shut_down();
@@ -225,10 +225,10 @@ impl ElectionConnections {
         if self.0.security.keep_alive
             && let Err(error) = stream.keep_alive()
         {
-            warn!(Unreviewed, server = peer_id, %error, "cannot set tcpKeepAlive on an election connection");
+            warn!(NoEffect, server = peer_id, %error, "cannot set tcpKeepAlive on an election connection");
         }
         if let Err(error) = stream.set_tcp_user_timeout(DEAD_CONNECTION_TIMEOUT) {
-            warn!(Unreviewed, server = peer_id, %error, "cannot set the TCP timeout of an election connection");
+            warn!(Speed, server = peer_id, %error, "cannot set the TCP timeout of an election connection");
         }
 
         let next = Arc::new(NextNotification::default());
@@ -269,7 +269,7 @@ impl ElectionConnections {
             })
         });
         if let Err(error) = threads {
-            warn!(Unreviewed, server = peer_id, %error, "cannot serve an election connection");
+            warn!(Retry, server = peer_id, %error, "cannot serve an election connection");
             self.close(peer_id, generation);
         }
     }
@@ -280,7 +280,7 @@ impl ElectionConnections {
         if state.logged_warnings.len() < MAX_WARNINGS
             && state.logged_warnings.insert((server, problem.to_owned()))
         {
-            warn!(Unreviewed, server, "another server {problem}");
+            warn!(NoEffect, server, "another server {problem}");
         }
     }
 
@@ -319,7 +319,7 @@ impl ElectionConnections {
                     self.warn_on_config_mismatch(from, notification.config.as_deref());
                     self.0.events.send(Event::Notification(notification));
                 }
-                Err(error) => warn!(Unreviewed, server = from, %error, "cannot decode a notification"),
+                Err(error) => warn!(NoEffect, server = from, %error, "cannot decode a notification"),
             }
         }
     }

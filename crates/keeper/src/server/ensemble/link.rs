@@ -136,7 +136,7 @@ impl Link {
         self.traffic.waiting.fetch_add(1, Ordering::Relaxed);
         if self.traffic.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > MAX_QUEUED_BYTES {
             warn!(
-                Unreviewed,
+                Retry,
                 peer = self.stream.peer_address().ok().map(tracing::field::display),
                 "another server is reading too slowly"
             );

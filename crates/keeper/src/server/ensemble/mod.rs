@@ -208,7 +208,7 @@ impl Network {
         let Some((listener, port)) = self.ports.get(listener) else { return };
         while let Ok((socket, peer)) = listener.accept() {
             if self.pending_handshakes.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_HANDSHAKES {
-                warn!(Unreviewed, %peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
+                warn!(Retry, %peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
                 self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
                 continue;
             }
@@ -228,7 +228,7 @@ impl Network {
                 pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             });
             if let Err(error) = spawned {
-                warn!(Unreviewed, %peer, %error, "cannot serve another server");
+                warn!(Retry, %peer, %error, "cannot serve another server");
                 self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             }
         }
@@ -268,7 +268,7 @@ impl Network {
         let max_syncs = self.options.max_syncs[kind];
         if Arc::strong_count(permits) > max_syncs {
             warn!(
-                Unreviewed,
+                Retry,
                 most = max_syncs,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
@@ -318,7 +318,7 @@ impl Network {
             }
         });
         if let Err(error) = spawned {
-            warn!(Unreviewed, %error, "cannot connect to the leader or observer master");
+            warn!(Retry, %error, "cannot connect to the leader or observer master");
             self.links.events.send(Event::Dialled(to, None));
         }
     }

@@ -182,7 +182,7 @@ fn listen(binding: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
     loop {
         match listen_once(binding) {
             Err(error) if is_transient(&error) && (tries == 0 || attempt < tries) => {
-                warn!(Unreviewed, %error, "cannot bind the port; retrying in a second");
+                warn!(Retry, %error, "cannot bind the port; retrying in a second");
                 std::thread::sleep(BIND_RETRY_DELAY);
                 attempt = attempt.saturating_add(1);
             }

@@ -33,7 +33,7 @@ impl EventLoop {
                 Err(error) => {
                     // The process is out of file descriptors, or the client has disconnected. Keep serving
                     // the other clients.
-                    warn!(Unreviewed, %error, "cannot accept a client");
+                    warn!(Retry, %error, "cannot accept a client");
                     // Schedule a retry, because connections that are already queued raise no new event.
                     self.accept_retry_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                     return;
@@ -51,7 +51,7 @@ impl EventLoop {
             ("maxCnxns", self.options.max_connections, self.connections_per_listener[usize::from(secure)]),
         ] {
             if limit > 0 && connections >= limit {
-                warn!(Unreviewed, %address, connections, "rejected a client: too many connections for {key}={limit}");
+                warn!(Retry, %address, connections, "rejected a client: too many connections for {key}={limit}");
                 return self.replica.core.count_rejected();
             }
         }
@@ -75,7 +75,7 @@ impl EventLoop {
         if let Err(error) =
             self.poll.registry().register(&mut stream, Token(FIRST_SOCKET_TOKEN + slot), interest)
         {
-            warn!(Unreviewed, %error, "cannot register a client's socket for polling");
+            warn!(Retry, %error, "cannot register a client's socket for polling");
             self.free_slots.push(slot);
             return;
         }
@@ -349,7 +349,7 @@ fn log_oversized_packet(connection: Option<&Connection>, bytes: usize, limit_byt
             limit_bytes = MAX_FIRST_PACKET_BYTES,
             "rejected a client: its first packet is too long for a connect request"
         ),
-        Some(connection) => warn!(Unreviewed,
+        Some(connection) => warn!(NoEffect,
             client = %connection.address(),
             session = format_args!("0x{:x}", connection.session_id),
             bytes,

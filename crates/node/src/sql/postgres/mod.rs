@@ -78,7 +78,7 @@ pub fn serve(
             )));
         }
         (false, _, None) => warn!(
-            Unreviewed,
+            Chosen("sql.postgres.bind-address"),
             "the PostgreSQL protocol is served on {address} without TLS: anyone on the network path \
              can read rows and alter statements"
         ),

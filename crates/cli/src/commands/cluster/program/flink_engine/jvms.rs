@@ -285,7 +285,7 @@ impl Drop for Jvms {
         self.running.values().for_each(kill_group);
         for (role, child) in &mut self.running {
             if let Err(error) = child.wait() {
-                warn!(Unreviewed, "cannot wait for the {role}: {error}");
+                warn!(Growth, "cannot wait for the {role}: {error}");
             }
         }
     }

@@ -79,7 +79,7 @@ impl HaZooKeeper {
     pub(super) fn clean_up(self, run: &RunIdentity) {
         if let Some(keeper) = self.embedded {
             if let Err(error) = keeper.stop() {
-                warn!(Unreviewed, "cannot stop the embedded keeper: {error}");
+                warn!(Growth, "cannot stop the embedded keeper: {error}");
             }
             return;
         }
@@ -92,7 +92,7 @@ impl HaZooKeeper {
             client.close()
         };
         if let Err(error) = delete() {
-            warn!(Unreviewed, "cannot delete {path} in the ZooKeeper at {}: {error}", self.quorum);
+            warn!(Growth, "cannot delete {path} in the ZooKeeper at {}: {error}", self.quorum);
         }
     }
 }
