@@ -29,26 +29,6 @@ def sql(run):
     return lambda text, code=0: run("sql", "--quiet", "--format", "csv", "--table", "t=data.csv", "-e", text, code=code)
 
 
-@pytest.mark.parametrize(
-    ("query", "fix"),
-    [
-        ("SELECT AVG(x), STDDEV(x), VARIANCE(x), x / 2 FROM t GROUP BY x", "AVG(CAST(x AS DOUBLE))"),
-        ("SELECT VAR_POP(DISTINCT n) FROM (SELECT x AS n FROM t UNION ALL SELECT 1)", "VAR_POP(DISTINCT CAST(n AS DOUBLE))"),
-        ("SELECT SUM(x) / COUNT(*) FROM t", "CAST(SUM(x) AS DOUBLE) / COUNT(*)"),
-        ("SELECT city FROM t WHERE 3 / x > 1", "CAST(3 AS DOUBLE) / x"),
-        ("SELECT AVG(x + 1) OVER (PARTITION BY city) FROM t", "AVG(CAST(… AS DOUBLE))"),
-        ("SELECT AVG(x) FROM TUMBLE(TABLE 'data.csv', DESCRIPTOR(ts), INTERVAL '1' DAY) GROUP BY window_start, window_end", "AVG(CAST(x AS DOUBLE))"),
-        (f"{DECLARED} SELECT 1 FROM declared AS d JOIN t ON d.x = t.x / 2", "CAST(x AS DOUBLE) / 2"),
-        ("SELECT AVG(CAST(x AS DOUBLE)), AVG(y), SUM(x) / 2.0, MAX(CAST(x AS INT) / 2), MAX(x % 2), 7 / 2 FROM t", None),
-        ("SELECT city FROM (SELECT city, AVG(x) AS unused FROM t GROUP BY city)", None),
-        (f"{DECLARED} SELECT AVG(d.x), MAX(d.x / 2) FROM declared AS d JOIN t ON d.x = t.x", None),
-    ],
-)
-def test_truncation_of_inferred_integers_is_reported_once(sql, query, fix):
-    warnings = [line for line in sql(query).stderr.splitlines() if "WARN" in line]
-    assert [warning.rpartition(", write ")[2] for warning in warnings] == ([fix] if fix else [])
-
-
 def test_every_proposed_function_is_valid_and_no_foreign_one_is_built_in(sql):
     source = (ROOT / "crates/sql-expr/src/expr/equivalents.rs").read_text()
     rows = re.findall(r'^    \(&\[(.*?)\], "(.*?)", "', source, re.MULTILINE)

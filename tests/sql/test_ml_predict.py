@@ -139,7 +139,7 @@ def fails(script, *told):
 
 def test_chat_embeddings_and_ordering(directory):
     options = {"system_prompt": "Shout.", "top_p": 0.5, "maxTokens": 7, "n": 2, "stop": "a,b", "response_format": "json_object"}
-    gives(model(**options) + of('"ä"', None), ['"ä", "Ä"', '"ä", "Ä"!'])
+    gives(model(**options) + of('"ä"', None), ['"ä", "Ä"', '"ä", "Ä"!', "null, null"])
     messages = [{"role": "system", "content": "Shout."}, {"role": "user", "content": '"ä"'}]
     sent = {"model": "small", "messages": messages, "top_p": 0.5, "max_tokens": 7, "n": 2, "stop": ["a", "b"]}
     check(Model.requests == [sent | {"response_format": {"type": "json_object"}}], Model.requests)

@@ -63,15 +63,16 @@ def job(binary, directory):
     return ResumableJob(binary, Path(directory))
 
 
-def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory):
+def test_an_old_job_resumes_only_if_it_loses_no_rows(job, directory):
     script = lake_job(directory)
+    assert not runs(job, script, restore_option(2))
+    assert "can lose rows" in job.log.read_text() and "To repair it" in job.log.read_text()
+
+    script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink {JOIN}"
     assert runs(job, script, restore_option(2)), job.log.read_text()
     for _ in ("recorded", "unrecorded"):
-        assert not runs(job, script, "--from-now", *at_version(LATEST))
-        assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
         assert runs(job, script), job.log.read_text()
         assert recorded_version(job) == 2
-        assert "To repair it" in job.log.read_text()
         replace_record(job)
 
     runs(job, script.replace("INSERT", "EXPLAIN INSERT"))

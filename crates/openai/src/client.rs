@@ -42,6 +42,8 @@ pub enum Prediction {
     Text(String),
     /// An embedding.
     Vector(Vec<f32>),
+    /// The result for a NULL input.
+    Null,
 }
 
 impl Prediction {
@@ -163,7 +165,12 @@ impl ModelClient {
 }
 
 impl Reply {
-    /// The empty reply for a row without input text, for which no request is sent.
+    /// The reply for a NULL input, for which no request is sent.
+    pub fn null() -> Self {
+        Self { predictions: Ok(vec![Prediction::Null]), tokens: 0 }
+    }
+
+    /// The reply that drops its row.
     pub fn nothing() -> Self {
         Self { predictions: Ok(Vec::new()), tokens: 0 }
     }

@@ -107,7 +107,7 @@ impl ServerState {
                 return;
             }
             if let Err(error) = stream.and_then(|stream| self.spawn_client_thread(number, Arc::new(stream))) {
-                warn!(Unreviewed, %error, "cannot accept a PostgreSQL client connection");
+                warn!(Retry, %error, "cannot accept a PostgreSQL client connection");
                 lock(&self.unauthenticated).remove(&number);
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -50,6 +50,8 @@ pub struct TtlOptions {
     pub expires_entries: bool,
     /// Whether upstream state expires, so that retractions may not match earlier rows.
     pub has_upstream_ttl: bool,
+    /// An option with which the user skips input or state, so that a retraction may arrive without its row.
+    pub skipping_option: Option<&'static str>,
 }
 
 /// An operator that the planner can put into a job.

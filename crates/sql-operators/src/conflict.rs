@@ -253,11 +253,10 @@ impl KeyedLogic for ConflictState {
             {
                 retracted.extend(self.stored.unlink_by_content(key, emitted));
                 self.replace(old, self.emitted_row(key), &mut changes);
+            } else if old.is_none() && self.options.deletes_unknown_keys {
+                changes.push(DELETE, RowLocation::Input(row));
             } else {
                 self.stored.unmatched_retractions += 1;
-                if old.is_none() && self.options.deletes_unknown_keys {
-                    changes.push(DELETE, RowLocation::Input(row));
-                }
             }
         }
         let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.stored.rows)?;

@@ -114,10 +114,6 @@ impl KeyedLogic for RetractableRows {
         Ok(())
     }
 
-    fn take_unmatched_retractions(&mut self) -> u64 {
-        std::mem::take(&mut self.stored.unmatched_retractions)
-    }
-
     fn on_batch(
         &mut self,
         _input: usize,
@@ -157,7 +153,6 @@ impl KeyedLogic for RetractableRows {
                 changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
             } else if !is_matched && forwards_unmatched {
                 // Forward an unmatched retraction, because it may still match a row in the sink.
-                self.stored.unmatched_retractions += 1;
                 changes.push(kind, RowLocation::Input(row));
             }
         }

@@ -175,7 +175,7 @@ impl Predict {
                 let number = self.first_request_number + self.requests.len() as u64;
                 self.unsent_rows -= 1;
                 if texts.is_null(row) {
-                    self.requests.push_back(Request::Done(Reply::nothing()));
+                    self.requests.push_back(Request::Done(Reply::null()));
                     continue;
                 }
 
@@ -223,7 +223,7 @@ impl Predict {
                     self.ignored_failures += 1;
                     if self.ignored_failures.is_power_of_two() {
                         warn!(
-                            Unreviewed,
+                            Chosen("error-handling-strategy"),
                             "{message}; such failures are ignored ({} so far)", self.ignored_failures
                         );
                     }

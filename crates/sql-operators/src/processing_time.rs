@@ -1,8 +1,8 @@
 //! Runs event-time operators in processing time, by substituting the wall clock for both the rows' timestamps
 //! and the watermark.
 //!
-//! Invariant: no row is late, because its timestamp is its arrival time. As in Flink, results that are due
-//! after the end of the input are not emitted.
+//! Invariant: no row is late, because its timestamp is its arrival time. The end of the input closes all
+//! windows, as the final watermark does in event time.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_dataflow::base::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use super::account::{Footprint, SqlOperator};
@@ -113,6 +113,11 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.inner.flush(out)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.inner.on_watermark(MAX_WATERMARK, out)?;
+        self.inner.finish(out)
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {

@@ -5,19 +5,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, Generations};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
 use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_sql_expr::expr::RESTORED_PLAN;
 use streamkeeper_sql_operators::account::TtlOptions;
 use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::features::PlanFeatures;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 
+use crate::analysis::tables::{skipping_option, tables};
 use crate::session_rows::SessionRows;
 
 /// The configuration options that the planner uses.
@@ -63,6 +67,8 @@ pub(crate) struct PlannerConfig {
     pub(crate) warnings: Warnings,
     /// The default quorum of `zookeeper` tables. It does not affect any uid.
     pub(crate) zookeeper_quorum: Option<String>,
+    /// Whether the restore may drop state, so that an operator can lack earlier rows.
+    pub(crate) allows_non_restored_state: bool,
     /// `execution.resnapshot`.
     pub(crate) resnapshot: bool,
     /// The generation whose sinks are being planned.
@@ -135,7 +141,26 @@ impl PlannerConfig {
         TtlOptions {
             expires_entries: self.features.includes(PlanChange::EntryTtl),
             has_upstream_ttl: self.has_ttl(plan),
+            skipping_option: self.skipping_option(plan),
         }
+    }
+
+    /// An option with which the user skips some of the changes that `plan` consumes.
+    fn skipping_option(&self, plan: &Plan) -> Option<&'static str> {
+        let mut changelogs = tables(plan).into_iter().filter(|table| table.is_changelog());
+        changelogs
+            .find_map(skipping_option)
+            .or(self.dead_letter_table.is_some().then_some("table.exec.dead-letter-table"))
+            .or(self.allows_non_restored_state.then_some("--allow-non-restored-state"))
+    }
+
+    /// As [`EvalContext::reject_unless_restored`](streamkeeper_sql_expr::expr::EvalContext::reject_unless_restored).
+    pub(crate) fn reject_unless_restored(&self, message: impl Into<String>) -> Result<(), SqlError> {
+        if self.features.includes(PlanChange::StrictStatements) {
+            return Err(SqlError::validation(message.into(), Span::empty()));
+        }
+        self.warnings.add(RESTORED_PLAN, message);
+        Ok(())
     }
 
     /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.

@@ -54,7 +54,7 @@ fn declared_capabilities() -> Capabilities {
     let mut capabilities = Capabilities::new();
     capabilities.pushdown = Some(|table, request, pushdown, options| {
         options.warn(
-            WarningKind::Unreviewed,
+            WarningKind::NoEffect,
             format_args!("pushdown on columns {:?}", pushdown.predicate.columns()),
         );
         file_source(table, request)

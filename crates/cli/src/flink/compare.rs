@@ -144,8 +144,8 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
         ),
     };
     let message = format!(
-        "{message}. Streamkeeper differs on purpose where Flink is wrong, as for overflows, invalid dates and tied ranks: \
-         see docs/sql/compatibility.md#flinks-wrong-results"
+        "{message}. Streamkeeper differs on purpose where Flink is wrong, as for overflows, invalid dates, tied ranks, \
+         processing-time windows at the end of the input, and averages and quotients of inferred integers: see docs/sql/compatibility.md#flinks-wrong-results"
     );
     Err(Failure::new(message, if failed > 0 { EXIT_FAILED } else { EXIT_DIFFERENT }))
 }

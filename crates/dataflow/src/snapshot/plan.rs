@@ -160,6 +160,9 @@ pub struct CanonicalState {
     pub functions: Vec<String>,
 }
 
+/// The first plan version with materializers, undo logs and ordered reads of change files.
+const FIRST_LOSSLESS_VERSION: u32 = 3;
+
 /// The steps that give a job the newest plan.
 const RECOMPUTATION: &str = "stop the job, empty the sink, and run the job from the beginning of its input, \
     without a savepoint; for a materialized table, use ALTER MATERIALIZED TABLE … REFRESH";
@@ -173,6 +176,13 @@ impl PlanInfo {
             count => format!(" (and {count} more, which EXPLAIN lists)"),
         };
         Some(format!("{first}{others}. To repair it, {RECOMPUTATION}"))
+    }
+
+    /// Why the job must not run: its plan version predates the protection of keyed sinks, and its query needs it.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        let version = self.record.version;
+        let loss = self.loss_warning().filter(|_| version < FIRST_LOSSLESS_VERSION)?;
+        Some(format!("the job cannot resume with the plan version of its state, {version}. {loss}"))
     }
 
     fn correction_warning(&self) -> Option<String> {

@@ -22,6 +22,7 @@ use streamkeeper_types::schema::TypeKind;
 
 pub use self::json::is_json;
 use super::functions::lookup;
+use super::inferred_integers::keeps_fraction;
 use super::parameter::Parameters;
 use super::types::is_string;
 use super::{EvalContext, ScalarExpr, call, cast, literal_null, literal_string};
@@ -40,6 +41,13 @@ pub trait Scope {
     fn intercept(&self, expr: &Ast) -> Option<Result<ScalarExpr, SqlError>> {
         let _ = expr;
         None
+    }
+
+    /// Whether a column reference that this scope has resolved holds
+    /// [inferred integers](super::inferred_integers).
+    fn is_inferred(&self, column: &ScalarExpr) -> bool {
+        let _ = column;
+        false
     }
 }
 
@@ -270,7 +278,7 @@ impl Binder<'_> {
             BinaryOperator::Plus => "+",
             BinaryOperator::Minus => "-",
             BinaryOperator::Multiply => "*",
-            BinaryOperator::Divide => "/",
+            BinaryOperator::Divide => return self.bind_division(left, right, span),
             BinaryOperator::Modulo => "%",
             BinaryOperator::Eq => "=",
             BinaryOperator::NotEq => "<>",
@@ -291,6 +299,16 @@ impl Binder<'_> {
             other => return Err(SqlError::unsupported(format!("the operator {other}"), span)),
         };
         self.call(name, [left, right], span)
+    }
+
+    fn bind_division(&self, left: &Ast, right: &Ast, span: Span) -> Result<ScalarExpr, SqlError> {
+        let mut operands = self.arguments("/", vec![left, right])?;
+        if let [dividend, divisor] = &mut operands[..]
+            && keeps_fraction([dividend, divisor], self.scope)
+        {
+            *dividend = cast(dividend.clone(), TypeKind::Double.into(), false).map_err(|e| e.at(span))?;
+        }
+        build("/", operands, span)
     }
 
     /// Binds BETWEEN SYMMETRIC, whose bounds may be in either order.

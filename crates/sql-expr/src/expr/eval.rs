@@ -12,13 +12,16 @@ use arrow::array::{
 };
 use arrow::compute::{concat, take};
 use arrow::datatypes::ArrowPrimitiveType;
+use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::planning::{self, spend_bytes};
 use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::zone::Zone;
 
+use super::RESTORED_PLAN;
 use super::budget::{self, Frame};
 use super::cast::OnError;
 use super::conditional::{compile_and_or, compile_case, compile_in};
@@ -55,6 +58,19 @@ impl EvalContext {
     /// Adds a warning to the statement that is being planned.
     pub fn warn(&self, kind: WarningKind, message: String) {
         self.functions.warnings.add(kind, message);
+    }
+
+    /// Rejects a construct that can give wrong results. A job below plan version 5 is only warned, because its
+    /// state must still open.
+    ///
+    /// # Errors
+    /// Unless the statement belongs to such a job.
+    pub fn reject_unless_restored(&self, message: impl Into<String>, span: Span) -> Result<(), SqlError> {
+        if !self.functions.has_legacy_names {
+            return Err(SqlError::validation(message.into(), span));
+        }
+        self.warn(RESTORED_PLAN, message.into());
+        Ok(())
     }
 
     /// Records that the statement that is being planned depends on the session time zone.

@@ -27,6 +27,7 @@ pub mod float_keys;
 pub mod functions;
 pub mod infallible;
 mod infer;
+pub mod inferred_integers;
 mod integers;
 pub mod intrinsics;
 mod like;
@@ -51,6 +52,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::DataType;
 
@@ -67,6 +69,10 @@ pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
 pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
 use crate::udf::UserFunction;
+
+/// The kind of a warning about the plan of an earlier release, which a job retains because it resumes from that
+/// release's state.
+pub const RESTORED_PLAN: WarningKind = WarningKind::Chosen("execution.state-recovery.path");
 
 /// A bound expression over the columns of one input row.
 #[derive(Debug, PartialEq)]

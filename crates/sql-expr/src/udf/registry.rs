@@ -42,7 +42,7 @@ pub struct UserFunctions {
     /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
     pub has_earlier_postgres_types: bool,
     /// Whether the statements are those of a job below plan version 5, which can use the function names of the
-    /// `legacy` modules.
+    /// `legacy` modules, and the constructs that a new job rejects.
     pub has_legacy_names: bool,
     /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
     /// field to it would be a breaking change.

@@ -52,7 +52,7 @@ pub(super) fn remove_abandoned(parent: &Path, prefix: &str, min_age: Duration) {
         if let Some(_lock) = lock_if_abandoned(&entry, min_age)
             && let Err(error) = std::fs::remove_dir_all(entry.path())
         {
-            warn!(Unreviewed, "cannot remove {}: {error}", entry.path().display());
+            warn!(Growth, "cannot remove {}: {error}", entry.path().display());
         }
     }
 }

@@ -186,7 +186,7 @@ impl Lease {
         }
         if let Err(failure) = self.request(b'X', &[]) {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!("a UDF failed in close(): {}", EvalError::from(failure)),
             );
         }

@@ -192,7 +192,7 @@ impl Layout {
             // state of a DISTINCT call, and not only its write times.
             if stored.len() > empty.len() + 1 {
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Chosen("table.exec.state.ttl"),
                     "an aggregation was restored without its state TTL or with an older plan version, so its \
                      DISTINCT results are recomputed without the values that have expired. To retain the \
                      results, restore with the same plan version and a very long TTL",

@@ -27,7 +27,7 @@ impl PairMonitor {
         let is_quadratic = pairs >= MIN_PAIRS && pairs / MAX_PAIRS_PER_ROW > self.input_rows;
         if is_quadratic && !self.has_warned.swap(true, Ordering::Relaxed) {
             warn!(
-                Unreviewed,
+                Speed,
                 "a join has tested {condition} on {pairs} pairs for {} input rows, so its time grows \
                  quadratically; add an equality that fewer rows share",
                 self.input_rows

@@ -22,5 +22,6 @@ impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
     fn set_ttl_options(&mut self, options: TtlOptions) {
         self.tiers.access.ttls.expires_entries = options.expires_entries;
         self.unmatched.is_explained_by_ttl |= options.has_upstream_ttl;
+        self.unmatched.skipping_option = options.skipping_option;
     }
 }

@@ -102,7 +102,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         let row_count = batch.num_rows();
         self.tiers.access.allows_appends = self.uses_runs;
         self.tiers.on_batch(input, batch, out)?;
-        self.unmatched.report(self.tiers.state.take_unmatched_retractions());
+        self.unmatched.report(self.tiers.state.take_unmatched_retractions())?;
 
         self.last_batch_rows = row_count;
         self.has_recent_batch = true;

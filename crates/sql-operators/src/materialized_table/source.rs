@@ -150,7 +150,7 @@ impl BatchSender {
                 Err(error) => {
                     if self.should_continue() {
                         notice::warn(
-                            WarningKind::Unreviewed,
+                            WarningKind::Retry,
                             format_args!(
                                 "{}. The job waits until the table is available",
                                 reader.to_operator_error(&error)

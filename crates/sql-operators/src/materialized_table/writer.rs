@@ -127,6 +127,7 @@ impl SqlOperator for ShardWriter {
 
     fn set_ttl_options(&mut self, options: TtlOptions) {
         self.unmatched.is_explained_by_ttl = options.has_upstream_ttl;
+        self.unmatched.skipping_option = options.skipping_option;
     }
 }
 
@@ -221,7 +222,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         // a barrier.
         let unmatched =
             self.with_state(|state| Ok(std::mem::take(&mut state.rows.tiers.state.unmatched_retractions)))?;
-        self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
+        self.unmatched.report(u64::try_from(unmatched).unwrap_or(0))?;
 
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;

@@ -12,8 +12,9 @@ use streamkeeper_sql_expr::expr::aggregate::postgres::PostgresAggregate;
 use streamkeeper_sql_expr::expr::aggregate::{Aggregate, AggregateFunction as F, aggregate};
 use streamkeeper_sql_expr::expr::bind::is_json;
 use streamkeeper_sql_expr::expr::failed_results::OnFailure;
+use streamkeeper_sql_expr::expr::inferred_integers::has_integers;
 use streamkeeper_sql_expr::expr::postgres::unify;
-use streamkeeper_sql_expr::expr::types::is_string;
+use streamkeeper_sql_expr::expr::types::{is_integer, is_string};
 use streamkeeper_sql_expr::expr::{self, ScalarExpr, literal_null, literal_string};
 use streamkeeper_sql_expr::spec::{AggregateCall, WindowProperty};
 use streamkeeper_sql_parser::error::SqlError;
@@ -25,7 +26,7 @@ use super::scope::Scope;
 use super::{Binder, implicit_cast};
 use crate::plan::features::PlanFeatures;
 use crate::plan::legacy::PlanChange;
-use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, property_column};
+use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, is_inferred, property_column};
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";
@@ -66,6 +67,13 @@ impl BoundAggregate {
     /// The expressions that the call reads: its arguments and its filter.
     pub(super) fn reads(&self) -> impl Iterator<Item = &ScalarExpr> {
         self.args.iter().chain(&self.filter)
+    }
+
+    /// Whether the result holds inferred integers. `input` has the columns that the arguments read.
+    pub(super) fn is_inferred(&self, input: &[Column]) -> bool {
+        self.function != F::Count
+            && has_integers(&self.data_type)
+            && self.args.first().is_some_and(|arg| is_inferred(arg, input))
     }
 
     pub(super) fn function(&self) -> F {
@@ -230,6 +238,14 @@ impl Binder<'_> {
                 format!("Invalid number of arguments to {name}: {} given", args.len()),
                 span,
             ));
+        }
+
+        if let (F::Avg | F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp, [arg]) =
+            (function, &mut args[..])
+            && is_integer(&arg.data_type().kind)
+            && is_inferred(arg, &scope.schema)
+        {
+            *arg = implicit_cast(arg.clone(), &TypeKind::Double.into(), span)?;
         }
 
         let mut distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
@@ -431,6 +447,12 @@ pub(crate) fn aggregate_plan(
     let calls: Vec<AggregateCall> =
         calls.map(|(i, aggregate)| aggregate.call(format!("EXPR${i}"), &mut position)).collect();
 
+    let result_column = |(call, aggregate): (&AggregateCall, &BoundAggregate)| Column {
+        is_inferred: aggregate.is_inferred(&input.schema),
+        ..Column::new(call.name.clone(), call.data_type.clone())
+    };
+    let results: Vec<Column> = calls.iter().zip(aggregates).map(result_column).collect();
+
     let names = projection
         .iter()
         .enumerate()
@@ -456,14 +478,14 @@ pub(crate) fn aggregate_plan(
         .copied()
         .find(|k| window.is_some_and(|w| input.schema[*k].window == Some((WindowProperty::End, w))));
     let (Some(start), Some(end), Some(window)) = (start, end, window) else {
-        return unbounded_aggregation(input, &distinct_keys, &key_positions, calls);
+        return unbounded_aggregation(input, &distinct_keys, &key_positions, calls, results);
     };
 
     let is_property = |k: &usize| input.schema[*k].window.is_some_and(|(_, w)| w == window);
     let non_window_keys: Vec<usize> = distinct_keys.iter().copied().filter(|k| !is_property(k)).collect();
     let mut schema: Vec<Column> =
         non_window_keys.iter().map(|k| input.schema[*k].clone().materialized()).collect();
-    schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
+    schema.extend(results);
     let mut properties = Vec::new();
     for property in [WindowProperty::Start, WindowProperty::End, WindowProperty::Time] {
         if let Some(key) = distinct_keys.iter().find(|k| role(**k, property) && is_property(k)) {
@@ -504,12 +526,13 @@ fn unbounded_aggregation(
     distinct_keys: &[usize],
     keys: &[usize],
     calls: Vec<AggregateCall>,
+    results: Vec<Column>,
 ) -> AggregationPlan {
     // Outside a window aggregation, a window column becomes a plain column, because the rows of a window are
     // emitted one at a time.
     let mut schema: Vec<Column> =
         distinct_keys.iter().map(|k| input.schema[*k].clone().into_grouping_key()).collect();
-    schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
+    schema.extend(results);
     let positions = keys.iter().map(|k| distinct_keys.iter().position(|u| u == k).unwrap_or(0)).collect();
     let aggregates = (distinct_keys.len()..distinct_keys.len() + calls.len()).collect();
     let node = Node::Aggregate { input: PlanRef::new(input), keys: distinct_keys.to_vec(), calls, ttl: None };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call_site::CallSite;
+use streamkeeper_sql_expr::expr::inferred_integers::has_integers;
 use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts, literal_boolean};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
@@ -19,8 +19,9 @@ use super::time_travel::{named_table, point_in_time};
 use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
 use crate::plan::correlated::nest_in_subqueries;
 use crate::plan::join::is_append_join;
+use crate::plan::legacy::PlanChange;
 use crate::plan::volatile::label_calls;
-use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column};
+use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column, is_inferred};
 
 impl Binder<'_> {
     /// Binds the FROM clause as the cross product of its relations.
@@ -184,6 +185,9 @@ impl Binder<'_> {
                 span,
             )
         })?;
+        if is_inferred(&collection, &scope.schema) {
+            columns.iter_mut().for_each(|column| column.is_inferred = has_integers(&column.data_type));
+        }
         if with_ordinality {
             columns.push(Column::new("ORDINALITY", DataType::from(TypeKind::Int).not_null()));
         }
@@ -353,6 +357,13 @@ impl Binder<'_> {
                 }
 
                 let mut plan = scan(&table);
+                if table.has_inferred_types()
+                    && self.names.settings().features.includes(PlanChange::InferredFractions)
+                {
+                    for (column, declared) in plan.schema.iter_mut().zip(&table.columns) {
+                        column.is_inferred = declared.is_physical && has_integers(&column.data_type);
+                    }
+                }
                 if self.needs_labels(&plan) {
                     plan = label_calls(plan, CallSite { owner: &table.name(), query: 0 });
                 }
@@ -360,13 +371,12 @@ impl Binder<'_> {
             }
             ResolvedRelation::View { path, query, columns, database } => {
                 if !hints.is_empty() {
-                    self.ctx.warn(
-                        WarningKind::Unreviewed,
-                        format!(
-                            "the OPTIONS hint on view `{}` is ignored: hints can only be applied to tables",
-                            path[2]
-                        ),
+                    let message = format!(
+                        "View `{}` cannot be enriched with new options. Hints can only be applied to tables: move the \
+                         OPTIONS hint into the view",
+                        path[2]
                     );
+                    self.ctx.reject_unless_restored(message, span)?;
                 }
 
                 if let Some(view) = self.views.get(&path) {

@@ -306,7 +306,8 @@ pub(super) fn expand(
     let is_in_all_sets = |key: usize| sets.iter().all(|set| set.contains(&key));
     for (at, key) in keys.iter().enumerate().filter(|(at, _)| !is_in_all_sets(*at)) {
         let data_type = key.data_type().clone().with_nullable(true);
-        schema[width + at] = Column::new(schema[width + at].name.clone(), data_type);
+        let Column { name, is_inferred, .. } = schema[width + at].clone();
+        schema[width + at] = Column { is_inferred, ..Column::new(name, data_type) };
     }
     for column in &mut schema[width + keys.len()..] {
         column.data_type = DataType::from(TypeKind::BigInt).not_null();

@@ -12,7 +12,7 @@ use sqlparser::ast::{
 };
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::bind::{Scope as ExprScope, bind_expr};
-use streamkeeper_sql_expr::expr::{ScalarExpr, call, fold};
+use streamkeeper_sql_expr::expr::{ScalarExpr, call, fold, inferred_integers};
 use streamkeeper_sql_expr::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
@@ -25,7 +25,7 @@ use super::Binder;
 use super::aggregate::{BoundAggregate, is_aggregate};
 use super::scope::Scope;
 use super::window::is_timestamp;
-use crate::plan::{Column, Node, Plan, PlanRef, is_same_expr};
+use crate::plan::{Column, Node, Plan, PlanRef, is_inferred, is_same_expr};
 
 /// Maximum number of pattern variables. Each row has a bit mask of the variables whose conditions it
 /// satisfies.
@@ -185,6 +185,9 @@ impl Binder<'_> {
             schema.push(Column {
                 rowtime: is_time,
                 proctime,
+                is_inferred: inferred_integers::is_inferred(expr, &|column| {
+                    reads_inferred_access(column, accesses, &scope.schema)
+                }),
                 ..Column::new((*name).clone(), expr.data_type().clone())
             });
         }
@@ -354,6 +357,10 @@ impl ExprScope for MatchScope<'_, '_> {
         ))
     }
 
+    fn is_inferred(&self, column: &ScalarExpr) -> bool {
+        reads_inferred_access(column, &self.accesses.borrow(), &self.input.schema)
+    }
+
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr, SqlError>> {
         let Expr::Function(function) = expr else { return None };
         let name = function.name.to_string().to_ascii_uppercase();
@@ -385,6 +392,16 @@ impl ExprScope for MatchScope<'_, '_> {
             _ if is_aggregate(function) => Some(self.aggregate(function)),
             _ => None,
         }
+    }
+}
+
+/// Whether `column` refers to one of `accesses` that holds inferred integers.
+fn reads_inferred_access(column: &ScalarExpr, accesses: &[VariableAccess], input: &[Column]) -> bool {
+    let ScalarExpr::Column { index, .. } = column else { return false };
+    match &accesses[*index].1 {
+        MatchAccess::First(value, _) | MatchAccess::Last(value, _) => is_inferred(value, input),
+        MatchAccess::Aggregate(aggregate) => aggregate.is_inferred(input),
+        MatchAccess::Time(_) => false,
     }
 }
 

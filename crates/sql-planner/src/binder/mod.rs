@@ -450,6 +450,15 @@ impl streamkeeper_sql_expr::expr::bind::Scope for NestedScope<'_> {
             .unwrap_or(Err(error))
     }
 
+    fn is_inferred(&self, column: &ScalarExpr) -> bool {
+        let (scope, index) = match column {
+            ScalarExpr::Column { index, .. } => (Some(self.scope), index),
+            ScalarExpr::Outer { level, index, .. } => (self.outer.iter().rev().nth(level - 1), index),
+            _ => return false,
+        };
+        scope.and_then(|scope| scope.schema.get(*index)).is_some_and(|column| column.is_inferred)
+    }
+
     /// Checks the argument of CURRENT_WATERMARK. The check is made here because only the scope knows which
     /// columns are rowtime attributes.
     fn intercept(&self, expr: &ast::Expr) -> Option<Result<ScalarExpr, SqlError>> {

@@ -350,9 +350,10 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
 
     let mut schema = input.schema.clone();
     let first = schema.len();
-    schema.extend(
-        calls.iter().map(|(at, call)| Column::new(over_column_name(*at), call.aggregate.data_type().clone())),
-    );
+    schema.extend(calls.iter().map(|(at, call)| Column {
+        is_inferred: call.aggregate.is_inferred(&input.schema),
+        ..Column::new(over_column_name(*at), call.aggregate.data_type().clone())
+    }));
 
     let input = PlanRef::new(input);
     let node = if is_ranking {

@@ -75,6 +75,7 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
             grouped_time: l.is_event_time() && r.is_event_time() && !(l.rowtime && r.rowtime),
             proctime: l.proctime && r.proctime,
             window: l.window.filter(|w| r.window == Some(*w)),
+            is_inferred: l.is_inferred || r.is_inferred,
             ..Column::new(l.name.clone(), data_type)
         });
     }

@@ -23,7 +23,8 @@ pub struct QuerySettings {
     pub emit: EmitStrategy,
     /// Whether `table.exec.legacy-cast-behaviour` is enabled.
     pub legacy_casts: bool,
-    /// Whether `table.optimizer.non-deterministic-update.strategy` is `TRY_RESOLVE`.
+    /// Whether `table.optimizer.non-deterministic-update.strategy` is `TRY_RESOLVE` in a job below plan
+    /// version 5. Later jobs match retractions without it.
     pub resolves_updates: bool,
     /// Whether `*` omits virtual metadata columns that are named after their keys.
     pub excludes_default_metadata: bool,

@@ -46,7 +46,7 @@ impl Binder<'_> {
                 is_bounded: &|| *is_bounded,
                 // A PostgreSQL query must not fail for an unused row, so dead letters change its plan.
                 raises_row_errors: &|| self.names.has_dead_letters() || (!self.is_postgres && !*is_bounded),
-                warn: &|text| self.ctx.warn(WarningKind::Unreviewed, text),
+                warn: &|text| self.ctx.warn(WarningKind::NoEffect, text),
             };
             capture_errors(&marked, usage, width, &left.schema, context)
         } else {

@@ -4,32 +4,40 @@
 //! Such a series becomes an unbounded input of its own: an Unnest of a [`ClockSeries`] over one row without
 //! columns. [`Node::Shared`] keeps the optimizer from changing that form.
 
-use streamkeeper_diagnostics::WarningKind;
+use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_expr::spec::JoinKind;
+use streamkeeper_sql_parser::error::SqlError;
 
 use super::{JoinAlgorithm, Node, Plan, PlanRef, Schema};
 
-/// Rewrites each eligible `generate_series` so that it grows with the clock. Any other unnested collection
-/// that reads the clock causes a warning.
-pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Plan {
-    plan.rewrite_up(&mut |Plan { node, schema }| match node {
+/// Rewrites each eligible `generate_series` so that it grows with the clock.
+///
+/// # Errors
+/// When any other unnested collection reads the clock.
+pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlError> {
+    let mut has_frozen_clock = false;
+    let plan = plan.rewrite_up(&mut |Plan { node, schema }| match node {
         Node::Unnest { input, collection, outer, with_ordinality } if collection.reads_clock() => {
             match ClockSeries::mark(&collection, ctx) {
                 Some(series) if !outer && !with_ordinality => cross_join_series(input, series, schema),
                 _ => {
-                    ctx.warn(WarningKind::Unreviewed,
-                        "generate_series and unnest read the current time only once in a materialized view, \
-                         unless the series has a constant start, a constant positive step and no WITH ORDINALITY"
-                            .to_owned(),
-                    );
+                    has_frozen_clock = true;
                     Plan { node: Node::Unnest { input, collection, outer, with_ordinality }, schema }
                 }
             }
         }
         node => Plan { node, schema },
-    })
+    });
+    if has_frozen_clock {
+        ctx.reject_unless_restored(
+            "generate_series and unnest cannot follow the current time in a materialized view, unless the series \
+             has a constant start, a constant positive step and no WITH ORDINALITY: use such a series, and filter it",
+            Span::empty(),
+        )?;
+    }
+    Ok(plan)
 }
 
 /// Whether the plan has a growing series, and is therefore unbounded.

@@ -85,5 +85,8 @@ changes! {
     StandardOperators since 5, Correction: "standard results for tied ranks and LAG, temporal joins on further columns, and UNNEST of NULL rows",
     DeduplicatedEvents since 5, Improvement: "aggregates and joins that tolerate repeated change events without a setting",
     ExactlyOnceAppends since 5, Improvement: "exactly-once delivery to Kafka without an option",
-    StrictStatements since 5, Improvement: "errors for all invalid settings, and for UDFs that a built-in function hides",
+    PythonAccumulators since 5, Improvement: "Python aggregates that receive each row once",
+    InferredFractions since 5, Correction: "fractions in AVG and division of integers whose type was inferred",
+    ExactSinks since 5, Correction: "materializers despite upsert-materialize NONE, and exact retractions of lookups in changelog sinks",
+    StrictStatements since 5, Improvement: "errors for invalid settings, hidden UDFs, and queries that can lose or retain rows",
 }

@@ -31,7 +31,6 @@ pub(crate) mod subquery_errors;
 pub mod subquery_summaries;
 pub mod table;
 pub mod temporal_filter;
-pub mod truncation;
 pub mod updating_forms;
 pub mod versions;
 pub mod volatile;
@@ -40,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
-use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, intrinsics};
+use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, inferred_integers, intrinsics};
 use streamkeeper_sql_expr::models::Prediction;
 use streamkeeper_sql_expr::pattern::Pattern;
 use streamkeeper_sql_expr::spec::{
@@ -69,6 +68,8 @@ pub struct Column {
     pub proctime: bool,
     /// The window property (start, end or time) that the column holds, and its window.
     pub window: Option<(WindowProperty, Window)>,
+    /// Whether the column holds [inferred integers](inferred_integers). Only the binder maintains and reads this.
+    pub is_inferred: bool,
 }
 
 /// The window definition that produced a window column.
@@ -104,6 +105,7 @@ impl Column {
             grouped_time: false,
             proctime: false,
             window: None,
+            is_inferred: false,
         }
     }
 
@@ -178,6 +180,14 @@ pub(crate) fn join_schema(left: &[Column], right: &[Column], kind: JoinKind) -> 
 pub fn column(schema: &[Column], index: usize) -> ScalarExpr {
     let c = &schema[index];
     ScalarExpr::Column { index, name: c.name.clone(), data_type: c.data_type.clone() }
+}
+
+/// Whether an expression over `schema` holds [inferred integers](inferred_integers).
+pub(crate) fn is_inferred(expr: &ScalarExpr, schema: &[Column]) -> bool {
+    inferred_integers::is_inferred(
+        expr,
+        &|column| matches!(column, ScalarExpr::Column { index, .. } if schema[*index].is_inferred),
+    )
 }
 
 /// References to all columns of `schema`.
@@ -389,6 +399,7 @@ impl Plan {
                 other => Column {
                     window,
                     proctime: other.is_proctime(),
+                    is_inferred: is_inferred(other, &self.schema),
                     ..Column::new(name, other.data_type().clone())
                 },
             })

@@ -11,6 +11,8 @@ use streamkeeper_dataflow::graph::Port;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_types::schema::Field;
 
+use crate::catalog::inferred::INFERRED_OPTION;
+
 use crate::catalog::{materialized, plain};
 
 /// Option that selects how a materialized table is read: as a snapshot, or as a snapshot followed by its
@@ -97,6 +99,12 @@ impl Table {
     /// The full name, such as `default_catalog.default_database.t`.
     pub fn name(&self) -> String {
         self.path.join(".")
+    }
+
+    /// Whether the column types come from files or messages, and not from a statement or a database.
+    pub(crate) fn has_inferred_types(&self) -> bool {
+        let has_option = |name| self.options.contains_key(name);
+        self.inferred || has_option(INFERRED_OPTION) && (has_option("format") || has_option("value.format"))
     }
 
     /// The name from which uids, state ids and fingerprints are derived. A rename does not change it.

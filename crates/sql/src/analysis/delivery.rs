@@ -72,6 +72,7 @@ impl Delivery {
     pub(crate) fn of(sink: &SinkPlan, config: &PlannerConfig) -> Result<Self, SqlError> {
         let (kind, key) = kind_and_key(sink, config)?;
         let has_upsert_keys = config.features.includes(PlanChange::UpsertKeys);
+        let is_exact = config.features.includes(PlanChange::ExactSinks);
         let is_keyed = !key.is_empty() && !matches!(kind, SinkKind::InsertOnly | SinkKind::Changelog);
         let is_unordered = is_keyed
             && is_changelog(&sink.plan)
@@ -85,11 +86,9 @@ impl Delivery {
             }
             let is_needed = match (kind, config.sinks.upsert_materialize) {
                 (_, mode) if !has_upsert_keys => legacy_plan_has_materializer(sink, kind, &key, mode),
-                (SinkKind::Table, _) | (_, None | Some(UpsertMaterialize::Auto)) => {
-                    is_unordered && !continues_changelog(&sink.plan, config)
-                }
-                (_, Some(UpsertMaterialize::None)) => false,
-                (_, Some(UpsertMaterialize::Force)) => true,
+                (kind, Some(UpsertMaterialize::None)) if kind != SinkKind::Table && !is_exact => false,
+                (kind, Some(UpsertMaterialize::Force)) if kind != SinkKind::Table => true,
+                _ => is_unordered && !continues_changelog(&sink.plan, config),
             };
             materializer = is_needed.then_some(OnConflict::Deduplicate);
         }
@@ -107,7 +106,7 @@ impl Delivery {
         if materializer.is_some() && has_upsert_keys {
             delivery.identity = retractions.identity(&sink.plan, &delivery.key);
         }
-        delivery.may_retain_rows = !delivery.can_match(sink, &retractions);
+        delivery.may_retain_rows = !delivery.can_match(sink, &retractions, is_exact);
         if materializer.is_some()
             && retractions.is_exact()
             && config.features.includes(PlanChange::UnmatchedConstants)
@@ -123,8 +122,9 @@ impl Delivery {
         self.kind == SinkKind::Changelog && !is_shown_as_table(sink)
     }
 
-    /// Whether the sink or its materializer can match each retraction to its row.
-    fn can_match(&self, sink: &SinkPlan, retractions: &Retractions) -> bool {
+    /// Whether the sink or its materializer can match each retraction to its row. `is_exact` is set if the
+    /// plan has [`PlanChange::ExactSinks`].
+    fn can_match(&self, sink: &SinkPlan, retractions: &Retractions, is_exact: bool) -> bool {
         if retractions.is_exact() {
             return true;
         }
@@ -134,8 +134,8 @@ impl Delivery {
         match self.kind {
             SinkKind::InsertOnly => true,
             SinkKind::Changelog if is_shown_as_table(sink) => false,
-            // Accept retractions that differ in metadata or lookup results: as in Flink, a changelog shows
-            // each change with its own values.
+            // A query that selects metadata, such as the time of a change, asks for each change's own values.
+            SinkKind::Changelog if is_exact => retractions.has_own_metadata || !self.needs_before,
             SinkKind::Changelog => retractions.is_external || !self.needs_before,
             _ if self.key.is_empty() => false,
             _ => retractions.is_exact_in(&self.key) && retractions.is_exact_in(&sink.table.partition_keys),

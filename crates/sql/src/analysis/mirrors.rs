@@ -42,7 +42,7 @@ impl PlannerConfig {
     pub(crate) fn for_sinks(mut self, sinks: &[SinkPlan]) -> Self {
         if self.resnapshot {
             for sink in sinks.iter().filter(|sink| is_external(sink) && !is_mirror(sink)) {
-                self.warnings.add(WarningKind::Unreviewed, format!(
+                self.warnings.add(WarningKind::NoEffect, format!(
                     "--resnapshot does not replace the contents of '{}': its query reads no changelog from a built-in \
                      CDC table whose 'scan.startup.mode' is 'initial' or 'snapshot'",
                     sink.table.name()

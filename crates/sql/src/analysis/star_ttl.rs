@@ -34,7 +34,7 @@ pub(crate) fn nodes_exempt_from_ttl(
                 if may_expire == Some(digest(plan)) {
                     continue;
                 }
-                config.warnings.add(WarningKind::Unreviewed, RETAINED_ROWS_WARNING);
+                config.warnings.add(WarningKind::Growth, RETAINED_ROWS_WARNING);
                 exempt.insert(digest(plan));
             }
 

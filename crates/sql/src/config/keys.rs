@@ -55,6 +55,7 @@ pub(super) const EARLY_FIRE_DELAY: &str = "table.exec.emit.early-fire.delay";
 pub(super) const LATE_FIRE_ENABLED: &str = "table.exec.emit.late-fire.enabled";
 pub(super) const LATE_FIRE_DELAY: &str = "table.exec.emit.late-fire.delay";
 pub(super) const ALLOW_LATENESS: &str = "table.exec.emit.allow-lateness";
+/// Only jobs below plan version 5 read this key.
 pub(super) const NON_DETERMINISTIC_UPDATES: &str = "table.optimizer.non-deterministic-update.strategy";
 pub(super) const DISABLED_RULES: &str = "table.optimizer.disabled-rules";
 pub(super) const JOIN_REORDER: &str = "table.optimizer.join-reorder-enabled";
@@ -155,7 +156,7 @@ setting(JVM_ZONE, Kind::Text, "", "replaces the default of `table.local-time-zon
         UPSERT_MATERIALIZE,
         Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
         "",
-        "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks)",
+        "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks); `NONE` means `AUTO` in a new job",
     )
     .otherwise("AUTO; NONE below plan version 3"),
     setting(CONVERT_EQUALITY_DELETES, Kind::Boolean, "true", "Iceberg sinks commit position deletes or deletion vectors instead of equality deletes"),
@@ -194,12 +195,6 @@ setting(
     setting(LATE_FIRE_DELAY, Kind::Duration, "", "delay of a late result; 0: one for every row"),
     setting(ALLOW_LATENESS, Kind::Duration, "", "how long a closed window accepts rows, with late firing")
         .otherwise("the state TTL"),
-    setting(
-        NON_DETERMINISTIC_UPDATES,
-        Kind::OneOf(&["IGNORE", "TRY_RESOLVE"]),
-        "IGNORE",
-        "whether a [lookup join](../sql/sql-joins.md#lookup-joins) of updating input stores its results, to retract them exactly",
-    ),
     setting(
         DISABLED_RULES,
         Kind::Checked(check_rule_names),

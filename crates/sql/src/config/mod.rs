@@ -216,7 +216,9 @@ pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySe
             allowed_lateness: duration(ALLOW_LATENESS).unwrap_or_else(|| state_ttl(config)),
         },
         legacy_casts: has_value(config, LEGACY_CAST, "ENABLED"),
-        resolves_updates: has_value(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE") && !is_batch(config),
+        resolves_updates: has_value(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE")
+            && !is_batch(config)
+            && !features.includes(PlanChange::ExactSinks),
         excludes_default_metadata: excludes(EXCLUDE_DEFAULT_METADATA),
         excludes_aliased_metadata: excludes(EXCLUDE_ALIASED_METADATA),
     }

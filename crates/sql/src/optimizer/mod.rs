@@ -120,7 +120,7 @@ pub(crate) fn optimize(
 
     job.advice = sinks.iter().flat_map(|sink| optimizer.advice(&sink.plan)).collect();
     for advice in job.advice.iter().filter(|advice| advice.is_warning) {
-        job.config.warnings.add(WarningKind::Unreviewed, advice.text.clone());
+        job.config.warnings.add(WarningKind::Speed, advice.text.clone());
     }
 
     for sink in sinks {
@@ -166,7 +166,7 @@ fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
     let ignores_batch_mode =
         config.batch && check_batch_sources(&scan_snapshots(sink.plan.clone()), &config.base_dir).is_err();
     if ignores_batch_mode {
-        config.warnings.add(WarningKind::Unreviewed,
+        config.warnings.add(WarningKind::NoEffect,
             "this query reads a stream, a changelog or an unbounded table, so it emits its changes despite batch \
              mode: set 'execution.runtime-mode' to 'streaming'",
         );

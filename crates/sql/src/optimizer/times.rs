@@ -5,14 +5,12 @@
 //!
 //! 1. The join's other input is bounded. Its watermark is held back until it ends, and the column stays valid.
 //! 2. The operator has an [updating form](streamkeeper_sql_planner::plan::updating_forms), and the sink accepts updates.
-//! 3. Flink runs the query. The operator drops the rows that the join emits late, and the job has a warning.
 //!
-//! Otherwise the query is rejected.
+//! Otherwise the query is rejected. Only a job below plan version 5 can still drop rows, with a warning.
 //!
 //! Invariant: without that warning, no operator that waits for watermarks receives a lost attribute.
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::spec::{JoinKind, WindowKind};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::batch::settled;
@@ -26,9 +24,9 @@ use super::limits::unbounded_limits_to_top_n;
 use crate::analysis::tables::{has_bounded_input, tables};
 use crate::planner_config::PlannerConfig;
 
-const LATE_ROWS_WARNING: &str = "a window or temporal join after a regular join of unbounded inputs waits for the \
-    watermarks of both, and misses the rows that the join emits or retracts later: apply it before the join, or use \
-    an interval or lookup join. TUMBLE and HOP update their results instead, if the sink accepts updates";
+const LATE_ROWS_MESSAGE: &str = "a window or temporal join after a regular join of unbounded inputs misses the \
+    rows that the join emits or retracts later: apply it before the join, or use an interval or lookup join. TUMBLE \
+    and HOP update their results instead, if the sink accepts updates";
 
 /// Turns the time attributes that pass through a regular join into plain columns. Returns the plan, and for
 /// each column whether it lost its attribute. `allows_updates` tests whether the consumer accepts a changelog.
@@ -229,7 +227,7 @@ impl TimeTracker<'_> {
         if !may_drop_rows {
             return Err(lost_time_error());
         }
-        self.config.warnings.add(WarningKind::Unreviewed, LATE_ROWS_WARNING);
+        self.config.reject_unless_restored(LATE_ROWS_MESSAGE)?;
         Ok(false)
     }
 }

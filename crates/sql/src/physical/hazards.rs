@@ -1,4 +1,4 @@
-//! Warns of valid streaming plans that can lose or miscount rows, or whose state grows without bound.
+//! Rejects streaming plans that can lose or retain rows, and warns of those whose state grows without bound.
 //!
 //! A warning needs evidence in the plan. State that grows with the number of keys causes no warning, because
 //! that number is unknown; the operator reports such growth when it starts to spill.
@@ -6,27 +6,31 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_connectors::table::sink_moves_rows;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
-use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, WindowKind};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
 use streamkeeper_sql_operators::aggregate::{has_expiring_values, retains_all_values};
 use streamkeeper_sql_operators::over::has_bounded_reach;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::digest::{digest, table_text};
 use streamkeeper_sql_planner::plan::join::{JoinStrategy, classify};
 use streamkeeper_sql_planner::plan::keys::{Keys, has_one_match};
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::Multiplicity;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
-use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, Window, changelog};
+use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, changelog};
 
 use crate::analysis::delivery::Delivery;
 use crate::analysis::repeated_events::{can_deduplicate, counts_rows};
 use crate::analysis::table_keys::has_key;
 use crate::analysis::tables::descriptor;
 use crate::planner_config::PlannerConfig;
+
+/// A changelog table without a key is a multiset, in which a repeated event counts as another change.
+const KEYLESS_CHANGELOG: WarningKind = WarningKind::Chosen("format");
 
 /// The hazards that a relation's consumers are exposed to. Each field holds an upstream table that causes the
 /// hazard, if there is one.
@@ -63,28 +67,35 @@ pub(super) struct Hazards<'a> {
 }
 
 impl Hazards<'_> {
-    /// Adds the warnings of a sink.
-    pub(super) fn check_sink(&self, sink: &SinkPlan, delivery: &Delivery) {
-        self.check_dynamic_index(sink);
+    /// Adds the warnings of a sink, or rejects its plan.
+    pub(super) fn check_sink(&self, sink: &SinkPlan, delivery: &Delivery) -> Result<(), SqlError> {
+        self.check_dynamic_index(sink)?;
         if self.config.batch {
-            return;
+            return Ok(());
         }
 
-        let exposure = self.check_hazards(&sink.plan, &mut HashMap::new());
+        let exposure = self.check_hazards(&sink.plan, &mut HashMap::new())?;
         if delivery.materializer.is_some() {
             self.check_materializer(sink, delivery, exposure);
         }
+        self.check_output_growth(sink, exposure);
+        Ok(())
+    }
 
+    fn check_output_growth(&self, sink: &SinkPlan, exposure: Exposure<'_>) {
         if sink.table.is_materialized() {
             if let Some(table) = exposure.growing
                 && !has_key(&sink.table)
             {
-                self.config.warnings.add(WarningKind::Unreviewed, format!(
-                    "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
+                self.config.warnings.add(
+                    WarningKind::Growth,
+                    format!(
+                        "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
                      declare a PRIMARY KEY, aggregate, or use a materialized view with a temporal filter",
-                    sink.table.name(),
-                    table.name()
-                ));
+                        sink.table.name(),
+                        table.name()
+                    ),
+                );
             }
             return;
         }
@@ -97,14 +108,15 @@ impl Hazards<'_> {
             return;
         }
         if let Some(table) = exposure.retains_wal {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
+            self.config.warnings.add(WarningKind::Growth, format!(
                 "without checkpoints, the replication slot of `{}` retains all WAL until the server's disk is \
                  full: set 'execution.checkpointing.interval' above 0",
                 table.name()
             ));
         }
         if self.needs_checkpoints {
-            self.config.warnings.add(WarningKind::Unreviewed,
+            self.config.warnings.add(
+                WarningKind::Chosen("execution.checkpointing.interval"),
                 "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
                  on request: set 'execution.checkpointing.interval' above 0",
             );
@@ -115,49 +127,62 @@ impl Hazards<'_> {
         if let Some(table) = exposure.growing
             && self.config.ttl(None).is_zero()
         {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
-                "the state of the materializer of `{}` can grow without bound with the rows of `{}`: set \
+            self.config.warnings.add(
+                WarningKind::Growth,
+                format!(
+                    "the state of the materializer of `{}` can grow without bound with the rows of `{}`: set \
                  'table.exec.state.ttl'",
-                sink.table.name(),
-                table.name()
-            ));
+                    sink.table.name(),
+                    table.name()
+                ),
+            );
         }
         if let Some(table) = exposure.redelivered
             && delivery.identity.as_ref().is_none_or(|identity| identity.multiplicity == Multiplicity::Many)
         {
-            self.config.warnings.add(WarningKind::Unreviewed, redelivery_warning(table));
+            self.config.warnings.add(KEYLESS_CHANGELOG, redelivery_warning(table));
         }
     }
 
-    /// Warns about a sink with a dynamic index that does not receive the old rows of updates. Without them,
-    /// it cannot move a document to another index.
-    fn check_dynamic_index(&self, sink: &SinkPlan) {
+    /// Rejects a sink with a dynamic index that can receive a key twice, but not its old row. It then cannot move
+    /// the document to another index.
+    fn check_dynamic_index(&self, sink: &SinkPlan) -> Result<(), SqlError> {
         let is_updating = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
         let receives_old_rows = is_updating && self.config.features.includes(PlanChange::UpsertKeys);
         if receives_old_rows || sink.table.primary_key.is_empty() || sink.table.jar.is_some() {
-            return;
+            return Ok(());
         }
-        if sink_moves_rows(&descriptor(&sink.table, &self.config.base_dir)) {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
-                "table `{}`: if the column in the index name changes for a key, the previous document remains in \
-                 its old index. Derive the index from the PRIMARY KEY",
-                sink.table.name()
-            ));
+        let table = descriptor(&sink.table, &self.config.base_dir);
+        if !sink_moves_rows(&table) || !is_updating && Keys::of(&sink.plan).is_unique_by(&table.primary_key) {
+            return Ok(());
         }
+        self.config.reject_unless_restored(format!(
+            "table `{}`: if the column in the index name changes for a key, the previous document remains in its \
+             old index. Derive the index from the PRIMARY KEY, or add ON CONFLICT DO DEDUPLICATE. If no key \
+             repeats, declare the source's PRIMARY KEY",
+            sink.table.name()
+        ))
     }
 
     /// Checks each subplan once. `checked` has the results by digest.
-    fn check_hazards<'p>(&self, plan: &'p Plan, checked: &mut HashMap<String, Exposure<'p>>) -> Exposure<'p> {
+    fn check_hazards<'p>(
+        &self,
+        plan: &'p Plan,
+        checked: &mut HashMap<String, Exposure<'p>>,
+    ) -> Result<Exposure<'p>, SqlError> {
         let digest = digest(plan);
         if let Some(exposure) = checked.get(&digest) {
-            return *exposure;
+            return Ok(*exposure);
         }
 
-        let inputs: Vec<_> =
-            plan.inputs().into_iter().map(|input| self.check_hazards(input, checked)).collect();
+        let inputs = plan.inputs().into_iter().map(|input| self.check_hazards(input, checked));
+        let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let exposure = self.check_node(plan, &inputs);
+        if let Some(cause) = self.wrong_result_cause(plan, exposure) {
+            self.config.reject_unless_restored(cause)?;
+        }
         checked.insert(digest, exposure);
-        exposure
+        Ok(exposure)
     }
 
     fn check_node<'p>(&self, plan: &'p Plan, inputs: &[Exposure<'p>]) -> Exposure<'p> {
@@ -171,9 +196,6 @@ impl Hazards<'_> {
             self.check_ttl_bounds_state(plan);
         }
         self.check_results(plan, exposure);
-        if let Some(warning) = unmatchable_retractions(plan) {
-            self.config.warnings.add(WarningKind::Unreviewed, warning);
-        }
 
         match &plan.node {
             Node::Aggregate { input, keys, .. } if has_time_key(&input.schema, keys) => {}
@@ -219,10 +241,13 @@ impl Hazards<'_> {
         let never_expires = |hint: Option<Duration>| self.config.ttl(hint).is_zero();
         let warn = |input: &Exposure<'_>, operator: &str, remedy: &str| {
             if let Some(table) = input.growing {
-                self.config.warnings.add(WarningKind::Unreviewed, format!(
-                    "the state of {operator} can grow without bound with the rows of `{}`: {remedy}",
-                    table.name()
-                ));
+                self.config.warnings.add(
+                    WarningKind::Growth,
+                    format!(
+                        "the state of {operator} can grow without bound with the rows of `{}`: {remedy}",
+                        table.name()
+                    ),
+                );
             }
         };
 
@@ -282,11 +307,12 @@ impl Hazards<'_> {
     fn check_ttl_bounds_state(&self, plan: &Plan) {
         const ADD_PERIOD_REMEDY: &str = "add a time period, such as the date, to the key";
         let expires = |hint: Option<Duration>| !self.config.ttl(hint).is_zero();
-        let warn = |operator: &str, remedy: &str| {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
+        let warn =
+            |operator: &str, remedy: &str| {
+                self.config.warnings.add(WarningKind::Growth, format!(
                 "the state of {operator} can grow despite its TTL, which expires only idle keys: {remedy}"
             ));
-        };
+            };
         let warn_of_old_plan = |operator: &str| {
             if !self.config.features.includes(PlanChange::EntryTtl) {
                 warn(operator, &format!("set 'table.plan.version' to {LATEST_VERSION}"));
@@ -331,23 +357,17 @@ impl Hazards<'_> {
 
     fn check_results(&self, plan: &Plan, exposure: Exposure<'_>) {
         let warnings = &self.config.warnings;
-        if exposure.unbounded.is_none() && emits_by_clock(plan) {
-            warnings.add(WarningKind::Unreviewed,
-                "a processing-time window or outer join on bounded input drops the results that are pending \
-                 when the input ends: use event time",
-            );
-        }
         if let Some(table) = exposure.redelivered
             && counts_rows(&plan.node)
         {
-            warnings.add(WarningKind::Unreviewed, redelivery_warning(table));
+            warnings.add(KEYLESS_CHANGELOG, redelivery_warning(table));
         }
 
         match &plan.node {
             Node::WindowAggregate { input, .. }
                 if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
             {
-                warnings.add(WarningKind::Unreviewed,
+                warnings.add(WarningKind::Chosen("WATERMARK"),
                     "a window over updating input is not corrected by updates and deletes that arrive after it \
                      has closed: to apply them, GROUP BY a truncated time instead",
                 );
@@ -355,7 +375,7 @@ impl Hazards<'_> {
             Node::Join { left, right, .. } if join_strategy(plan) == Some(JoinStrategy::Regular) => {
                 for table in [left, right].into_iter().filter_map(|side| scanned_table(side)) {
                     if !table.primary_key.is_empty() && self.table_exposure(table).growing.is_some() {
-                        warnings.add(WarningKind::Unreviewed, format!(
+                        warnings.add(WarningKind::Chosen("NOT ENFORCED"), format!(
                             "table `{}` is insert-only, so a join matches every row that repeats its PRIMARY \
                              KEY, not only the last as in Flink: if keys repeat, deduplicate it first",
                             table.name()
@@ -363,18 +383,32 @@ impl Hazards<'_> {
                     }
                 }
             }
-            Node::LookupJoin { table, .. } if self.config.duplicate_cdc_events => {
-                let has_change_events =
-                    |table: &&Table| table.capabilities().reads_files && table.is_changelog();
-                if let Some(table) = scanned_table(table).filter(has_change_events) {
-                    warnings.add(WarningKind::Unreviewed, format!(
-                        "'table.exec.source.cdc-events-duplicate' does not apply to the lookup table `{}`: if \
-                         its events repeat, use a regular or temporal join",
-                        table.name()
-                    ));
-                }
-            }
             _ => {}
+        }
+    }
+
+    /// Describes how the node can give a wrong result, with the remedy.
+    fn wrong_result_cause(&self, plan: &Plan, exposure: Exposure<'_>) -> Option<String> {
+        let is_keyless_changelog = |table: &Table| table.is_changelog() && table.primary_key.is_empty();
+        match &plan.node {
+            Node::Scan { table, .. } if self.config.duplicate_cdc_events && is_keyless_changelog(table) => {
+                Some(format!(
+                    "the events of `{}` cannot be deduplicated: 'table.exec.source.cdc-events-duplicate' requires \
+                     the changelog sources to define a PRIMARY KEY",
+                    table.name()
+                ))
+            }
+            Node::LookupJoin { table, .. } if self.config.duplicate_cdc_events => {
+                let table = scanned_table(table)?;
+                (table.capabilities().reads_files && table.is_changelog()).then(|| {
+                    format!(
+                        "'table.exec.source.cdc-events-duplicate' does not apply to the lookup table `{}`: use a \
+                         regular or temporal join, or RESET the key if that table's events do not repeat",
+                        table.name()
+                    )
+                })
+            }
+            _ => unmatchable_retractions(plan, exposure.unbounded.is_none()).map(str::to_owned),
         }
     }
 }
@@ -387,9 +421,9 @@ fn redelivery_warning(table: &Table) -> String {
     )
 }
 
-/// The warning for an operator whose retractions can miss their rows even if the planner stores the emitted
+/// The error for an operator whose retractions can miss their rows even if the planner stores the emitted
 /// rows.
-fn unmatchable_retractions(plan: &Plan) -> Option<&'static str> {
+fn unmatchable_retractions(plan: &Plan, is_bounded: bool) -> Option<&'static str> {
     match &plan.node {
         Node::Join { left, right, condition, .. }
             if !condition.iter().all(ScalarExpr::is_deterministic)
@@ -403,6 +437,8 @@ fn unmatchable_retractions(plan: &Plan) -> Option<&'static str> {
         Node::ExactRetractions { input, identity } => match &input.node {
             Node::LookupJoin { input, table, condition, .. }
                 if identity.multiplicity == Multiplicity::Many
+                    && !(is_bounded
+                        && scanned_table(table).is_some_and(|table| table.capabilities().reads_files))
                     && !has_one_match(&Keys::of(table), condition, input.schema.len()) =>
             {
                 Some(
@@ -442,24 +478,4 @@ fn has_time_key(schema: &[Column], keys: &[usize]) -> bool {
 /// Whether a filter on the rank may bound the rows of an OVER window.
 fn may_be_top_n(calls: &[AggregateCall]) -> bool {
     matches!(calls, [call] if matches!(call.function, AggregateFunction::Rank | AggregateFunction::DenseRank))
-}
-
-/// Whether the operator holds results back until a processing time.
-fn emits_by_clock(plan: &Plan) -> bool {
-    let is_clock_window = |column: &Column| column.window.is_some_and(|(_, window)| window.proctime);
-    match &plan.node {
-        Node::WindowAggregate { window, .. } => window.proctime,
-        Node::WindowTvf { window: Window { kind: WindowKind::Session { .. }, proctime, .. }, .. } => {
-            *proctime
-        }
-        Node::WindowRank { input, start, .. } => is_clock_window(&input.schema[*start]),
-        Node::Join { left, kind, .. } => match join_strategy(plan) {
-            Some(JoinStrategy::Window { left: (start, _), .. }) => is_clock_window(&left.schema[start]),
-            Some(JoinStrategy::Interval { left_time, .. }) => {
-                *kind != JoinKind::Inner && left.schema[left_time].proctime
-            }
-            _ => false,
-        },
-        _ => false,
-    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use sqlparser::ast::{ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{AlterView, CreateTable, CreateView};
@@ -98,7 +99,7 @@ impl Session {
             }
         };
         let table = declared?;
-        self.warnings.push(format!("the table {name} has no columns: {advice}"));
+        self.warn(WarningKind::NoEffect, format!("the table {name} has no columns: {advice}"));
         Ok(table)
     }
 
@@ -147,10 +148,13 @@ impl Session {
         if let CreateOutcome::BeforeAsAnother(path) = created {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();
-            self.warnings.push(format!(
-                "the {kind} `{path}` already exists with a different definition, which is left \
+            self.warn(
+                WarningKind::Chosen("IF NOT EXISTS"),
+                format!(
+                    "the {kind} `{path}` already exists with a different definition, which is left \
                  unchanged: SHOW CREATE {statement} prints it, DROP {statement} removes it"
-            ));
+                ),
+            );
         }
     }
 }

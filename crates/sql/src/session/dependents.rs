@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
@@ -66,7 +67,9 @@ impl Session {
         let tables: BTreeSet<_> = paths
             .map(|path| TableName { database: path.database.clone(), name: path.object.clone() })
             .collect();
-        self.warnings.extend(tables.iter().filter_map(|table| self.catalog.stale_notice(table)));
+        for notice in tables.iter().filter_map(|table| self.catalog.stale_notice(table)) {
+            self.planner_warnings.add(WarningKind::Retry, notice);
+        }
     }
 
     /// Executes DROP of an object in the catalog.
@@ -142,7 +145,7 @@ impl Session {
         let is_plain =
             matches!(self.catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
         if object_kind == Some(DependentKind::MaterializedTable) || is_plain {
-            self.warnings.push(format!(
+            self.warn(WarningKind::Chosen("DROP"), format!(
                 "materialized tables that depend on `{}` become stale: {}. They keep their rows, but are not \
                  updated until they can read it again",
                 path.object,

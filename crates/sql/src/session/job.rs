@@ -7,6 +7,7 @@ use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_connectors::table::earlier_output;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::parser::Insert;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_types::schema::Field;
@@ -124,7 +125,8 @@ impl std::fmt::Debug for PlannedJob {
 impl Session {
     pub(super) fn execute_inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
         if config::is_resnapshot(&self.config) && self.config.job().recovery_path.is_some() {
-            self.warnings.push(
+            self.warn(
+                WarningKind::NoEffect,
                 "--resnapshot has no effect, because 'execution.state-recovery.path' is set".to_owned(),
             );
         }

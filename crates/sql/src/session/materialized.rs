@@ -13,6 +13,7 @@ use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
@@ -200,7 +201,7 @@ impl Session {
 
         let path = self.catalog.place_for_materialized(name)?;
         if create.table.if_not_exists && self.catalog.is_materialized(&path) {
-            self.warnings.push(format!("`{path}` already exists, skipping"));
+            self.warn(WarningKind::Chosen("IF NOT EXISTS"), format!("`{path}` already exists, skipping"));
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
 
@@ -318,10 +319,13 @@ impl Session {
                         table_job.settings.insert(DEAD_LETTER_TABLE.to_owned(), name.clone());
                     }
                 }
-                Err(error) => self.warnings.push(format!(
-                    "the job of `{path}` keeps its previous table and function definitions: {}",
-                    error.message
-                )),
+                Err(error) => self.warn(
+                    WarningKind::NoEffect,
+                    format!(
+                        "the job of `{path}` keeps its previous table and function definitions: {}",
+                        error.message
+                    ),
+                ),
             }
         }
         self.table_jobs.insert(key, table_job);
@@ -487,7 +491,7 @@ impl Session {
                 .insert_into(Arc::new(resolved), &insert_by_column_name(name, query, &plan))?;
             if is_materialized_view(query) {
                 if self.features().includes(PlanChange::PostgresResults) {
-                    sink.plan = with_clock_series(sink.plan, &ctx);
+                    sink.plan = with_clock_series(sink.plan, &ctx)?;
                 }
                 if self.features().includes(PlanChange::LazySubqueryErrors) {
                     sink.plan = with_fallible_seed_rows(sink.plan);
@@ -518,7 +522,7 @@ impl Session {
 
         let sink = sink(&table)?;
         if let Some(expr) = time_dependent_expression(&sink.plan) {
-            self.warnings.push(format!(
+            self.warn(WarningKind::Chosen("CURRENT_TIMESTAMP"), format!(
                 "materialized table `{}` evaluates `{expr}` once for each row, when the row arrives: NOW() and \
                  CURRENT_TIMESTAMP do not retract rows as time passes. For that, use CREATE MATERIALIZED VIEW \
                  in the PostgreSQL dialect",

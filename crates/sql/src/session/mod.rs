@@ -65,6 +65,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_options::redact_in_messages;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
@@ -299,6 +300,11 @@ impl Session {
     /// The tables and views that statements can name.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// Adds a warning to the current statement. The kind states why it is safe to continue, and is not shown.
+    fn warn(&mut self, _kind: WarningKind, text: impl Into<String>) {
+        self.warnings.push(text.into());
     }
 
     /// Returns the warnings raised since the last call.

@@ -5,10 +5,9 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
 use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
 use streamkeeper_dataflow::snapshot::table_names::TableNames;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
-use streamkeeper_sql_planner::plan::{Plan, changelog, truncation};
+use streamkeeper_sql_planner::plan::{Plan, changelog};
 use streamkeeper_types::schema::TypeKind;
 
 use super::{Result, Session};
@@ -67,13 +66,9 @@ impl Session {
         let mut physical = lower(&generations, graph, &ctx)?;
         tables.renamed().store(&mut physical.info.record);
         physical.info.tables = tables;
-        let (bound, mut optimized) = generations.flatten();
+        let (bound, optimized) = generations.flatten();
         physical.info.results = sink_results::describe(&inserts, &optimized, &physical, ctx.time_zone);
         physical.info.probes = probes::of_job(&optimized);
-
-        if let Some(warning) = truncation::warning(&mut optimized.queries) {
-            self.planner_warnings.add(WarningKind::Unreviewed, warning);
-        }
         Ok(StatementPlan { bound, optimized, physical })
     }
 
@@ -122,6 +117,7 @@ impl Session {
             plan_record: self.plan_record(),
             warnings: self.planner_warnings.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
+            allows_non_restored_state: self.config.job().allow_non_restored_state,
             resnapshot: config::is_resnapshot(&self.config),
             generation: FIRST_GENERATION.to_owned(),
             backfill: None,

@@ -118,7 +118,7 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             if self.client_database.is_none() {
                 self.ctx.warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::NoEffect,
                     format!("`{first}` is not a catalog, and is read as the current catalog"),
                 );
                 return true;

@@ -1,4 +1,4 @@
-//! A job warns of each documented hazard that it is exposed to, and a similar job that is safe does not.
+//! A job is warned or rejected for each documented hazard that it is exposed to, and a similar safe job is not.
 
 use streamkeeper_sql::session::MaterializedTableMode;
 use streamkeeper_sql_parser::parser::parse_script;
@@ -110,18 +110,6 @@ const HAZARDS: &[Hazard] = &[
         safe: &["(A B)", "(A+ B) WITHIN INTERVAL '1' HOUR"],
     },
     Hazard {
-        warning: "pending when the input ends",
-        script: "SELECT COUNT(*) FROM TUMBLE(TABLE ?, INTERVAL '1' HOUR) GROUP BY window_start, window_end",
-        exposed: &["sample, DESCRIPTOR(p)"],
-        safe: &["sample, DESCRIPTOR(ts)", "events, DESCRIPTOR(p)"],
-    },
-    Hazard {
-        warning: "pending when the input ends",
-        script: "SELECT a.id FROM sample a ? JOIN sample b ON a.id = b.id AND a.p BETWEEN b.p AND b.p + INTERVAL '1' HOUR",
-        exposed: &["LEFT"],
-        safe: &["INNER"],
-    },
-    Hazard {
         warning: "a window over updating input",
         script: "SELECT COUNT(*) FROM TUMBLE(TABLE ?, DESCRIPTOR(ts), INTERVAL '1' HOUR) GROUP BY window_start, window_end",
         exposed: &["debezium"],
@@ -152,11 +140,33 @@ const HAZARDS: &[Hazard] = &[
         safe: &[TTL],
     },
     Hazard {
-        warning: "can lose rows",
-        script: "SET 'table.exec.sink.upsert-materialize' = 'NONE'; INSERT INTO documents SELECT ?, 's' FROM wal",
-        exposed: &["id / 2"],
-        safe: &["id"],
+        warning: "repeats its PRIMARY KEY",
+        script: "SELECT id FROM sample JOIN ? USING (id)",
+        exposed: &["keyed"],
+        safe: &["events", "wal"],
     },
+    Hazard {
+        warning: "retains all WAL",
+        script: "? SELECT id FROM wal",
+        exposed: &["INSERT INTO hole", "SET 'execution.checkpointing.interval' = '0'; INSERT INTO files"],
+        safe: &["INSERT INTO files", "SET 'execution.checkpointing.interval' = '1 s'; INSERT INTO hole"],
+    },
+    Hazard {
+        warning: "checkpoints are disabled",
+        script: "SET 'execution.checkpointing.interval' = '0'; INSERT INTO ?",
+        exposed: &["files SELECT id FROM events"],
+        safe: &["files SELECT id FROM sample", "hole SELECT id FROM events"],
+    },
+    Hazard {
+        warning: "the state of the materializer",
+        script: "? INSERT INTO documents SELECT id, s FROM events ON CONFLICT DO DEDUPLICATE",
+        exposed: &[""],
+        safe: &[TTL],
+    },
+];
+
+/// The hazards for which a new job is rejected.
+const REJECTED: &[Hazard] = &[
     Hazard {
         warning: "non-deterministic condition",
         script: "SELECT a.id FROM wal a LEFT JOIN sample b ON a.id = b.id ? b.ts > LOCALTIMESTAMP",
@@ -177,24 +187,6 @@ const HAZARDS: &[Hazard] = &[
         safe: &[""],
     },
     Hazard {
-        warning: "repeats its PRIMARY KEY",
-        script: "SELECT id FROM sample JOIN ? USING (id)",
-        exposed: &["keyed"],
-        safe: &["events", "wal"],
-    },
-    Hazard {
-        warning: "retains all WAL",
-        script: "? SELECT id FROM wal",
-        exposed: &["INSERT INTO hole", "SET 'execution.checkpointing.interval' = '0'; INSERT INTO files"],
-        safe: &["INSERT INTO files", "SET 'execution.checkpointing.interval' = '1 s'; INSERT INTO hole"],
-    },
-    Hazard {
-        warning: "checkpoints are disabled",
-        script: "SET 'execution.checkpointing.interval' = '0'; INSERT INTO ?",
-        exposed: &["files SELECT id FROM events"],
-        safe: &["files SELECT id FROM sample", "hole SELECT id FROM events"],
-    },
-    Hazard {
         warning: "remains in its old index",
         script: "CREATE TABLE d WITH ('index' = '?') LIKE documents; INSERT INTO d SELECT id, s FROM events",
         exposed: &["i-{s}"],
@@ -202,21 +194,9 @@ const HAZARDS: &[Hazard] = &[
     },
     Hazard {
         warning: "remains in its old index",
-        script: "? INSERT INTO documents /*+ OPTIONS('index' = 'i-{s}') */ SELECT id, MAX(s) FROM events GROUP BY id",
-        exposed: &[RESTORE_VERSION_2],
-        safe: &[""],
-    },
-    Hazard {
-        warning: "the state of the materializer",
-        script: "? INSERT INTO documents SELECT id, s FROM events ON CONFLICT DO DEDUPLICATE",
-        exposed: &[""],
-        safe: &[TTL],
-    },
-    Hazard {
-        warning: "remain in the document",
-        script: "CREATE TABLE d (m ?) LIKE documents; INSERT INTO d (id, s) SELECT id, MAX(s) FROM events GROUP BY id",
-        exposed: &["MAP<STRING, INT>", "ROW<m MAP<STRING, INT>>"],
-        safe: &["ARRAY<MAP<STRING, INT>>", "INT"],
+        script: "INSERT INTO documents /*+ OPTIONS('index' = 'i-{s}') */ SELECT id, CAST(RAND() AS STRING) FROM ?",
+        exposed: &["events"],
+        safe: &["keyed", "events ON CONFLICT DO DEDUPLICATE"],
     },
 ];
 
@@ -244,4 +224,22 @@ fn only_jobs_exposed_to_a_hazard_get_its_warning() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn only_jobs_that_can_be_wrong_are_rejected() {
+    for hazard in REJECTED {
+        for variant in hazard.exposed.iter().chain(hazard.safe) {
+            let script = hazard.script.replace('?', variant);
+            match warnings_of(&script) {
+                Ok(_) => assert!(hazard.safe.contains(variant), "{script}"),
+                Err(error) => {
+                    assert!(
+                        hazard.exposed.contains(variant) && error.contains(hazard.warning),
+                        "{script}: {error}"
+                    );
+                }
+            }
+        }
+    }
 }

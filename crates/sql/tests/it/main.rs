@@ -21,6 +21,7 @@ mod functions;
 mod hazards;
 mod import_cycles;
 mod import_graph;
+mod inferred_integers;
 mod join_hash;
 mod join_interval;
 mod join_lookup;

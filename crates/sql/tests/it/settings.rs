@@ -31,13 +31,11 @@ fn duplicate_change_events_count_once() {
     assert_eq!(scripts.rows("SET 'parallelism.default' = '3'; SELECT COUNT(*), SUM(n) FROM fares"), ["1, 5"]);
 
     scripts.table("keyless", "id INT, n INT", "debezium-json", &events);
-    let changes = scripts.changes_with_warning("SELECT * FROM keyless", "to define a PRIMARY KEY");
-    assert_eq!(changes[..2], ["+I[1, 3]", "+I[1, 3]"]);
+    scripts.assert_fails("SELECT * FROM keyless", "to define a PRIMARY KEY");
 }
 
 #[test]
-fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
-    let mut scripts = Scripts::new("CREATE VIEW v AS SELECT 1 AS n");
+fn ignored_clauses_are_rejected_unless_an_older_job_has_them() {
     for (script, warning) in [
         ("SELECT n FROM v /*+ OPTIONS('path' = 'other') */", "can only be applied to tables"),
         (
@@ -45,6 +43,9 @@ fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
             "Illegal on empty behavior",
         ),
     ] {
+        let mut scripts = Scripts::new("CREATE VIEW v AS SELECT 1 AS n");
+        scripts.assert_fails(script, warning);
+        scripts.restore_version(4);
         assert_eq!(scripts.changes_with_warning(script, warning), ["+I[1]"], "{script}");
     }
 }
@@ -130,7 +131,7 @@ fn upsert_sink_with_another_key_is_materialized_or_rejected_as_configured() {
     scripts.table("input", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", "debezium-json", "");
     let explain =
         |columns| format!("EXPLAIN JSON_EXECUTION_PLAN INSERT INTO out SELECT {columns} FROM input");
-    for (mode, expected) in [("NONE", [false, false]), ("AUTO", [true, false]), ("FORCE", [true, true])] {
+    for (mode, expected) in [("NONE", [true, false]), ("AUTO", [true, false]), ("FORCE", [true, true])] {
         scripts.changes(&format!("SET 'table.exec.sink.upsert-materialize' = '{mode}'"));
         let has_materializer = |columns| scripts.changes(&explain(columns))[0].contains("SinkMaterializer");
         assert_eq!(["n, id", "id, n"].map(has_materializer), expected, "{mode}");

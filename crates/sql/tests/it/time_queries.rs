@@ -58,8 +58,8 @@ fn lookup_join_accepts_changelogs_on_both_sides() {
 }
 
 #[test]
-fn lookup_join_retracts_its_stored_results_with_the_try_resolve_strategy() {
-    let mut scripts = Scripts::new("SET 'table.optimizer.non-deterministic-update.strategy' = 'TRY_RESOLVE'");
+fn lookup_join_of_updating_input_retracts_its_stored_results() {
+    let mut scripts = Scripts::new("");
     // The retractions have different lookup keys from the rows that they retract, which simulates a changed
     // table.
     let orders =
@@ -80,7 +80,6 @@ fn lookup_join_retracts_its_stored_results_with_the_try_resolve_strategy() {
         scripts.rows(&format!("SET 'parallelism.default' = '3'; {}", query("SUM(s.n)", "id"))),
         ["60"]
     );
-    scripts.assert_fails(&query("o.id", "n"), "looked up by its PRIMARY KEY");
 }
 
 #[test]
@@ -153,16 +152,12 @@ fn group_windows_fire_early_and_late() {
     let query = "SELECT SECOND(TUMBLE_END(ts, INTERVAL '10' SECOND)), SUM(v) FROM events GROUP BY TUMBLE(ts, INTERVAL '10' SECOND)";
     assert_eq!(scripts.changes(query), ["+I[10, 3]", "+I[20, 20]"]);
 
-    let incomplete = scripts.changes_with_warning(
+    scripts.assert_fails(
         &format!("SET 'table.exec.emit.late-fire.enabled' = 'true'; {query}"),
         "late-fire.delay",
     );
-    assert_eq!(incomplete, ["+I[10, 3]", "+I[20, 20]"]);
-    let incomplete = scripts.changes_with_warning(
-        &format!("SET 'table.exec.emit.late-fire.delay' = '0 s'; {query}"),
-        "allow-lateness",
-    );
-    assert_eq!(incomplete, ["+I[10, 3]", "+I[20, 20]"]);
+    scripts
+        .assert_fails(&format!("SET 'table.exec.emit.late-fire.delay' = '0 s'; {query}"), "allow-lateness");
     let late = scripts.changes(&format!("SET 'table.exec.emit.allow-lateness' = '7 s'; {query}"));
     assert_eq!(late, ["+I[10, 3]", "-U[10, 3]", "+U[10, 11]", "+I[20, 20]"], "the last row is too late");
     assert_eq!(scripts.rows(&format!("SET 'parallelism.default' = '3'; {query}")), ["10, 11", "20, 20"]);
@@ -176,8 +171,30 @@ fn group_windows_fire_early_and_late() {
     assert_eq!(scripts.session.take_warnings(), [""; 0]);
 
     let window_tvf_query = "SELECT SUM(v) FROM TUMBLE(TABLE events, DESCRIPTOR(ts), INTERVAL '10' SECOND) GROUP BY window_start, window_end";
-    assert_eq!(scripts.changes(window_tvf_query), ["+I[3]", "+I[20]"]);
-    assert!(scripts.session.take_warnings()[0].contains("applies only to GROUP BY TUMBLE"));
+    scripts.assert_fails(window_tvf_query, "applies only to GROUP BY TUMBLE");
+}
+
+#[test]
+fn end_of_input_emits_the_pending_results_of_processing_time() {
+    let mut scripts = Scripts::new("");
+    scripts.table("t", "a INT, p AS PROCTIME()", "csv", "1\n2\n4\n");
+    let windows = |function: &str| format!("{function}(TABLE t, DESCRIPTOR(p), INTERVAL '1' DAY)");
+    let (tumble, session) = (windows("TUMBLE"), windows("SESSION"));
+    for parallelism in [1, 3] {
+        scripts.changes(&format!("SET 'parallelism.default' = '{parallelism}'"));
+        for query in [
+            format!("SELECT SUM(a) AS a FROM {tumble} GROUP BY window_start, window_end"),
+            format!("SELECT SUM(a) AS a FROM {session} GROUP BY window_start, window_end"),
+            "SELECT SUM(a) AS a FROM t GROUP BY TUMBLE(p, INTERVAL '1' DAY)".to_owned(),
+            format!(
+                "SELECT a FROM {tumble} QUALIFY ROW_NUMBER() OVER (PARTITION BY window_start, window_end ORDER BY a) <= 3"
+            ),
+            "SELECT l.a FROM t l LEFT JOIN t r ON l.a = r.a + 9 AND l.p BETWEEN r.p AND r.p + INTERVAL '1' DAY"
+                .to_owned(),
+        ] {
+            assert_eq!(scripts.rows(&format!("SELECT SUM(a) FROM ({query})")), ["7"], "{query}");
+        }
+    }
 }
 
 #[test]

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const COLUMNS: &str = "k INT, v INT, ts TIMESTAMP(3), pt AS PROCTIME()";
 const MONITOR_INTERVAL_OPTION: &str = ", 'source.monitor-interval' = '10 ms'";
 const RATE_LIMIT_OPTION: &str = ", 'source.max-rows-per-second' = '100'";
-const LATE_ROWS_WARNING: &str = "misses the rows that the join emits or retracts later";
+const LATE_ROWS_ERROR: &str = "misses the rows that the join emits or retracts later";
 
 /// Rows with a timestamp in this year only advance the watermark. Their own windows never close.
 const SENTINEL_YEAR: &str = "2030";
@@ -133,10 +133,6 @@ impl Tables {
         let handle = start_job_on(plan_job(&mut self.streaming, query), storage, lineage);
         RunningQuery { query: query.to_owned(), changes, handle }
     }
-
-    fn has_late_rows_warning(&mut self) -> bool {
-        self.streaming.session.take_warnings().iter().any(|warning| warning.contains(LATE_ROWS_WARNING))
-    }
 }
 
 struct RunningQuery {
@@ -187,7 +183,6 @@ fn results_are_updated_when_an_unbounded_input_changes_old_rows() {
         tables.add_events(&mut random);
 
         let running = tables.start(&composed_query(seed, OPERATORS));
-        assert!(!tables.has_late_rows_warning(), "{}", running.query);
         for _ in 0..3 {
             tables.add_settings(&mut random);
             running.await_batch_rows(&mut tables);
@@ -206,7 +201,6 @@ fn windows_wait_for_the_end_of_a_bounded_input() {
         tables.add_settings(&mut random);
 
         let running = tables.start(&composed_query(seed, &operators));
-        assert!(!tables.has_late_rows_warning(), "{}", running.query);
         running.await_batch_rows(&mut tables);
         if !running.query.contains("ORDER BY ts") {
             assert!(running.changes.0.lock().unwrap().iter().all(|change| change.starts_with("+I")));
@@ -216,7 +210,7 @@ fn windows_wait_for_the_end_of_a_bounded_input() {
 }
 
 #[test]
-fn lossy_query_warns_if_flink_accepts_it_and_fails_otherwise() {
+fn query_that_would_drop_joined_rows_is_rejected() {
     let mut tables = Tables::new(MONITOR_INTERVAL_OPTION, true);
     tables.streaming.changes(
         "CREATE TABLE appended (n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');
@@ -231,8 +225,7 @@ fn lossy_query_warns_if_flink_accepts_it_and_fails_otherwise() {
         "INSERT INTO appended SELECT COUNT(*) FROM r GROUP BY TUMBLE(ts, INTERVAL '1' MINUTE)",
         &format!("INSERT INTO appended SELECT COUNT(*) FROM {WINDOWS} a JOIN b ON a.k = b.k {by_window}"),
     ] {
-        plan_job(&mut tables.streaming, query);
-        assert!(tables.has_late_rows_warning(), "{query}");
+        tables.streaming.assert_fails(query, LATE_ROWS_ERROR);
     }
 
     for (start, function) in [("INSERT INTO appended", "TUMBLE"), ("", "SESSION")] {

@@ -325,32 +325,42 @@ fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let result = string_column(a, |i, out| {
         let bytes = bytes.get(i)?;
         let name = name.get(i)?;
-        match charsets.parse(name) {
-            Ok(Charset::Legacy(codec)) => _ = codec.decode(bytes, out),
-            Ok(Charset::Utf8) => out.push_str(&String::from_utf8_lossy(bytes)),
-            Ok(Charset::Latin1) => out.extend(bytes.iter().map(|b| char::from(*b))),
-            Ok(Charset::Ascii) => {
-                out.extend(bytes.iter().map(|b| if b.is_ascii() { char::from(*b) } else { '\u{FFFD}' }));
-            }
-            Ok(Charset::Utf16 { mut big_endian, has_bom }) => {
-                let mut rest = bytes;
-                if has_bom && let Some(bom @ ([0xFE, 0xFF] | [0xFF, 0xFE])) = bytes.get(..2) {
-                    big_endian = bom[0] == 0xFE;
-                    rest = &bytes[2..];
-                }
-                let unit = |p: &[u8]| match *p {
-                    [x, y] if big_endian => u16::from_be_bytes([x, y]),
-                    [x, y] => u16::from_le_bytes([x, y]),
-                    _ => 0xFFFD,
-                };
-                let decoded = char::decode_utf16(rest.chunks(2).map(unit));
-                out.extend(decoded.map(|c| c.unwrap_or('\u{FFFD}')));
+        match charsets.parse(name).map(|charset| decode_into(charset, bytes, out)) {
+            Ok(true) => {}
+            Ok(false) => {
+                failed = Some(EvalError::new(format!(
+                    "DECODE: the bytes are not valid {name}; name their character set, or use HEX or TO_BASE64"
+                )));
             }
             Err(error) => failed = Some(error),
         }
         Some(())
     });
     failed.map_or(result, Err)
+}
+
+/// Appends the decoded bytes, and returns whether they were valid.
+fn decode_into(charset: Charset, bytes: &[u8], out: &mut String) -> bool {
+    match charset {
+        Charset::Legacy(codec) => codec.decode(bytes, out),
+        Charset::Ascii if !bytes.is_ascii() => false,
+        Charset::Utf8 | Charset::Ascii => std::str::from_utf8(bytes).map(|text| out.push_str(text)).is_ok(),
+        Charset::Latin1 => {
+            out.extend(bytes.iter().map(|b| char::from(*b)));
+            true
+        }
+        Charset::Utf16 { mut big_endian, has_bom } => {
+            let mut rest = bytes;
+            if has_bom && let Some(bom @ ([0xFE, 0xFF] | [0xFF, 0xFE])) = bytes.get(..2) {
+                big_endian = bom[0] == 0xFE;
+                rest = &bytes[2..];
+            }
+            let (pairs, odd_byte) = rest.as_chunks();
+            let unit = if big_endian { u16::from_be_bytes } else { u16::from_le_bytes };
+            let mut decoded = char::decode_utf16(pairs.iter().copied().map(unit));
+            odd_byte.is_empty() && decoded.all(|c| c.map(|c| out.push(c)).is_ok())
+        }
+    }
 }
 
 /// Decodes like Java's `URLDecoder`, which unlike RFC 3986 accepts a sign in an escape, as in `%+1`.
@@ -369,7 +379,7 @@ fn url_decode(text: &str) -> Option<String> {
             byte => *byte,
         });
     }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    String::from_utf8(bytes).ok()
 }
 
 /// The components of a URL, named as in `java.net.URL`.

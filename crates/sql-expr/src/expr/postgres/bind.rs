@@ -27,6 +27,7 @@ use super::{Bound, flink_call, functions, has_corrections, input, invalid, json,
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
 use crate::expr::infer::typed_call;
+use crate::expr::inferred_integers::keeps_fraction;
 use crate::expr::{
     EvalContext, ScalarExpr, fold, literal, literal_bigint, literal_int, literal_null, literal_string,
 };
@@ -413,6 +414,9 @@ impl Expressions<'_> {
         let ignores_case = symbol.ends_with('*');
         Ok(Some(match &*symbol {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => self.bind_comparison(&symbol, left, right)?,
+            "/" if keeps_fraction([&left, &right], self.names) => {
+                self.bind_arithmetic("/", cast_to(left, &Target::Plain(PgType::Numeric), ctx)?, right)?
+            }
             "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => self.bind_arithmetic(&symbol, left, right)?,
             "^" => self.resolve_call("power", vec![left, right])?,
             "->" | "->>" | "#>" | "#>>" => json::extract(&symbol, left, right, ctx)?,

@@ -1,5 +1,6 @@
 //! Python UDFs, which run in [worker processes](super::worker) that execute `worker.py`.
 
+mod accumulators;
 mod archives;
 mod requirements;
 
@@ -11,17 +12,19 @@ use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
 use arrow::buffer::Buffer;
-use arrow::datatypes::{Field, Schema};
+use arrow::datatypes::{DataType as ArrowType, Field, Schema};
 use streamkeeper_dataflow::data::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::data::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
 
+pub use self::accumulators::ACCUMULATOR_LAYOUT;
+use self::accumulators::Accumulation;
 pub use self::archives::Archive;
 use self::archives::WorkingDirectory;
 use self::requirements::Installation;
 pub use self::requirements::Requirements;
 use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length_prefix, lock_ignoring_poison};
-use super::{Evaluate, Signature, UdfKind, UserFunction, task, type_of};
+use super::{Accumulate, Evaluate, Signature, UdfKind, UserFunction, task, type_of};
 use crate::expr::EvalError;
 
 const PYTHON: Language = Language { name: "Python", timeout_key: "python.fn-execution.timeout" };
@@ -67,6 +70,7 @@ pub struct PythonRuntime {
 #[derive(Debug, Clone)]
 struct PythonUdfMetadata {
     shape: UdfKind,
+    accumulation: Accumulation,
     deterministic: bool,
     result: DataType,
     args: Option<Vec<DataType>>,
@@ -117,12 +121,13 @@ impl PythonRuntime {
                 description
             }
         };
-        let PythonUdfMetadata { shape, deterministic, result, args } = description;
+        let PythonUdfMetadata { shape, accumulation, deterministic, result, args } = description;
         let schema = Arc::new(Schema::new(vec![result.to_arrow_field("result")]));
         let empty_batch = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
         let encoded_empty_batch = empty_batch
             .map_err(|error| error.to_string())
             .and_then(|empty_batch| encode_batch(empty_batch).map_err(|e| e.0.message))?;
+        let result_type = result.to_arrow();
         Ok(UserFunction {
             name: name.to_owned(),
             identity: format!("python:{target}"),
@@ -133,6 +138,8 @@ impl PythonRuntime {
                 python: Arc::clone(self),
                 call_site: task::new_call_site(),
                 target: target.to_owned(),
+                accumulation,
+                result_type,
                 result: encoded_empty_batch.iter().flat_map(|piece| piece.iter().copied()).collect(),
             }),
         })
@@ -142,9 +149,8 @@ impl PythonRuntime {
         let Settings { executable, paths, timeout, parameters } = &self.settings;
         let mut command = Command::new(executable);
         command.args(["-u", "-c", LOADER]).args(paths);
-        if let Some(packages) =
-            self.installation.as_ref().and_then(|installation| installation.directory(executable))
-        {
+        if let Some(installation) = &self.installation {
+            let packages = installation.directory(executable)?;
             command.arg(&packages);
             // The worker imports pyarrow and NumPy before it applies `paths`, and both may be required.
             let mut search_path = packages.into_os_string();
@@ -174,8 +180,8 @@ impl PythonRuntime {
     }
 }
 
-/// Parses the worker's description of a UDF. Its lines are the kind, the determinism, the result type, and
-/// then either `any` (all arguments are accepted) or `these` followed by the argument types.
+/// Parses the worker's description of a UDF. Its lines are the kind, the use of accumulators, the determinism,
+/// the result type, and then either `any` (all arguments are accepted) or `these` followed by the argument types.
 fn parse_metadata(text: &str) -> Result<PythonUdfMetadata, String> {
     let mut lines = text.lines();
     let mut next = || lines.next().ok_or_else(|| format!("the UDF worker's response is truncated: {text}"));
@@ -184,10 +190,15 @@ fn parse_metadata(text: &str) -> Result<PythonUdfMetadata, String> {
         "aggregate" => UdfKind::Aggregate,
         _ => UdfKind::Scalar,
     };
+    let accumulation = match next()? {
+        "accumulates" => Accumulation::InsertOnly,
+        "retracts" => Accumulation::WithRetractions,
+        _ => Accumulation::None,
+    };
     let deterministic = next()? == "true";
     let result = type_of(next()?)?;
     let args = (next()? == "these").then(|| lines.map(type_of).collect::<Result<_, _>>()).transpose()?;
-    Ok(PythonUdfMetadata { shape, deterministic, result, args })
+    Ok(PythonUdfMetadata { shape, accumulation, deterministic, result, args })
 }
 
 /// Encodes a batch as the buffers of an Arrow IPC stream.
@@ -197,42 +208,59 @@ fn encode_batch(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
     Ok(pieces)
 }
 
+fn encode_columns(columns: &[ArrayRef], rows: usize) -> Result<Vec<Buffer>, EvalError> {
+    let fields: Vec<Field> = (0..)
+        .zip(columns)
+        .map(|(i, column)| Field::new(format!("a{i}"), column.data_type().clone(), true))
+        .collect();
+    let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(rows));
+    encode_batch(RecordBatch::try_new_with_options(
+        Arc::new(Schema::new(fields)),
+        columns.to_vec(),
+        &options,
+    )?)
+}
+
+/// Decodes an Arrow IPC stream that must have one column with this length and type.
+fn decode_column(stream: Buffer, rows: usize, data_type: &ArrowType) -> Result<ArrayRef, EvalError> {
+    let batch = ArrowCodec::default().decode(stream).map_err(|error| EvalError::new(error.to_string()))?;
+    match batch.columns() {
+        [column] if column.len() == rows && column.data_type() == data_type => Ok(Arc::clone(column)),
+        _ => Err(EvalError::new(format!("the UDF worker did not return {rows} values of type {data_type}"))),
+    }
+}
+
 struct PythonFunction {
     python: Arc<PythonRuntime>,
     call_site: [u8; 8],
     target: String,
+    accumulation: Accumulation,
+    result_type: ArrowType,
     /// An empty batch of the result type, encoded as Arrow IPC, which declares that type to the worker.
     result: Vec<u8>,
 }
 
-impl Evaluate for PythonFunction {
-    fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError> {
-        let fields: Vec<Field> = (0..)
-            .zip(args)
-            .map(|(i, arg)| Field::new(format!("a{i}"), arg.data_type().clone(), true))
-            .collect();
-        let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(rows));
-        let batch =
-            RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), args.to_vec(), &options)?;
-        let pieces = encode_batch(batch)?;
-
-        let lengths: Vec<u8> = [rows, self.target.len(), self.result.len()]
+impl PythonFunction {
+    /// Asks the task's instance of the function for `value_count` values.
+    fn request(&self, tag: u8, value_count: usize, pieces: &[Buffer]) -> Result<Vec<u8>, EvalError> {
+        let lengths: Vec<u8> = [value_count, self.target.len(), self.result.len()]
             .into_iter()
             .flat_map(|length| u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes())
             .collect();
         let mut content: Vec<&[u8]> = vec![&self.call_site, &lengths, self.target.as_bytes(), &self.result];
         content.extend(pieces.iter().map(|piece| piece.as_slice()));
+        task::call(&self.python.workers, || self.python.start(), tag, &content)
+    }
+}
 
-        let response = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
-        let response = ArrowCodec::default().decode(Buffer::from_vec(response));
-        let response = response.map_err(|error| EvalError::new(error.to_string()))?;
+impl Evaluate for PythonFunction {
+    fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError> {
+        let response = self.request(b'C', rows, &encode_columns(args, rows)?)?;
+        decode_column(Buffer::from_vec(response), rows, &result.to_arrow())
+    }
 
-        match response.columns() {
-            [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
-                Ok(Arc::clone(column))
-            }
-            _ => Err(EvalError::new(format!("the UDF worker did not return {rows} values of type {result}"))),
-        }
+    fn accumulation(&self) -> Option<&dyn Accumulate> {
+        (self.accumulation != Accumulation::None).then_some(self)
     }
 }
 

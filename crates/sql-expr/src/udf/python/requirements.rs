@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 use streamkeeper_dataflow::processing::interrupt;
-use streamkeeper_diagnostics::warn;
 
 use crate::udf::ScratchDirectory;
 use crate::udf::scratch::remove_abandoned;
@@ -87,7 +86,7 @@ impl Packages {
 enum State {
     Pending,
     Installed(Packages),
-    FailedAt(Instant),
+    Failed { at: Instant, message: String },
 }
 
 /// The packages of one runtime. They are installed for its first worker.
@@ -103,30 +102,31 @@ impl Installation {
         Self { requirements, parent, state: Mutex::new(State::Pending) }
     }
 
-    /// The directory with the packages, or `None` if they cannot be installed.
-    pub(super) fn directory(&self, executable: &str) -> Option<PathBuf> {
+    /// The directory with the packages. A failed installation is not repeated until [`RETRY_DELAY`] has passed.
+    pub(super) fn directory(&self, executable: &str) -> Result<PathBuf, String> {
         let mut state = lock_ignoring_poison(&self.state);
         match &*state {
-            State::Installed(packages) => return Some(packages.path.clone()),
-            State::FailedAt(time) if time.elapsed() < RETRY_DELAY => return None,
-            State::FailedAt(_) | State::Pending => {}
+            State::Installed(packages) => return Ok(packages.path.clone()),
+            State::Failed { at, message } if at.elapsed() < RETRY_DELAY => return Err(message.clone()),
+            State::Failed { .. } | State::Pending => {}
         }
 
         match self.install(executable) {
             Ok(packages) => {
                 let path = packages.path.clone();
                 *state = State::Installed(packages);
-                Some(path)
+                Ok(path)
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => None,
             Err(error) => {
-                let file = self.requirements.file.display();
-                warn!(
-                    Unreviewed,
-                    "cannot install {file} ('python.requirements'), so UDFs have only the packages of `{executable}`: {error}"
+                let message = format!(
+                    "cannot install {} ('python.requirements'): {error}. Correct the file, or remove the setting \
+                     to use only the packages of `{executable}`",
+                    self.requirements.file.display()
                 );
-                *state = State::FailedAt(Instant::now());
-                None
+                if error.kind() != io::ErrorKind::Interrupted {
+                    *state = State::Failed { at: Instant::now(), message: message.clone() };
+                }
+                Err(message)
             }
         }
     }

@@ -8,6 +8,8 @@ length in four bytes, and the content.
 - `L`, the name of a function: answered with lines that describe it
 - `T`, a line each for the subtask, the parallelism, the maximum parallelism, the attempt and the name: a task begins to use this worker
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
+- `U`, accumulators and rows (see `update_accumulators`): answered with the changed accumulators and a batch of values
+- `V`, a batch of accumulators: answered with a batch of their values
 - `X`: the task has ended, so its instances are closed
 - `E` answers any of them when something failed, with the error message
 
@@ -26,6 +28,7 @@ import inspect
 import itertools
 import operator
 import os
+import pickle
 import signal
 import struct
 import sys
@@ -33,7 +36,7 @@ import threading
 import time
 import traceback
 from types import ModuleType
-from typing import TYPE_CHECKING, NamedTuple, get_type_hints
+from typing import TYPE_CHECKING, NamedTuple, cast, get_type_hints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -171,7 +174,7 @@ class DataView:
 
 
 class ListView(list, DataView):
-    """PyFlink's list in an accumulator. An accumulator is computed from its group's rows, so a view needs no state backend."""
+    """PyFlink's list in an accumulator. It is stored with its accumulator."""
 
     add = list.append
     add_all = list.extend
@@ -518,6 +521,17 @@ def validate(function: Function) -> None:
         raise TypeError("the function must be callable, or implement eval")
 
 
+def accumulation(function: Function) -> str:
+    """Whether the function's accumulators can be stored, and whether it can retract rows from them."""
+    if function.kind != "aggregate" or function.pandas:
+        return "none"
+    try:
+        pickled(function.instance().f.create_accumulator())
+    except Exception:  # noqa: BLE001 (the function is still correct if it gets all rows of a group for each result)
+        return "none"
+    return "retracts" if hasattr(function.f, "retract") else "accumulates"
+
+
 def described(function: Function) -> str:
     validate(function)
     result = function.result
@@ -528,7 +542,7 @@ def described(function: Function) -> str:
         row = len(types) == 1 and types[0].upper().startswith("ROW")
         result = f"ARRAY<{types[0] if row else DataTypes.ROW((f'f{i}', t) for i, t in enumerate(types))}>"
     arguments = ["any"] if function.arguments is None else ["these", *function.arguments]
-    return "\n".join([function.kind, str(function.deterministic).lower(), result, *arguments])
+    return "\n".join([function.kind, accumulation(function), str(function.deterministic).lower(), result, *arguments])
 
 
 def from_arrow(data_type: pyarrow.DataType) -> Convert:
@@ -574,6 +588,8 @@ def to_arrow(data_type: pyarrow.DataType) -> Convert:
     if types.is_list(data_type):
         element = to_arrow(data_type.value_type)
         return lambda value: [_apply(element, each) for each in value]
+    if types.is_binary(data_type):
+        return lambda value: bytes(value) if isinstance(value, bytearray) else value
     return None
 
 
@@ -685,6 +701,68 @@ def accumulated(aggregate: Any, calls: Iterable[Iterable[object]]) -> object:
     return aggregate.get_value(accumulator)
 
 
+def pickled(accumulator: object) -> bytes:
+    # Checkpoints store this, so the protocol must not depend on the interpreter.
+    return pickle.dumps(accumulator, protocol=4)
+
+
+def unpickled(aggregate: Any, stored: pyarrow.Array) -> list[Any]:
+    """The accumulators of a column, in which NULL is a new one."""
+    return [aggregate.create_accumulator() if each is None else load_accumulator(each) for each in stored.to_pylist()]
+
+
+def load_accumulator(stored: bytes) -> object:
+    try:
+        return pickle.loads(stored)
+    except Exception as error:  # noqa: BLE001 (pickle passes on whatever an object raises)
+        raise AccumulatorError(f"cannot load a stored accumulator; restore the classes that it had: {error!r}") from None
+
+
+def update_accumulators(aggregate: Any, content: memoryview, gives_values: bool, result: pyarrow.Schema) -> bytes:
+    """Applies rows to accumulators.
+
+    The content has the length of the batch of accumulators, that batch, and a batch of rows. A row has the index of its accumulator, whether it
+    is added (1), retracted (-1) or skipped, and the arguments. The response has the same form, with the value after each row in place of the rows.
+    """
+    end = 4 + int.from_bytes(content[:4], "big")
+    accumulators = unpickled(aggregate, read_batch(content[4:end]).column(0))
+    rows = read_batch(content[end:])
+    convert = to_arrow(result.field(0).type)
+    given = []
+    for index, step, *arguments in tracked_rows(rows.columns, rows.num_rows):
+        accumulator = accumulators[cast("int", index)]
+        if step == 1:
+            aggregate.accumulate(accumulator, *arguments)
+        elif step == -1:
+            aggregate.retract(accumulator, *arguments)
+        if gives_values:
+            # The conversion also copies a value that is part of the accumulator, which the next row may change.
+            given.append(_apply(convert, aggregate.get_value(accumulator)))
+
+    try:
+        stored = pyarrow.array([pickled(each) for each in PROGRESS.track(accumulators)], type=pyarrow.binary())
+    except Exception as error:  # noqa: BLE001 (pickle passes on whatever an object raises)
+        raise AccumulatorError(f"cannot store an accumulator; use only objects that pickle supports: {error!r}") from None
+    changed = write_column(stored, pyarrow.schema([("accumulator", stored.type)]))
+    return len(changed).to_bytes(4, "big") + changed + write_column(pyarrow.array(given, type=result.field(0).type), result)
+
+
+def accumulator_values(aggregate: Any, stored: pyarrow.Array, result: pyarrow.DataType) -> pyarrow.Array:
+    convert = to_arrow(result)
+    return pyarrow.array([_apply(convert, aggregate.get_value(each)) for each in PROGRESS.track(unpickled(aggregate, stored))], type=result)
+
+
+def read_batch(content: memoryview) -> pyarrow.RecordBatch:
+    return pyarrow.ipc.open_stream(content).read_next_batch()
+
+
+def write_column(column: pyarrow.Array, schema: pyarrow.Schema) -> bytes:
+    sink = pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(sink, schema) as writer:
+        writer.write_batch(pyarrow.record_batch([column], schema=schema))
+    return sink.getvalue().to_pybytes()
+
+
 def _item(value: Any) -> object:
     """Python's number in place of NumPy's."""
     return value.item() if hasattr(type(value), "item") else value
@@ -692,6 +770,10 @@ def _item(value: Any) -> object:
 
 class BadRowError(Exception):
     """A function has failed on the values of a row. The argument is the message."""
+
+
+class AccumulatorError(Exception):
+    """An accumulator cannot be stored or loaded, whatever the row."""
 
 
 def is_outage(error: BaseException | None) -> bool:
@@ -725,8 +807,8 @@ class Instances:
         self.functions.clear()
         self.open.close()
 
-    def call(self, content: bytes) -> bytes:
-        """The content is the call site, the row count, the lengths of the name and of the result's schema, these two, and the batch."""
+    def call(self, letter: bytes, content: bytes) -> bytes:
+        """The content is the call site, the number of values to return, the lengths of the name and of the result's schema, these two, and the batch."""
         site, rows, name, schema = self.HEAD.unpack_from(content)
         name, schema = self.HEAD.size + name, self.HEAD.size + name + schema
         if site not in self.functions:
@@ -736,17 +818,18 @@ class Instances:
             function.open(self.subtask)
             self.functions[site] = function, pyarrow.ipc.open_stream(content[name:schema]).schema
         function, result = self.functions[site]
-        batch = pyarrow.ipc.open_stream(memoryview(content)[schema:]).read_next_batch()
+        batches = memoryview(content)[schema:]
         try:
-            column = evaluate(function, batch.columns, rows, result.field(0).type)
+            if letter == b"U":
+                return update_accumulators(function.f, batches, rows > 0, result)
+            columns = read_batch(batches).columns
+            if letter == b"V":
+                return write_column(accumulator_values(function.f, columns[0], result.field(0).type), result)
+            return write_column(evaluate(function, columns, rows, result.field(0).type), result)
         except Exception as error:
-            if is_outage(error):
+            if isinstance(error, AccumulatorError) or is_outage(error):
                 raise
             raise BadRowError(failure()) from None
-        sink = pyarrow.BufferOutputStream()
-        with pyarrow.ipc.new_stream(sink, result) as writer:
-            writer.write_batch(pyarrow.record_batch([column], schema=result))
-        return sink.getvalue().to_pybytes()
 
 
 def failure() -> str:
@@ -789,8 +872,8 @@ def enter_working_directory(directory: str, *archives: str) -> None:
     for archive, name in zip(archives[::2], archives[1::2]):
         target = os.path.join(directory, name)
         if not os.path.isfile(archive):
-            print(f"WARN {archive}, which 'python.archives' names, is not a local file and is ignored", file=sys.stderr)
-        elif not os.path.exists(target):
+            raise ValueError(f"cannot unpack {archive}, which 'python.archives' names: it is not a local file")
+        if not os.path.exists(target):
             unpack(archive, target)
 
     # Relative paths of modules and of other files keep working.
@@ -802,8 +885,8 @@ def enter_working_directory(directory: str, *archives: str) -> None:
 
 
 def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
-    if letter == b"C":
-        return instances.call(content)
+    if letter in (b"C", b"U", b"V"):
+        return instances.call(letter, content)
     if letter == b"L":
         return described(load(content.decode())).encode()
     if letter == b"P":

@@ -74,6 +74,22 @@ impl ColdState {
         }
     }
 
+    /// Spills until the state fits its budget, or spilling backs off. The state must be settled.
+    pub(in crate::keyed) fn spill_at_once(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        access: &mut LastAccess,
+    ) -> OperatorResult<()> {
+        debug_assert!(state.is_settled());
+        loop {
+            self.spill_if_needed(state, states, access, 0)?;
+            if self.eviction.is_none() || self.next_spill_at.is_some() || !state.is_settled() {
+                return Ok(());
+            }
+        }
+    }
+
     /// Writes the deleted keys if they are many, and applies the backpressure of the runs.
     pub(in crate::keyed) fn limit_tombstones(
         &mut self,
@@ -371,7 +387,7 @@ pub(crate) fn warn_about_spilling(memory: &StateMemory) {
     let limit = memory.limit() >> 20;
     let directory = memory.directory().display();
     notice::warn(
-        WarningKind::Unreviewed,
+        WarningKind::Speed,
         format_args!(
             "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
          are slower to access. If more memory is available, {}",

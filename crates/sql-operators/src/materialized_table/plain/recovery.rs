@@ -68,7 +68,10 @@ impl PreparedWrite {
                     continue;
                 }
                 Err(error) => {
-                    warn!(Unreviewed, "an interrupted transaction has lost its table `{table}`: {error}");
+                    warn!(
+                        Chosen("DROP TABLE"),
+                        "an interrupted transaction has lost its table `{table}`: {error}"
+                    );
                     false
                 }
             };

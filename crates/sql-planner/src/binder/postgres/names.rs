@@ -44,6 +44,10 @@ impl bind::Scope for CaseInsensitive<'_> {
         }
     }
 
+    fn is_inferred(&self, column: &ScalarExpr) -> bool {
+        self.0.is_inferred(column)
+    }
+
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr>> {
         self.0.intercept(expr)
     }

@@ -49,11 +49,18 @@ pub struct Retractions {
     /// Whether a retraction can differ from its row because of metadata or a lookup, and not only because of
     /// a non-deterministic function.
     pub is_external: bool,
+    /// Whether a retraction can differ from its row because of metadata.
+    pub has_own_metadata: bool,
 }
 
 impl Retractions {
     fn exact(width: usize) -> Self {
-        Self { columns: vec![Stability::Stable; width], may_be_missing: false, is_external: false }
+        Self {
+            columns: vec![Stability::Stable; width],
+            may_be_missing: false,
+            is_external: false,
+            has_own_metadata: false,
+        }
     }
 
     /// Whether each retraction equals the row that it retracts.
@@ -150,7 +157,7 @@ impl RetractionAnalysis {
                 let retractions = Retractions {
                     columns: projection.iter().map(|expr| input_retractions.stability_of(expr)).collect(),
                     may_be_missing: input_retractions.may_be_missing || conditions.any(is_unstable),
-                    is_external: input_retractions.is_external,
+                    ..*input_retractions
                 };
                 if retractions.is_exact() || !is_changelog(input) {
                     Retractions::exact(width)
@@ -204,6 +211,7 @@ fn scan_retractions(table: &Table, columns: &[usize]) -> Retractions {
         if !key.contains(column) && !identifies_origin(metadata) {
             *stability = Stability::Varying;
             retractions.is_external = true;
+            retractions.has_own_metadata = true;
         }
     }
     retractions
@@ -233,6 +241,7 @@ fn join_retractions(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Re
         }
         joined.columns.extend(retractions.columns);
         joined.is_external |= retractions.is_external;
+        joined.has_own_metadata |= retractions.has_own_metadata;
     }
 
     // Treat arbitrary columns as varying in a full join, because NULL padding distinguishes rows.
@@ -248,6 +257,7 @@ fn union_retractions(width: usize, inputs: &[Retractions]) -> Retractions {
     for input in inputs {
         merged.may_be_missing |= input.may_be_missing;
         merged.is_external |= input.is_external;
+        merged.has_own_metadata |= input.has_own_metadata;
         for (merged, column) in merged.columns.iter_mut().zip(&input.columns) {
             *merged = (*merged).max(*column);
         }

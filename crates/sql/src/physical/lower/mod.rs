@@ -193,7 +193,7 @@ fn lower_with(
         needs_checkpoints: plan.needs_checkpoints(graph),
     };
     for (sink, delivery) in sinks() {
-        hazards.check_sink(sink, delivery);
+        hazards.check_sink(sink, delivery)?;
     }
     Ok(plan)
 }

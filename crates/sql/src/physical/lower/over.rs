@@ -77,7 +77,7 @@ impl Lowering<'_> {
         // Warn unless new rows are appended to their partition. In descending order, they usually sort first.
         let is_appended = is_running && order.first().is_some_and(|key| !key.descending);
         if !is_appended && last_rank.is_none() && !has_bounded_reach(frame, calls) {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
+            self.config.warnings.add(WarningKind::Speed, format!(
                 "{} stores all rows, and recomputes a partition whenever it changes; keep partitions small, or \
                  use batch mode",
                 describe(plan)

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_connector_api::jar::HostedSinkRequest;
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_connectors::table::sink_keys;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::conflict::{ConflictResolver, MaterializerOptions};
 use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
@@ -76,9 +76,10 @@ impl Lowering<'_> {
                  no materializer"
             );
             if is_protected {
-                self.config
-                    .warnings
-                    .add(WarningKind::Unreviewed, format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
+                self.config.warnings.add(
+                    WarningKind::Chosen("table.exec.sink.upsert-materialize"),
+                    format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"),
+                );
             } else {
                 self.report_lossy_plan(cause);
             }
@@ -104,7 +105,7 @@ impl Lowering<'_> {
     pub(super) fn added_state_ttl(&self) -> Duration {
         let ttl = self.config.ttl(None);
         if ttl.is_zero() && self.usage.has_ttl_hints && !self.config.batch {
-            self.config.warnings.add(WarningKind::Unreviewed,
+            self.config.warnings.add(WarningKind::Growth,
                 "STATE_TTL hints do not apply to SinkMaterializer and ExactRetractions, so the rows that this job \
                  stores there never expire: also set 'table.exec.state.ttl'"
                     .to_owned(),
@@ -365,6 +366,7 @@ impl Lowering<'_> {
                     changelog: has_changes,
                     uid: uid.clone(),
                     overwrites: sink.overwrites,
+                    static_partition: sink.partition_values.clone(),
                     unnamed: sink.unnamed.clone(),
                     commit_interval: self.commit_interval,
                 };

@@ -246,15 +246,7 @@ impl Lowering<'_> {
             return true;
         }
 
-        let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
-        if has_duplicates && table.primary_key.is_empty() {
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
-                "the events of `{}` are not deduplicated: 'table.exec.source.cdc-events-duplicate' requires the \
-                 changelog sources to define a PRIMARY KEY",
-table.name()));
-            return false;
-        }
-        has_duplicates
+        self.config.duplicate_cdc_events && table.is_changelog() && !table.primary_key.is_empty()
     }
 
     /// Finds the scans whose deletes must reach a sink despite the state TTL.
@@ -287,7 +279,7 @@ table.name()));
         let delete_needs = self.copied_scans.get(&digest(plan)).copied();
         if delete_needs == Some(DeleteNeeds::OldRow) {
             ttl = Duration::ZERO;
-            self.config.warnings.add(WarningKind::Unreviewed, format!(
+            self.config.warnings.add(WarningKind::Growth, format!(
                 "'table.exec.state.ttl' does not apply to the stored rows of `{}`: a sink copies them, and needs the \
                  old row of each change to delete it. See docs/sql/sql.md#state-ttl",
                 table.name()

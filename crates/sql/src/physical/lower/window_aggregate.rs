@@ -1,6 +1,5 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call;
 use streamkeeper_sql_expr::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind, count_call};
 use streamkeeper_sql_operators::calc::Calc;
@@ -62,11 +61,13 @@ impl Lowering<'_> {
                 node.emitting(ChangelogMode::of(plan, need_before)),
             ));
         }
-        if self.config.fires_early_or_late {
-            self.config.warnings.add(WarningKind::Unreviewed,
+        // A processing-time group window gets here if only late firing is enabled. It has no late rows.
+        let supports_firing = window.is_group_window && !matches!(window.kind, WindowKind::Session { .. });
+        if self.config.fires_early_or_late && !supports_firing {
+            self.config.reject_unless_restored(
                 "'table.exec.emit.…' applies only to GROUP BY TUMBLE(…) and HOP(…); session windows and window \
-                 table functions emit each window once, and drop late rows",
-            );
+                 table functions don't support early-fire and late-fire: RESET these keys, or use a group window",
+            )?;
         }
 
         spec.aggregates.extend(spec.changelog.then(count_call));

@@ -2,6 +2,7 @@
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{
@@ -193,7 +194,7 @@ impl Session {
 
         match (self.relation_kind(&path), column) {
             (DropKind::View, Some(_)) => {
-                self.warnings.push("the comment on a view's column is not stored".to_owned())
+                self.warn(WarningKind::NoEffect, "the comment on a view's column is not stored".to_owned())
             }
             (DropKind::View, None) => {
                 if let Some(CatalogObject::View(view)) = self.catalog.object_mut(&path) {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropBehavior, DropKind, DropObjects, postgres_source};
@@ -49,9 +50,10 @@ impl Session {
                 Ok(path) => match self.check_kind(&path, drop.kind, "DROP") {
                     Ok(()) => _ = named.insert(path),
                     // PostgreSQL fails here, but scripts for earlier releases drop a name as each kind in turn.
-                    Err(error) if drop.if_exists => {
-                        self.warnings.push(format!("skipping, because {}", error.message))
-                    }
+                    Err(error) if drop.if_exists => self.warn(
+                        WarningKind::Chosen("IF EXISTS"),
+                        format!("skipping, because {}", error.message),
+                    ),
                     Err(error) => return Err(error),
                 },
                 Err(error) => self.skip_if(drop.if_exists, error)?,

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use sqlparser::tokenizer::Location;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::shape::Shape;
@@ -140,10 +141,13 @@ impl Session {
         }
 
         for reader in self.pending_readers(path).iter().filter(|reader| reader.is_direct) {
-            self.warnings.push(format!(
-                "the pending ALTER of `{}` does not follow this rename: repeat it with the new name",
-                reader.path
-            ));
+            self.warn(
+                WarningKind::NoEffect,
+                format!(
+                    "the pending ALTER of `{}` does not follow this rename: repeat it with the new name",
+                    reader.path
+                ),
+            );
         }
         Ok(())
     }

@@ -2,11 +2,8 @@
 //!
 //! Invariant: an accepted call has arguments of exactly the types that its kernel reads.
 
-use std::sync::Once;
-
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
-use streamkeeper_diagnostics::warn;
 use streamkeeper_types::date_format::{Pattern, Style};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 use streamkeeper_types::zone::Zone;
@@ -120,26 +117,8 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
             .map_err(|error| invalid(format!("'{zone}' is not a valid time zone: {error}")))?;
     }
 
-    if has_offset(&pattern.to_ascii_uppercase()) {
-        // Warn only once, because an expression is bound many times.
-        OFFSET_WARNING.call_once(|| {
-            warn!(
-                Unreviewed,
-                "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
-                 Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
-            );
-        });
-    }
-
     let precision = (pattern.len() - pattern.trim_end_matches('S').len()).clamp(3, 9) as u8;
     Ok(Some((nulls_as_strings(args)?, TypeKind::TimestampLtz(precision).into())))
-}
-
-static OFFSET_WARNING: Once = Once::new();
-
-/// Whether an upper-case pattern has an offset or a time zone outside of its quoted text.
-fn has_offset(pattern: &str) -> bool {
-    pattern.split('\'').step_by(2).any(|plain| plain.contains(['X', 'Z', 'O', 'V']))
 }
 
 fn nulls_as_strings(args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
