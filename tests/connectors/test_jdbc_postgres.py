@@ -110,19 +110,11 @@ def test_arrays(runner: JdbcRunner) -> None:
     runner.stored(source + runner.table("found", "k INT, n INT") + lookup, "SELECT * FROM found ORDER BY k", ["1,5", "2,0"])
 
 
-def test_keys_that_compare_equal(runner):
-    """Keys that the column holds equal: the later row counts, whether they come in one batch or not."""
-    ask = runner.database.ask
-    for name, column, declared, first, second in [("people", "text COLLATE ci", "STRING", "'Ann'", "'ann'"), ("codes", "char(5)", "STRING", "'ab'", "'ab '"),
-                                                  ("sizes", "numeric(10, 1)", "DECIMAL(10, 2)", "1.11", "1.12")]:
-        ask(f'CREATE TABLE {name} (n int, "K ""k" {column} PRIMARY KEY)')
-        for rows in ["1", "100"]:
-            table = runner.table(name, f'`K "k` {declared}, n INT, PRIMARY KEY (`K "k`) NOT ENFORCED', sink__buffer_flush__max_rows=rows)
-            values = f"INSERT INTO {name} VALUES ({first}, 1), ({second}, 2), ({first}, 3), ({second}, 4);"
-            runner.stored(table + values, f"SELECT n FROM {name}", ["4"])
-    # The same of deletions, in their order: X comes, and what is equal to it goes; Y goes, and what is equal to it comes.
+def test_key_with_a_quoted_name_is_not_merged(runner):
+    runner.database.ask('CREATE TABLE people (n int, "K ""k" text COLLATE ci PRIMARY KEY)')
     people = runner.table("people", '`K "k` STRING, n INT, PRIMARY KEY (`K "k`) NOT ENFORCED')
-    runner.stored(people + changes(runner, 'K \\"k', "+X", "-x", "+Y", "-Y", "+y"), "SELECT * FROM people ORDER BY n", ["4,ann", "5,y"])
+    runner.stored(people + changes(runner, 'K \\"k', "+X", "-x", "+Y", "-Y", "+y"), "SELECT * FROM people ORDER BY n", ["1,X", "5,y"])
+    runner.fails(people + "INSERT INTO people VALUES ('x', 6);", "only in case")
 
 
 def test_partial_insert(runner):

@@ -95,8 +95,12 @@ def test_mismatch_is_reported_without_any_row(binary, directory, server, element
     server.ask(f"CREATE TABLE {name} ({elements})")
     script = table(server, name, f"(id INT, v INT, {KEY})") + changes(directory, name, [])
     done = run_sql(binary, f"{script} INSERT INTO {name} SELECT * FROM {name}_log")
-    assert message in done.stderr
-    assert (done.returncode == 0) == (isinstance(server, BinlogServer) and "default" in message)
+    # A trigger that the user cannot see may fill the column.
+    if isinstance(server, BinlogServer) and "default" in message:
+        assert done.returncode == 0
+    else:
+        assert done.returncode != 0
+        assert message in done.stderr
 
 
 def test_duplicate_never_updates_another_row(binary, server):

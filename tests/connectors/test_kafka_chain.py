@@ -1,6 +1,6 @@
 """Three chained jobs without delivery options write each row once, through kills and aborted transactions.
 
-The jobs copy a topic through two others into a keyless file table. The default transaction timeout is too long to wait for,
+The jobs copy a topic through two others into a keyless PostgreSQL table. The default transaction timeout is too long to wait for,
 so the test aborts the open transactions as a timeout does: by raising the epoch of their ids.
 """
 
@@ -21,11 +21,12 @@ KILLS = 50
 TOPICS = ["numbers", "first", "second"]
 
 
-def script(broker, source, sink):
+def script(broker, postgres, source, sink):
     def topic(name):
         return f"'connector' = 'kafka', 'topic' = '{name}', 'properties.bootstrap.servers' = '{broker.address}', 'format' = 'json'"
 
-    target = topic(sink) if sink in TOPICS else f"'connector' = 'filesystem', 'path' = '{sink}', 'format' = 'csv'"
+    table = f"'connector' = 'jdbc', 'url' = '{postgres.url}?user={postgres.user}', 'table-name' = '{sink}'"
+    target = topic(sink) if sink in TOPICS else table
     return f"""CREATE TEMPORARY TABLE i (id BIGINT) WITH ({topic(source)}, 'scan.startup.mode' = 'earliest-offset');
         CREATE TEMPORARY TABLE o (id BIGINT) WITH ({target});
         INSERT INTO o SELECT * FROM i"""
@@ -41,9 +42,9 @@ def abort_new_transactions(broker, aborted):
 
 @pytest.mark.nightly
 @pytest.mark.needs("kafka")
-def test_chained_jobs_write_each_row_once(binary, directory, parameters, cleanup, monkeypatch):
+def test_chained_jobs_write_each_row_once(binary, directory, postgres, parameters, cleanup, monkeypatch):
     rng = random.Random(parameters().seed)
-    output = Path(directory, "output")
+    postgres.ask("CREATE TABLE output (id bigint)")
     broker = Broker(directory)
     cleanup.callback(broker.stop)
     broker.start()
@@ -52,8 +53,8 @@ def test_chained_jobs_write_each_row_once(binary, directory, parameters, cleanup
 
     cluster = Standalone(binary, directory)
     cleanup.callback(cluster.kill)
-    for source, sink in zip(TOPICS, [*TOPICS[1:], output], strict=True):
-        cluster.cli("run", "-d", "-p", "2", "-e", script(broker, source, sink))
+    for source, sink in zip(TOPICS, [*TOPICS[1:], "output"], strict=True):
+        cluster.cli("run", "-d", "-p", "2", "-e", script(broker, postgres, source, sink))
 
     is_over, written = threading.Event(), [0]
     writing = threading.Thread(target=produce_numbers, args=(broker, 1000, is_over, written), daemon=True)
@@ -61,7 +62,7 @@ def test_chained_jobs_write_each_row_once(binary, directory, parameters, cleanup
     cleanup.callback(is_over.set)
 
     def copied():
-        return collections.Counter(int(line) for path in output.glob("part-*") for line in path.read_text().splitlines())
+        return collections.Counter(map(int, postgres.ask("TABLE output")))
 
     until("the first rows", copied)
     aborted = set()

@@ -37,7 +37,7 @@ pub(crate) fn abort_on_cancellation(
     let handle = AbortHandle(AssertUnwindSafe(Arc::new(move || {
         if let Err(error) = cancel_statement() {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!("cannot cancel the statement of a cancelled task: {}", error.message),
             );
             if error.code.is_some() {

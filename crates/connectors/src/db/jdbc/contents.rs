@@ -18,6 +18,10 @@ use crate::db::DatabaseError;
 /// The SQLSTATEs with which PostgreSQL and MySQL report a missing table.
 const MISSING_TABLE_STATES: [&str; 2] = ["42P01", "42S02"];
 
+pub(super) fn is_missing_table(failure: &DatabaseError) -> bool {
+    MISSING_TABLE_STATES.iter().any(|state| failure.is(state))
+}
+
 /// Numbers the staging tables, because several share a connection.
 static STAGING_TABLE_COUNT: AtomicU64 = AtomicU64::new(0);
 
@@ -28,7 +32,7 @@ impl TableContents for JdbcTable {
             self.connect_to_write().map_err(|error| self.operation_error("cannot connect", error))?;
         match session.query(&format!("SELECT 1 FROM {} LIMIT 1", self.table)) {
             Ok(rows) => Ok(!rows.is_empty()),
-            Err(error) if MISSING_TABLE_STATES.iter().any(|state| error.is(state)) => Ok(false),
+            Err(error) if is_missing_table(&error) => Ok(false),
             Err(error) => Err(self.operation_error("cannot read", error)),
         }
     }
@@ -64,8 +68,10 @@ pub(super) fn create_staging(
     Ok(JdbcWriteTarget { name, ..target.clone() })
 }
 
-fn same_key_sql(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, staging: &str) -> String {
-    Vec::from_iter(keys.iter().map(|key| format!("{name}.{key} = {staging}.{key}"))).join(" AND ")
+fn same_key_sql(target: &JdbcWriteTarget, staging: &str) -> String {
+    let equality =
+        |key| target.key_equality(key, &format!("{}.{key}", target.name), &format!("{staging}.{key}"));
+    Vec::from_iter(target.keys.iter().map(equality)).join(" AND ")
 }
 
 /// The FROM and WHERE clauses for the rows of `target` that no staged row replaces.

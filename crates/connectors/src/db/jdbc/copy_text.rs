@@ -53,7 +53,7 @@ impl Encoder for CopyTextEncoder {
         let mut scratch = Vec::new();
         for row in 0..batch.num_rows() {
             let begin = out.len();
-            for (at, (column, target)) in columns.iter().zip(&mut self.targets).enumerate() {
+            for (at, (column, target)) in columns.iter().zip(&self.targets).enumerate() {
                 if at > 0 {
                     out.push(b'\t');
                 }

@@ -33,14 +33,14 @@ pub(super) trait Dialect: Send + Sync {
         &[]
     }
 
+    /// The name with which sessions log in.
+    fn user(&self) -> &str;
+
     /// Quotes and escapes an identifier.
     fn quoted(&self, name: &str) -> String;
 
     /// How a query reads a column of this table.
     fn select(&self, table: &StoredTable, field: &Field) -> SelectedColumn;
-
-    /// The clause that skips the first `rows` rows and returns at most `limit`.
-    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String;
 
     /// Queries the real columns of the quoted `table`.
     fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError>;
@@ -101,6 +101,11 @@ pub(super) trait Session: Send {
         Ok(rows)
     }
 
+    /// Like [`Session::query`], but values have the session's own notation, and its settings stay unchanged.
+    fn fetch(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        self.query(query)
+    }
+
     /// Builds the query that looks up a batch of keys. `keys` has the key columns, and one row per key.
     fn lookup_query(
         &mut self,
@@ -159,6 +164,9 @@ pub(super) trait Session: Send {
 
     /// Writes rows in one transaction.
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError>;
+
+    /// Appends `count` encoded rows in the open transaction.
+    fn append(&mut self, table: &JdbcWriteTarget, lines: &[u8], count: usize) -> Result<(), DatabaseError>;
 }
 
 /// A query that looks up the rows of a set of keys.
@@ -171,13 +179,47 @@ pub(super) struct LookupQuery {
 }
 
 /// The table that a sink writes to. All names are quoted.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct JdbcWriteTarget {
     pub(super) name: String,
     pub(super) columns: Vec<String>,
     pub(super) keys: Vec<String>,
     /// Whether rows with different keys can collide in a unique index.
     pub(super) has_other_unique_keys: bool,
+    /// The key columns in which different strings can be equal, such as `Ann` and `ann`.
+    pub(super) collated_keys: Vec<String>,
+    /// The SQL before and after a string that makes it compare bytewise.
+    pub(super) bytewise_sql: (&'static str, &'static str),
+}
+
+impl JdbcWriteTarget {
+    pub(super) fn bytewise(&self, string: &str) -> String {
+        let (prefix, suffix) = self.bytewise_sql;
+        format!("{prefix}{string}{suffix}")
+    }
+
+    /// The condition that two values of the column `key` are the same key of the job.
+    pub(super) fn key_equality(&self, key: &String, left: &str, right: &str) -> String {
+        if !self.collated_keys.contains(key) {
+            return format!("{left} = {right}");
+        }
+        // Only the first comparison can use the index.
+        format!("{left} = {right} AND {} = {}", self.bytewise(left), self.bytewise(right))
+    }
+}
+
+/// Converts the failure of an upsert whose key equals another key only by its collation to a conflict. The upsert
+/// then waits, because the other key's delete may follow.
+pub(super) fn key_collision(failure: DatabaseError) -> DatabaseError {
+    let message = "the key differs from that of another row only in case, accents or trailing spaces, which its \
+                   column ignores. Give the column a binary collation without padding, or normalize the key in the \
+                   query, for example with LOWER";
+    DatabaseError {
+        code: Some(UNIQUE_VIOLATION.to_owned()),
+        message: message.to_owned(),
+        context: None,
+        ..failure
+    }
 }
 
 /// Rows to write, encoded by [`Dialect::encoder`].
@@ -185,7 +227,7 @@ pub(super) struct JdbcWriteTarget {
 pub(super) enum Rows<'a> {
     /// `count` rows to append.
     Appends { lines: &'a [u8], count: usize },
-    /// Keyed changes. They must be applied in order, because the database may treat distinct keys as equal.
+    /// Keyed changes. They must be applied in order, because a row may take the unique value of an earlier one.
     KeyedChanges(&'a [Change<'a>]),
 }
 

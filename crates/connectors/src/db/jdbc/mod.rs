@@ -60,7 +60,7 @@ use streamkeeper_types::pushdown::Pushdown;
 pub(crate) use self::catalog::open_catalog;
 use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
-use self::sink::{CASCADE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
+use self::sink::{CASCADE, DELIVERY_GUARANTEE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::identity::{mysql_table, postgres_table};
@@ -99,6 +99,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.legacy_conversions_option = Some(LEGACY_CONVERSIONS.name);
+    capabilities.uses_commit_interval = true;
     capabilities.needs_every_change = false;
     capabilities.ignores_insert_order = true;
     capabilities.contents = Some(CONTENTS);
@@ -136,6 +137,11 @@ const OPTIONS: &[OptionSpec] = &[
     text("scan.partition.upper-bound", "none", ""),
     INFINITY,
     LEGACY_CONVERSIONS,
+    text(
+        DELIVERY_GUARANTEE,
+        "[automatic](#exactly-once-appends)",
+        "`exactly-once` commits appended rows at checkpoints; `at-least-once` writes them at once",
+    ),
     text("sink.buffer-flush.max-rows", "5000", "flushes when this many rows are buffered"),
     text(
         "sink.buffer-flush.interval",

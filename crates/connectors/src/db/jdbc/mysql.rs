@@ -103,6 +103,10 @@ impl Dialect for MySql {
         &self.address.settings
     }
 
+    fn user(&self) -> &str {
+        &self.address.user
+    }
+
     fn quoted(&self, name: &str) -> String {
         quoted(name)
     }
@@ -140,10 +144,6 @@ impl Dialect for MySql {
             (kind, _) => kind.select_sql(name),
         };
         SelectedColumn { field: field.clone(), sql, conversion: Conversion::MySql(reader) }
-    }
-
-    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
-        format!("LIMIT {} OFFSET {rows}", limit.unwrap_or(u64::MAX))
     }
 
     fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError> {
@@ -318,6 +318,10 @@ impl Session for MySqlSession {
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
         mysql_writer::write(&mut self.connection, table, rows)
     }
+
+    fn append(&mut self, table: &JdbcWriteTarget, lines: &[u8], _: usize) -> Result<(), DatabaseError> {
+        mysql_writer::append(&mut self.connection, table, lines)
+    }
 }
 
 /// Encodes rows as SQL tuples, such as `(1,'a')`.
@@ -338,7 +342,7 @@ impl Encoder for SqlTupleEncoder {
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
             out.push(b'(');
-            for (at, (column, target)) in columns.iter().zip(&mut self.targets).enumerate() {
+            for (at, (column, target)) in columns.iter().zip(&self.targets).enumerate() {
                 if at > 0 {
                     out.push(b',');
                 }

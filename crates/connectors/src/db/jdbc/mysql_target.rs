@@ -35,7 +35,7 @@ fn names_table_sql(schema_column: &str, table_column: &str, table: &str) -> Stri
 fn query_columns(session: &mut dyn Session, is_table: &str) -> Result<Vec<TargetColumn>, DatabaseError> {
     // An ENUM defaults to its first label, and outside strict mode each type has a default.
     let query = format!(
-        "SELECT {}, COLUMN_TYPE, IS_NULLABLE = 'YES', RIGHT(COLLATION_NAME, 3) = '_ci', \
+        "SELECT {}, COLUMN_TYPE, IS_NULLABLE = 'YES', DATA_TYPE LIKE '%char' OR DATA_TYPE LIKE '%text', \
            CASE WHEN EXTRA LIKE '% GENERATED%' THEN 'generated' WHEN EXTRA LIKE '%auto_increment%' THEN 'sequence' \
                 WHEN COLUMN_DEFAULT IS NOT NULL OR DATA_TYPE = 'enum' OR @@sql_mode NOT LIKE '%STRICT%' THEN 'value' END \
          FROM information_schema.COLUMNS WHERE {is_table} ORDER BY ORDINAL_POSITION",
@@ -235,5 +235,24 @@ impl TargetDialect for MySqlTarget {
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {
         None
+    }
+
+    fn bytewise_sql(&self) -> (&'static str, &'static str) {
+        ("CAST(CONVERT(", " USING utf8mb4) AS BINARY)")
+    }
+
+    fn expiring_transaction_sql(&self) -> (&'static str, &'static str) {
+        (
+            "SET @streamkeeper_timeout = COALESCE(@streamkeeper_timeout, @@wait_timeout), wait_timeout = 30; BEGIN",
+            "COMMIT; SET wait_timeout = CAST(@streamkeeper_timeout AS UNSIGNED)",
+        )
+    }
+
+    fn long_text_type(&self) -> &'static str {
+        "longtext CHARACTER SET ascii"
+    }
+
+    fn transactional_table_options(&self) -> &'static str {
+        " ENGINE = InnoDB"
     }
 }

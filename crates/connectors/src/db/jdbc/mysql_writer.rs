@@ -1,10 +1,10 @@
 //! Writes rows to MySQL and MariaDB with multi-row INSERT and DELETE statements, in arrival order.
 //!
-//! A column's collation may treat keys with different bytes as equal. So a deletion is never reordered with
-//! the rows before or after it.
+//! A row may take the unique value of a deleted one. So a deletion is never reordered with the rows before or
+//! after it.
 
 use super::copy_text::describe_row;
-use super::dialect::{Change, JdbcWriteTarget, Rows, UNIQUE_VIOLATION};
+use super::dialect::{Change, JdbcWriteTarget, Rows, UNIQUE_VIOLATION, key_collision};
 use crate::db::DatabaseError;
 use crate::db::mysql::client::Connection;
 
@@ -18,6 +18,9 @@ const MAX_DELETED_KEYS: usize = 500;
 /// `EXP` overflows for this argument, and the server quotes it in the error.
 const COLLISION_MARKER: &str = "710235050";
 
+/// Like [`COLLISION_MARKER`], for keys that are equal only by their collation.
+const COLLATION_MARKER: &str = "710235051";
+
 /// The clause that turns an INSERT into an upsert.
 pub(super) fn on_duplicate_clause(table: &JdbcWriteTarget) -> String {
     let JdbcWriteTarget { columns, keys, .. } = table;
@@ -25,12 +28,20 @@ pub(super) fn on_duplicate_clause(table: &JdbcWriteTarget) -> String {
     let values = columns.iter().filter(|column| !keys.contains(column));
     let mut assignments = Vec::from_iter(values.map(|column| format!("{column} = VALUES({column})")));
 
+    let guard = |marker: &str, conditions: Vec<String>| {
+        format!(
+            "{first_key} = IF(EXP({marker} * IF({}, 0, 1)) > 0, {first_key}, NULL)",
+            conditions.join(" AND ")
+        )
+    };
+    if !table.collated_keys.is_empty() {
+        let is_same_key = |key| table.key_equality(key, key, &format!("VALUES({key})"));
+        assignments.insert(0, guard(COLLATION_MARKER, table.collated_keys.iter().map(is_same_key).collect()));
+    }
     if table.has_other_unique_keys {
         // The server updates the row that collides in any unique key, so raise an error if that is another row.
-        let is_same_row =
-            Vec::from_iter(keys.iter().map(|key| format!("{key} = VALUES({key})"))).join(" AND ");
-        let guard = format!("EXP({COLLISION_MARKER} * IF({is_same_row}, 0, 1))");
-        assignments.insert(0, format!("{first_key} = IF({guard} > 0, {first_key}, NULL)"));
+        let is_same_row = keys.iter().map(|key| format!("{key} = VALUES({key})"));
+        assignments.insert(0, guard(COLLISION_MARKER, is_same_row.collect()));
     } else if assignments.is_empty() {
         assignments.push(format!("{first_key} = VALUES({first_key})"));
     }
@@ -39,6 +50,9 @@ pub(super) fn on_duplicate_clause(table: &JdbcWriteTarget) -> String {
 
 /// Converts the error that [`on_duplicate_clause`] provokes to a unique violation.
 pub(super) fn recognize_collision(failure: DatabaseError) -> DatabaseError {
+    if failure.is("22003") && failure.message.contains(COLLATION_MARKER) {
+        return key_collision(failure);
+    }
     if !failure.is("22003") || !failure.message.contains(COLLISION_MARKER) {
         return failure;
     }
@@ -61,16 +75,34 @@ pub(super) fn split_tuple(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+fn insert_prefix(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
+    format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "))
+}
+
+/// Appends rows in the open transaction.
+pub(super) fn append(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    lines: &[u8],
+) -> Result<(), DatabaseError> {
+    let insert = insert_prefix(table);
+    let mut message = StatementBatch::default();
+    for line in lines.split_inclusive(|byte| *byte == b'\n') {
+        message.send_if_full(connection, table)?;
+        message.add((&insert, ""), line);
+    }
+    message.send(connection, table)
+}
+
 /// Writes rows in one transaction.
 pub(super) fn write(
     connection: &mut Connection,
     table: &JdbcWriteTarget,
     rows: Rows<'_>,
 ) -> Result<(), DatabaseError> {
-    let JdbcWriteTarget { name, columns, keys, .. } = table;
-    let insert = format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "));
+    let insert = insert_prefix(table);
     let update = on_duplicate_clause(table);
-    let delete = format!("DELETE FROM {name} WHERE ");
+    let delete = format!("DELETE FROM {} WHERE ", table.name);
 
     let mut message = StatementBatch { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
     match rows {
@@ -84,7 +116,7 @@ pub(super) fn write(
             for Change { key, row } in changes {
                 match row {
                     Some(row) => message.add((&insert, &update), row),
-                    None => message.add_delete(&delete, keys, key),
+                    None => message.add_delete(&delete, table, key),
                 }
                 message.send_if_full(connection, table)?;
             }
@@ -118,12 +150,20 @@ impl<'a> StatementBatch<'a> {
     }
 
     /// Compares each column separately, because MariaDB uses no index for `(a, b) IN ((1, 2))`.
-    fn add_delete(&mut self, delete: &'a str, columns: &[String], key: &'a [u8]) {
+    fn add_delete(&mut self, delete: &'a str, table: &JdbcWriteTarget, key: &'a [u8]) {
         self.start_row((delete, ""), " OR ", MAX_DELETED_KEYS, key);
-        for (index, (column, value)) in columns.iter().zip(split_tuple(key)).enumerate() {
+        for (index, (column, value)) in table.keys.iter().zip(split_tuple(key)).enumerate() {
             let conjunction = if index > 0 { " AND " } else { "" };
             for part in [conjunction.as_bytes(), column.as_bytes(), b"=", value] {
                 self.bytes.extend_from_slice(part);
+            }
+            if table.collated_keys.contains(column) {
+                let (prefix, suffix) = table.bytewise_sql;
+                for part in [" AND ", prefix, column, suffix, "=", prefix] {
+                    self.bytes.extend_from_slice(part.as_bytes());
+                }
+                self.bytes.extend_from_slice(value);
+                self.bytes.extend_from_slice(suffix.as_bytes());
             }
         }
     }
@@ -219,8 +259,9 @@ mod tests {
     #[test]
     fn delete_compares_each_key_column() {
         let mut message = StatementBatch::default();
+        let table = JdbcWriteTarget { keys: vec!["a".into(), "b".into()], ..JdbcWriteTarget::default() };
         for key in ["(1,'a,'')')\n", "(F(1,2),x'00')\n"] {
-            message.add_delete("D ", &["a".into(), "b".into()], key.as_bytes());
+            message.add_delete("D ", &table, key.as_bytes());
         }
         assert_eq!(String::from_utf8_lossy(&message.bytes), "D a=1 AND b='a,'')' OR a=F(1,2) AND b=x'00'");
     }
@@ -250,7 +291,7 @@ mod tests {
             name: "`t`".into(),
             columns: vec!["`id`".into(), "`v`".into()],
             keys: vec!["`id`".into()],
-            has_other_unique_keys: false,
+            ..JdbcWriteTarget::default()
         };
         let rows = vec![&b"(1,'a')\n"[..], b"(2,'abc')\n"];
         let statement = Statement { template: ("INSERT INTO", ""), rows };

@@ -50,8 +50,11 @@ pub(super) struct ConnectionPool {
 
 impl ConnectionPool {
     pub(super) fn new(database: &JdbcTable, context: &OperatorContext) -> Self {
-        let size = MAX_CONNECTIONS.max(context.parallelism);
-        Self { database: database.clone(), lineage: context.lineage.clone(), size }
+        Self { size: MAX_CONNECTIONS.max(context.parallelism), ..Self::of_job(database, &context.lineage) }
+    }
+
+    pub(super) fn of_job(database: &JdbcTable, lineage: &str) -> Self {
+        Self { database: database.clone(), lineage: lineage.to_owned(), size: MAX_CONNECTIONS }
     }
 
     /// Returns a connection to a writable server. It connects unless the shared connection is open.
@@ -62,7 +65,7 @@ impl ConnectionPool {
     }
 
     /// Returns a connection that opens on its first use.
-    fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
+    pub(super) fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
         let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
         pools.retain(|_, pool| {
             pool.retain(|connection| connection.strong_count() > 0);

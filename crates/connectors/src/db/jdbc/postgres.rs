@@ -22,6 +22,9 @@ use crate::db::postgres::client::{Address, Connection, literal, quoted};
 use crate::db::postgres::values::{for_each_copy_value, output_settings, stored_type};
 use crate::db::values::{Conversions, ReadRules, Row, StoredType, TextRows, split_type_parameters};
 
+/// Lets a transaction continue if its table rejects `COPY`.
+const COPY_SAVEPOINT: &str = "streamkeeper_copy";
+
 pub(super) struct Postgres {
     pub(super) address: Address,
     pub(super) rules: ReadRules,
@@ -68,6 +71,10 @@ impl Dialect for Postgres {
         Ok(self.session(Connection::open_to_write(&self.address)?))
     }
 
+    fn user(&self) -> &str {
+        &self.address.user
+    }
+
     fn quoted(&self, name: &str) -> String {
         quoted(name)
     }
@@ -83,11 +90,6 @@ impl Dialect for Postgres {
             sql = format!("{sql}::text[]");
         }
         SelectedColumn { field: field.clone(), sql, conversion: Conversion::Postgres }
-    }
-
-    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
-        let limit = limit.map_or_else(String::new, |limit| format!("LIMIT {limit} "));
-        format!("{limit}OFFSET {rows}")
     }
 
     fn describe(&self, session: &mut dyn Session, table: &str) -> Result<StoredTable, DatabaseError> {
@@ -254,8 +256,12 @@ impl Session for PostgresSession {
         lookup_query(table, selected, keys)
     }
 
+    fn fetch(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        self.connection.query(query)
+    }
+
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
-        self.connection.query(statement).map(drop)
+        self.connection.query(statement).map(drop).map_err(postgres_writer::recognize_collision)
     }
 
     fn roll_back(&mut self) -> Result<(), DatabaseError> {
@@ -283,6 +289,20 @@ impl Session for PostgresSession {
             }
             (written, _) => written,
         }
+    }
+
+    fn append(&mut self, table: &JdbcWriteTarget, lines: &[u8], count: usize) -> Result<(), DatabaseError> {
+        if !self.tables_without_copy.contains(&table.name) {
+            self.execute(&format!("SAVEPOINT {COPY_SAVEPOINT}"))?;
+            match postgres_writer::write(&mut self.connection, table, Rows::Appends { lines, count }) {
+                Err(failure) if postgres_writer::is_copy_unsupported(&failure) => {
+                    self.tables_without_copy.push(table.name.clone());
+                    self.roll_back_to(COPY_SAVEPOINT)?;
+                }
+                copied => return copied,
+            }
+        }
+        self.execute(&postgres_writer::statement_per_change(table, &postgres_writer::appends(lines)))
     }
 }
 

@@ -29,7 +29,8 @@ fn query_columns(session: &mut dyn Session, oid: &str) -> Result<Vec<TargetColum
     let query = format!(
         "SELECT {name}, \
            CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod) ELSE format_type(atttypid, atttypmod) END, \
-           NOT (attnotnull OR typnotnull), typname = 'citext', \
+           NOT (attnotnull OR typnotnull), 'citext' IN (typname, (SELECT b.typname FROM pg_type AS b WHERE b.oid = t.typbasetype)) \
+             OR EXISTS (SELECT 1 FROM pg_collation AS o WHERE o.oid = attcollation AND to_jsonb(o) ->> 'collisdeterministic' = 'false'), \
            CASE WHEN to_jsonb(a) ->> 'attgenerated' <> '' THEN 'generated' \
                 WHEN to_jsonb(a) ->> 'attidentity' <> '' THEN 'sequence' \
                 WHEN atthasdef OR typdefault IS NOT NULL THEN 'value' END \
@@ -176,7 +177,7 @@ impl TargetDialect for PostgresTarget {
     }
 
     fn upsert_clause(&self, target: &JdbcWriteTarget) -> String {
-        on_conflict_clause(&target.columns, &target.keys)
+        on_conflict_clause(target)
     }
 
     fn literals(&self, line: &[u8]) -> Vec<String> {
@@ -196,5 +197,21 @@ impl TargetDialect for PostgresTarget {
 
     fn immediate_constraints_sql(&self) -> Option<&'static str> {
         Some("SET CONSTRAINTS ALL IMMEDIATE")
+    }
+
+    fn bytewise_sql(&self) -> (&'static str, &'static str) {
+        ("(CAST(", " AS text) COLLATE \"C\")")
+    }
+
+    fn expiring_transaction_sql(&self) -> (&'static str, &'static str) {
+        ("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '30s'", "COMMIT")
+    }
+
+    fn long_text_type(&self) -> &'static str {
+        "text"
+    }
+
+    fn transactional_table_options(&self) -> &'static str {
+        ""
     }
 }

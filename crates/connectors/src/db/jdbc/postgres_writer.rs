@@ -2,11 +2,11 @@
 //! CONFLICT`.
 //!
 //! Changes are sent as an array of the table's row type. So each value is parsed by its column's type, and
-//! keys are compared as the column compares them; among equal keys the last wins. This needs no temporary
+//! among keys with equal values the last wins. This needs no temporary
 //! table and no session state, so it works through a pooler such as PgBouncer.
 
 use super::copy_text::{describe_row, text, write_element};
-use super::dialect::{Change, JdbcWriteTarget, Rows};
+use super::dialect::{Change, JdbcWriteTarget, Rows, key_collision};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
@@ -16,6 +16,12 @@ const LAYOUT_MISMATCHES: [&str; 4] = ["22P02", "42804", "42702", "42P10"];
 
 /// The SQLSTATEs for NOT NULL and CHECK violations, on a column or a domain.
 const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
+
+/// The SQLSTATE of an upsert that has two rows with equal keys.
+const CARDINALITY_VIOLATION: &str = "21000";
+
+/// The cast of this text fails, and the server quotes it in the error.
+const COLLISION_MARKER: &str = "streamkeeper_key_collision ";
 
 /// A table's row type and columns on the server.
 #[derive(PartialEq, Eq)]
@@ -51,6 +57,11 @@ pub(super) fn write(
                 return Err(failure);
             }
             connection.settle()?;
+            if is_collision(&failure)
+                || (failure.is(CARDINALITY_VIOLATION) && !table.collated_keys.is_empty())
+            {
+                return Err(with_key(key_collision(failure), table, changes));
+            }
             let may_be_altered = LAYOUT_MISMATCHES.iter().any(|code| failure.is(code));
             if may_be_altered && self::query_layout(connection, table)? != layout {
                 // A column was added or dropped concurrently, so retry with the new layout.
@@ -59,6 +70,22 @@ pub(super) fn write(
             Err(with_offending_row(connection, table, changes, failure))
         }
     }
+}
+
+fn is_collision(failure: &DatabaseError) -> bool {
+    failure.is("22P02") && failure.message.contains(COLLISION_MARKER)
+}
+
+/// Converts the error that [`on_conflict_clause`] provokes to a unique violation.
+pub(super) fn recognize_collision(failure: DatabaseError) -> DatabaseError {
+    if is_collision(&failure) { key_collision(failure) } else { failure }
+}
+
+/// Adds the key to the failure of a single change.
+fn with_key(failure: DatabaseError, table: &JdbcWriteTarget, changes: &[Change<'_>]) -> DatabaseError {
+    let [change] = changes else { return failure };
+    let message = format!("{}; the key is {}", failure.message, describe_row(&table.keys, change.key));
+    DatabaseError { message, ..failure }
 }
 
 /// Whether the error means that the table rejects `COPY` and needs `INSERT`: the table is a view, or has
@@ -73,9 +100,11 @@ pub(super) fn insert(
     table: &JdbcWriteTarget,
     lines: &[u8],
 ) -> Result<(), DatabaseError> {
-    let rows = lines.split_inclusive(|byte| *byte == b'\n');
-    let rows: Vec<Change<'_>> = rows.map(|row| Change { key: &[], row: Some(row) }).collect();
-    write(connection, table, Rows::KeyedChanges(&rows))
+    write(connection, table, Rows::KeyedChanges(&appends(lines)))
+}
+
+pub(super) fn appends(lines: &[u8]) -> Vec<Change<'_>> {
+    lines.split_inclusive(|byte| *byte == b'\n').map(|row| Change { key: &[], row: Some(row) }).collect()
 }
 
 fn copy_rows(
@@ -125,19 +154,19 @@ pub(super) fn to_sql_literals(line: &[u8]) -> Vec<String> {
 }
 
 /// Builds a script with one statement per change.
-fn statement_per_change(
-    JdbcWriteTarget { name, columns, keys, .. }: &JdbcWriteTarget,
-    changes: &[Change<'_>],
-) -> String {
-    let on_conflict = on_conflict_clause(columns, keys);
+pub(super) fn statement_per_change(table: &JdbcWriteTarget, changes: &[Change<'_>]) -> String {
+    let JdbcWriteTarget { name, columns, keys, .. } = table;
+    let on_conflict = on_conflict_clause(table);
     let statement_for = |change: &Change<'_>| match change.row {
         Some(row) => {
             let values = to_sql_literals(row).join(", ");
             format!("INSERT INTO {name} ({}) VALUES ({values}){on_conflict};", columns.join(", "))
         }
         None => {
-            let same =
-                keys.iter().zip(to_sql_literals(change.key)).map(|(key, value)| format!("{key} = {value}"));
+            let same = keys
+                .iter()
+                .zip(to_sql_literals(change.key))
+                .map(|(key, value)| table.key_equality(key, key, &value));
             format!("DELETE FROM {name} WHERE {};", same.collect::<Vec<_>>().join(" AND "))
         }
     };
@@ -145,12 +174,20 @@ fn statement_per_change(
 }
 
 /// The `ON CONFLICT` clause of an upsert. Empty for a table without a key.
-pub(super) fn on_conflict_clause(columns: &[String], keys: &[String]) -> String {
+pub(super) fn on_conflict_clause(table: &JdbcWriteTarget) -> String {
+    let JdbcWriteTarget { name, columns, keys, collated_keys, .. } = table;
     if keys.is_empty() {
         return String::new();
     }
     let others = columns.iter().filter(|column| !keys.contains(column));
-    let updates: Vec<String> = others.map(|column| format!("{column} = EXCLUDED.{column}")).collect();
+    let mut updates: Vec<String> = others.map(|column| format!("{column} = EXCLUDED.{column}")).collect();
+    for key in collated_keys {
+        // Raise an error if the stored key is spelled differently. The cast is not constant, so it runs only then.
+        let stored = format!("{name}.{key}");
+        let is_same_key = table.key_equality(key, &stored, &format!("EXCLUDED.{key}"));
+        let error = format!("CAST('{COLLISION_MARKER}' || CAST({stored} AS text) AS boolean)");
+        updates.push(format!("{key} = CASE WHEN {is_same_key} THEN {stored} WHEN {error} THEN {stored} END"));
+    }
     let action =
         if updates.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", updates.join(", ")) };
     format!(" ON CONFLICT ({}) DO {action}", keys.join(", "))
@@ -209,12 +246,14 @@ fn change_statements(
 /// The upsert statement. Among equal keys the last change wins. Deletions are applied by an earlier
 /// statement.
 fn upsert_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
-    let JdbcWriteTarget { name, columns, keys, has_other_unique_keys } = table;
+    let JdbcWriteTarget { name, columns, keys, has_other_unique_keys, .. } = table;
     // A row may take a unique value that an earlier row has given up.
     let arrival_order = if *has_other_unique_keys { " ORDER BY place" } else { "" };
     let list = |names: &[String]| names.join(", ");
     let written = list(&column_aliases(columns, layout));
-    let by = list(&column_aliases(keys, layout));
+    let mut identity = column_aliases(keys, layout);
+    identity.extend(column_aliases(&table.collated_keys, layout).iter().map(|alias| table.bytewise(alias)));
+    let by = list(&identity);
     let (last, order) = match keys.is_empty() {
         true => (String::new(), "place".to_owned()),
         false => (format!("DISTINCT ON ({by}) "), format!("{by}, place DESC")),
@@ -225,13 +264,15 @@ fn upsert_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
         list(columns),
         layout.row_type,
         field_aliases(layout),
-        on_conflict_clause(columns, keys)
+        on_conflict_clause(table)
     )
 }
 
-fn delete_statement(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout: &Layout) -> String {
+fn delete_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
+    let JdbcWriteTarget { name, keys, .. } = table;
+    let aliased = keys.iter().zip(column_aliases(keys, layout));
     let same =
-        keys.iter().zip(column_aliases(keys, layout)).map(|(key, alias)| format!("t.{key} = g.{alias}"));
+        aliased.map(|(key, alias)| table.key_equality(key, &format!("t.{key}"), &format!("g.{alias}")));
     let same = same.collect::<Vec<_>>().join(" AND ");
     format!(
         "DELETE FROM {name} AS t USING unnest($1::{}[]) AS g ({}) WHERE {same}",
@@ -327,7 +368,7 @@ mod tests {
             name: quoted("t"),
             columns: names(&["v", "k"]),
             keys: names(&["k"]),
-            has_other_unique_keys: false,
+            ..JdbcWriteTarget::default()
         };
         let layout = Layout { row_type: "public.t".into(), columns: names(&["k", "other", "v"]) };
 

@@ -47,6 +47,9 @@ pub(super) struct ScanPartition {
     /// The primary key of the last row read, by column name, if the scan can resume after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) last: Vec<(String, Constant)>,
+    /// The [checksum](super::database::RowChecksum) of the rows read. `None` in checkpoints before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checksum: Option<u64>,
     /// The [id](super::clause::Clause::id) of the pushed-down clause with which the rows were read.
     #[serde(default)]
     pub(super) wanted: String,
@@ -115,6 +118,7 @@ mod tests {
             condition: "TRUE".into(),
             read: 7,
             last: Vec::new(),
+            checksum: None,
             wanted: String::new(),
             shared: None,
         };

@@ -1,7 +1,8 @@
 //! The JDBC sink.
 //!
 //! With a primary key, it upserts the last change of each key. Upserts are idempotent, so replay after a
-//! crash creates no duplicates. Without a primary key, it appends rows.
+//! crash creates no duplicates. Without a primary key, it appends rows. In a job with checkpoints, they wait
+//! in a pending table until their checkpoint is complete.
 //!
 //! Buffers, subtasks and replays reorder the changes of different keys. A change that a unique or foreign key
 //! rejects therefore *waits* until the other rows have changed too.
@@ -16,6 +17,7 @@
 //! - `subtask`: when to flush, retry and give up; `boundary`: the same at barriers
 //! - `registry`, `group`: the subtasks whose changes can conflict
 //! - `table_writer`: buffered changes; `waiting`: waiting changes; `replacement`: resnapshots
+//! - `pending_table`, `pending_writer`, `committer`: exactly-once appends
 //! - `trial`: finds the rows of a backfill that the table would reject
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
 //! - `relations`: the foreign keys between the job's tables; `cascades`: their actions at the end of the input
@@ -23,11 +25,14 @@
 
 mod boundary;
 mod cascades;
+mod committer;
 mod connection;
 mod cycles;
 mod group;
 mod inspection;
 mod parking;
+mod pending_table;
+mod pending_writer;
 mod registry;
 mod rejection;
 mod relations;
@@ -47,13 +52,15 @@ use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::api::sink::{Sink, SinkWriter};
+use streamkeeper_dataflow::api::sink::{Committer, Sink, SinkWriter};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
+use self::committer::JdbcCommitter;
 use self::connection::SinkConnection;
 use self::inspection::Inspection;
+use self::pending_writer::PendingWriter;
 use self::registry::Registry;
 pub(super) use self::relations::{CASCADE, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::relations::{Cascade, TableList};
@@ -66,6 +73,8 @@ use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;
 use super::pool::{ConnectionPool, Purpose};
 use crate::flush_size::{FlushInterval, FlushSize};
+
+pub(super) const DELIVERY_GUARANTEE: &str = "sink.delivery-guarantee";
 
 #[derive(Clone)]
 pub(super) struct JdbcSink {
@@ -91,6 +100,8 @@ pub(super) struct JdbcSink {
     target: JdbcWriteTarget,
     screen: RowScreen,
     is_resnapshot: bool,
+    /// Set if the sink appends exactly once.
+    committer: Option<Arc<JdbcCommitter>>,
 }
 
 impl JdbcSink {
@@ -112,7 +123,8 @@ impl JdbcSink {
             name: database.table.clone(),
             columns: names(&written),
             keys: names(&table.primary_key),
-            has_other_unique_keys: false,
+            bytewise_sql: database.dialect.target_dialect().bytewise_sql(),
+            ..JdbcWriteTarget::default()
         };
 
         let cascade = match options.get(CASCADE).map(str::to_ascii_uppercase).as_deref() {
@@ -127,6 +139,21 @@ impl JdbcSink {
             Some(other) => return Err(options.invalid(ON_TIMEOUT, other, "FAIL or BAD-ROW")),
         };
 
+        let guarantee = options.get(DELIVERY_GUARANTEE);
+        let is_exactly_once = match guarantee.map(str::to_ascii_lowercase).as_deref() {
+            None => request.commit_interval.is_some(),
+            Some("exactly-once") => true,
+            Some("at-least-once") => false,
+            Some(other) => {
+                return Err(options.invalid(DELIVERY_GUARANTEE, other, "exactly-once or at-least-once"));
+            }
+        };
+        let declared_name = options.required("table-name")?;
+        let retries = options.number("sink.max-retries")?.unwrap_or(3);
+        // Upserts are idempotent, so they need no commit.
+        let committer = (is_exactly_once && table.primary_key.is_empty())
+            .then(|| Arc::new(JdbcCommitter::new(&database, declared_name, &request.uid, retries)));
+
         let columns = table.columns.clone();
         let keys = table.primary_key.clone();
         Ok(Self {
@@ -137,8 +164,8 @@ impl JdbcSink {
             changelog,
             max_rows: options.number("sink.buffer-flush.max-rows")?.unwrap_or(5000),
             interval: FlushInterval::from_option(options, "sink.buffer-flush.interval")?,
-            retries: options.number("sink.max-retries")?.unwrap_or(3),
-            declared_name: options.required("table-name")?.to_owned(),
+            retries,
+            declared_name: declared_name.to_owned(),
             related_tables: options.get(RELATED_TABLES).map(TableList::new),
             lag_timeout: options.duration(LAG_TIMEOUT, Duration::from_secs(60))?,
             is_timeout_bad_row,
@@ -146,6 +173,7 @@ impl JdbcSink {
             target,
             screen: RowScreen::of_table(table, request),
             is_resnapshot,
+            committer,
         })
     }
 
@@ -176,24 +204,35 @@ impl JdbcSink {
 
 impl Sink<RecordBatch> for JdbcSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
-        if self.keys.is_empty() {
-            crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
+        if self.keys.is_empty() && self.committer.is_none() {
+            crate::at_least_once::warn_after_restart(
+                context,
+                "set 'sink.delivery-guarantee' = 'exactly-once'",
+            );
         }
 
         let connection = self.connect(context, Purpose::Writing)?;
-        let stored =
+        let mut stored =
             connection.read(|session| self.database.describe_target(session, &self.fields(&self.written)))?;
+        stored.key_names = self.fields(&self.keys).into_iter().map(|field| field.name).collect();
 
         let is_staged = self.is_resnapshot && context.is_fresh_start();
         let mut registry = Registry::of_job(&context.lineage, &self.database.connection_settings);
-        let Inspection { name, checked, view, relations } =
-            self.inspect(&connection, &registry, is_staged)?;
+        let inspection = self.inspect(&connection, &registry, is_staged)?;
+        let mut pending = None;
+        if let Some(committer) = &self.committer {
+            self.check_exactly_once(&inspection)?;
+            pending = Some(PendingWriter::open(Arc::clone(committer), &connection, &self.target, context)?);
+        }
+
+        let Inspection { name, checked, view, relations, collated_keys, .. } = inspection;
         // Appended rows wait only for related tables.
         if self.keys.is_empty() && relations.neighbors.is_empty() {
             registry = Arc::default();
         }
 
         let mut sink = self.clone();
+        sink.target.collated_keys = collated_keys;
         sink.target.has_other_unique_keys =
             checked.as_ref().is_some_and(|checked| !checked.other_keys.is_empty());
 
@@ -205,6 +244,7 @@ impl Sink<RecordBatch> for JdbcSink {
             connection,
             relations,
             staging: if is_staged { Some(self.create_staging(context)?) } else { None },
+            pending,
             row_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.written)),
             key_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.keys)),
             screen: self.screen.reporting_to(context.bad_rows()),
@@ -217,5 +257,9 @@ impl Sink<RecordBatch> for JdbcSink {
             is_replacing: false,
         };
         Ok(Box::new(SubtaskWriter::new(writer, registry, context)))
+    }
+
+    fn committer(&self) -> Option<Arc<dyn Committer>> {
+        self.committer.clone().map(|committer| committer as _)
     }
 }

@@ -1,11 +1,9 @@
 //! A table's real columns, as the database describes them.
 
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_formats::codec::shorten;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::db::mysql::values::zone::TimeRules;
 use crate::db::values::{Fit, StoredType, write_text};
@@ -19,6 +17,8 @@ pub(super) struct StoredTable {
     pub(super) ignores_case: bool,
     /// How a MySQL session treats times.
     pub(super) times: TimeRules,
+    /// The columns of a sink's declared key.
+    pub(super) key_names: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -73,13 +73,20 @@ impl StoredTable {
 
     /// The columns for these fields. The server reports a column that the table lacks.
     pub(super) fn written_columns(&self, fields: &[Field]) -> Vec<WrittenColumn> {
-        let written = |Field { name, .. }: &Field| {
+        let written = |Field { name, data_type: declared }: &Field| {
             let column = self.column(name);
             let data_type = column.map_or("unknown", |column| &column.data_type);
+            let is_padded = data_type.starts_with("char(") || data_type.starts_with("character(");
+            let is_variable_key =
+                matches!(declared.kind, TypeKind::Varchar(_)) && self.key_names.contains(name);
             WrittenColumn {
                 stored_type: column.map_or(StoredType::Other, |column| column.stored_type.clone()),
                 description: format!("table {}: column `{name}` of type {data_type}", self.name),
-                has_warned: false,
+                trailing_spaces: match (is_padded, is_variable_key) {
+                    (false, _) => TrailingSpaces::Significant,
+                    (true, false) => TrailingSpaces::Padding,
+                    (true, true) => TrailingSpaces::MergeKeys,
+                },
             }
         };
         fields.iter().map(written).collect()
@@ -99,47 +106,64 @@ impl StoredTable {
 pub(super) struct WrittenColumn {
     pub(super) stored_type: StoredType,
     description: String,
-    has_warned: bool,
+    trailing_spaces: TrailingSpaces,
+}
+
+/// What the trailing spaces of a string mean for a column.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TrailingSpaces {
+    Significant,
+    /// They are no part of a `char` value.
+    Padding,
+    /// The column is a `char`, but the job distinguishes keys by them.
+    MergeKeys,
 }
 
 impl WrittenColumn {
-    /// Rejects a value that does not fit, and warns of the first one that is stored inexactly.
+    /// Rejects a value that the column cannot store exactly.
     #[inline]
-    pub(super) fn check(
-        &mut self,
-        fit: Option<Fit>,
-        cells: &TypedArray<'_>,
-        row: usize,
-    ) -> OperatorResult<()> {
-        let fit = fit.ok_or_else(|| self.misfit_error(cells, row))?;
-        if fit != Fit::Exact && !self.has_warned {
-            self.has_warned = true;
-            let remedy = if self.stored_type == StoredType::Json {
-                "Its numbers have 64 bits, so quote longer ones, or use a text column"
-            } else {
-                "Convert them in the query, or widen the column"
-            };
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "{} cannot store some values exactly, so they are rounded, truncated or padded. {remedy} \
-                 and restart the job",
-                    self.description
-                ),
-            );
+    pub(super) fn check(&self, fit: Option<Fit>, cells: &TypedArray<'_>, row: usize) -> OperatorResult<()> {
+        let is_exact = match (fit, self.trailing_spaces) {
+            (None, _) => return Err(self.misfit_error(cells, row, "")),
+            (Some(fit), TrailingSpaces::Significant) => fit == Fit::Exact,
+            (Some(_), TrailingSpaces::Padding) => true,
+            (Some(_), TrailingSpaces::MergeKeys) => {
+                !matches!(cells, TypedArray::Text(texts) if texts.value(row).ends_with(' '))
+            }
+        };
+        if is_exact { Ok(()) } else { Err(self.misfit_error(cells, row, self.inexact_remedy())) }
+    }
+
+    /// The end of the sentence about a value that the column would change.
+    fn inexact_remedy(&self) -> &'static str {
+        let scalar = match &self.stored_type {
+            StoredType::Array(element) => element,
+            scalar => scalar,
+        };
+        match scalar {
+            _ if self.trailing_spaces == TrailingSpaces::MergeKeys => {
+                " as a key, because it ignores trailing spaces (RTRIM removes them)"
+            }
+            StoredType::Decimal(_) => " without rounding it (see ROUND)",
+            StoredType::Float(_) => " without rounding it (see CAST to FLOAT)",
+            StoredType::Double(_) => " without rounding it (see CAST to DOUBLE)",
+            StoredType::Date | StoredType::Time(_) | StoredType::Timestamp(_) | StoredType::Instant(_) => {
+                " exactly (see CAST to the column's type and precision, such as TIMESTAMP(0))"
+            }
+            StoredType::Json => " exactly, because its numbers have 64 bits (quote longer ones)",
+            _ => " exactly",
         }
-        Ok(())
     }
 
     #[cold]
-    fn misfit_error(&self, cells: &TypedArray<'_>, row: usize) -> OperatorError {
+    fn misfit_error(&self, cells: &TypedArray<'_>, row: usize, detail: &str) -> OperatorError {
         let mut text = Vec::new();
         let value = match write_text(cells, row, &mut text) {
             Some(()) => format!("the value '{}'", shorten(&text)),
             None => "an element of the array".to_owned(),
         };
         OperatorError::fatal(format!(
-            "{} cannot store {value}. Convert it in the query, or change the column's type",
+            "{} cannot store {value}{detail}. Convert it in the query, or change the column's type",
             self.description
         ))
     }

@@ -77,7 +77,7 @@ impl SinkConnection {
                 return Err(error);
             }
             retries += 1;
-            warn!(Unreviewed, "{error}; retrying");
+            warn!(Retry, "{error}; retrying");
             interrupt::sleep(RETRY_DELAY * retries)?;
         }
     }

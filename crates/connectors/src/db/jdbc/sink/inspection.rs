@@ -3,13 +3,14 @@
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::super::dialect::Session;
 use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};
-use super::JdbcSink;
 use super::connection::SinkConnection;
 use super::registry::Registry;
-use super::relations::{CASCADE, RELATED_TABLES, Relations, TableGraph, TableList};
+use super::relations::{CASCADE, Cascade, RELATED_TABLES, Relations, TableGraph, TableList};
+use super::{DELIVERY_GUARANTEE, JdbcSink};
 use crate::db::DatabaseError;
 
 enum TargetKind {
@@ -23,9 +24,13 @@ pub(super) struct Inspection {
     pub(super) name: String,
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<CheckedTarget>,
-    /// The columns of a keyed view that has related tables.
+    /// The columns of a keyed view.
     pub(super) view: Option<CheckedTarget>,
     pub(super) relations: Relations,
+    /// Whether it is a table with transactions, or a view.
+    pub(super) is_transactional: bool,
+    /// The declared key columns in which different strings can be equal.
+    pub(super) collated_keys: Vec<String>,
 }
 
 impl JdbcSink {
@@ -38,15 +43,16 @@ impl JdbcSink {
         is_staged: bool,
     ) -> OperatorResult<Inspection> {
         let kind = match connection.shared.run(|session| self.query_kind(session)) {
-            // Other databases speak the same protocols, but have other catalogs and error codes.
-            Err(failure) if failure.code.is_some() && !(failure.is_transient && failure.is_certain) => {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!("cannot check the keys of table {}: {}", self.target.name, failure.message),
-                );
+            // Other databases speak the same protocols, but have other catalogs. Only upserts depend on the keys.
+            Err(failure)
+                if self.keys.is_empty()
+                    && failure.code.is_some()
+                    && !(failure.is_transient && failure.is_certain) =>
+            {
+                tracing::info!("cannot inspect table {}: {}", self.target.name, failure.message);
                 TargetKind::Unknown
             }
-            kind => kind.map_err(|failure| self.database.operation_error("cannot write", failure))?,
+            kind => kind.map_err(|failure| self.database.operation_error("cannot read its keys", failure))?,
         };
 
         let mut target = Inspection {
@@ -54,15 +60,26 @@ impl JdbcSink {
             checked: None,
             view: None,
             relations: Relations::default(),
+            is_transactional: false,
+            collated_keys: Vec::new(),
         };
         let mut is_hidden = false;
         match kind {
             TargetKind::Table(table) => {
                 target.name.clone_from(&table.name);
-                target.checked = Some(self.check(table)?);
+                target.is_transactional = table.is_transactional;
+                let checked = self.check(table)?;
+                target.collated_keys = self.collated_keys(&checked);
+                target.checked = Some(checked);
             }
             TargetKind::View { name, has_visible_definition } => {
+                if !self.keys.is_empty() {
+                    let view = self.describe_view(connection, &name)?;
+                    target.collated_keys = self.collated_keys(&view);
+                    target.view = Some(view);
+                }
                 target.name = name;
+                target.is_transactional = true;
                 is_hidden = !has_visible_definition;
             }
             TargetKind::Unknown => return Ok(target),
@@ -71,20 +88,13 @@ impl JdbcSink {
         let Some(list) = self.related_tables.as_ref().filter(|list| list.names().next().is_some()) else {
             return Ok(target);
         };
-        if is_hidden {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "view {}: its base tables are unknown, so a cascade between any tables can fail the job, and \
-                 hidden foreign keys go unchecked. Grant SHOW VIEW, and SELECT on the base tables",
-                    target.name
-                ),
-            );
+        if is_hidden && self.cascade != Cascade::All && list.names().any(|name| name != self.declared_name) {
+            return Err(self.write_error(format!(
+                "the base tables of this view are hidden, so a foreign key could cascade between it and the job's other \
+                 tables. Grant SHOW VIEW, and SELECT on the base tables, or permit that with '{CASCADE}' = 'ALL'"
+            )));
         }
         target.relations = self.find_relations(connection, registry, list, &target)?;
-        if target.checked.is_none() && !self.keys.is_empty() && !target.relations.neighbors.is_empty() {
-            target.view = Some(self.describe_view(connection, &target.name)?);
-        }
 
         // Without a key, a replacement deletes even the rows that remain. That must not cascade to any table.
         if is_staged && self.keys.is_empty() {
@@ -94,6 +104,37 @@ impl JdbcSink {
             target.relations.referrers.retain(|key| key.child != key.parent);
         }
         Ok(target)
+    }
+
+    fn collated_keys(&self, checked: &CheckedTarget) -> Vec<String> {
+        let is_string =
+            |at: usize| matches!(self.columns[at].data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
+        let collated = (0..self.keys.len())
+            .filter(|index| checked.key[*index].is_collated && is_string(self.keys[*index]));
+        collated.map(|index| self.target.keys[index].clone()).collect()
+    }
+
+    /// Checks that the rows of a checkpoint can be appended when it is complete.
+    pub(super) fn check_exactly_once(&self, target: &Inspection) -> OperatorResult<()> {
+        let (obstacle, remedy) = if !target.is_transactional {
+            (
+                "the table is not known to support transactions".to_owned(),
+                "Use a local table with them, such as InnoDB's",
+            )
+        } else if let Some(key) =
+            target.relations.referrers.iter().find(|key| target.relations.neighbors.contains_key(&key.child))
+        {
+            (
+                format!("rows of table {} refer to this table, and cannot wait for its commits", key.child),
+                "Declare its PRIMARY KEY",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(self.write_error(format!(
+            "exactly-once delivery is impossible, because {obstacle}. {remedy}, or set '{DELIVERY_GUARANTEE}' = \
+             'at-least-once'"
+        )))
     }
 
     fn query_kind(&self, session: &mut dyn Session) -> Result<TargetKind, DatabaseError> {
@@ -119,13 +160,10 @@ impl JdbcSink {
 
     fn check(&self, table: TargetTable) -> OperatorResult<CheckedTarget> {
         let dialect = self.database.dialect.target_dialect();
-        let checked = CheckedTarget::new(dialect, table, &self.target, self.changelog.is_some());
+        let checked = CheckedTarget::new(dialect, table, &self.target);
         let checked = checked.map_err(|message| self.write_error(message))?;
 
         let name = &self.target.name;
-        for warning in &checked.warnings {
-            notice::warn(WarningKind::Unreviewed, format_args!("table {name}: {warning}"));
-        }
         if self.related_tables.is_none()
             && let Some(ForeignKey { parent, .. }) =
                 checked.table.foreign_keys.iter().find(|key| key.cascades())

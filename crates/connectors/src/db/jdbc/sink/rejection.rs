@@ -315,15 +315,18 @@ impl<'a> ChangeBatch<'a> {
         if changes.is_empty() {
             return Ok(());
         }
+        if self.target.keys.is_empty() {
+            let lines = Vec::from_iter(changes.iter().filter_map(|change| change.row)).concat();
+            let count = changes.len();
+            if steps.is_in_transaction {
+                return steps.attempt(|session| session.append(self.target, &lines, count));
+            }
+            return steps
+                .attempt(|session| session.write(self.target, Rows::Appends { lines: &lines, count }));
+        }
         if steps.is_in_transaction {
             let sql = self.sql.expect("only inspected tables share a transaction");
             return steps.execute(&Vec::from_iter(changes.iter().map(|change| sql.apply(change))));
-        }
-        if self.target.keys.is_empty() {
-            let lines = Vec::from_iter(changes.iter().filter_map(|change| change.row)).concat();
-            return steps.attempt(|session| {
-                session.write(self.target, Rows::Appends { lines: &lines, count: changes.len() })
-            });
         }
         steps.attempt(|session| session.write(self.target, Rows::KeyedChanges(&changes)))
     }

@@ -43,12 +43,13 @@ impl<'a> RowSql<'a> {
             .iter()
             .zip(&self.checked.key)
             .map(|(literal, column)| dialect.stored_value_sql(literal, column));
-        equalities(&self.target.keys, &Vec::from_iter(values)).join(" AND ")
+        let pairs = self.target.keys.iter().zip(values);
+        Vec::from_iter(pairs.map(|(key, value)| self.target.key_equality(key, key, &value))).join(" AND ")
     }
 
     /// The condition that a row has the key of one of the changes.
     pub(super) fn keys_condition(&self, changes: &[Change<'_>]) -> String {
-        let [column] = self.checked.key.as_slice() else {
+        let ([column], []) = (self.checked.key.as_slice(), self.target.collated_keys.as_slice()) else {
             return Vec::from_iter(changes.iter().map(|change| self.key_condition(change.key))).join(" OR ");
         };
 

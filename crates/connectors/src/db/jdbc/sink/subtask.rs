@@ -17,6 +17,7 @@ use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::boundary::{BACKLOG_FACTOR, settle};
 use super::group::Group;
+use super::pending_writer::PendingWriter;
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
 
@@ -52,6 +53,8 @@ pub(super) struct SubtaskWriter {
 
 impl SubtaskWriter {
     pub(super) fn new(writer: TableWriter, registry: Arc<Registry>, context: &OperatorContext) -> Self {
+        // An earlier run may have left rejected rows.
+        let retry_at = writer.pending.is_some().then(|| context.clock.now_ms());
         let member = Arc::new(Member::new(writer, context));
         registry.add(&member);
         Self {
@@ -59,7 +62,7 @@ impl SubtaskWriter {
             registry,
             clock: Arc::clone(&context.clock),
             flush_at: None,
-            retry_at: None,
+            retry_at,
             unresolved_count: 0,
             has_input_since_barrier: false,
             has_warned_of_lag: false,
@@ -79,9 +82,19 @@ impl SubtaskWriter {
         Ok(state.writer.waiting.is_empty())
     }
 
+    /// Reports the rows that commits have rejected. After the end of the input, the committer does.
+    fn report_rejected_rows(&self) -> OperatorResult<()> {
+        let state = &mut *self.member.lock();
+        match &mut state.writer.pending {
+            Some(pending) if !state.has_input_ended => pending.report_rejected_rows(),
+            _ => Ok(()),
+        }
+    }
+
     fn flush(&mut self) -> OperatorResult<()> {
         self.flush_at = None;
         self.retry_at = None;
+        self.report_rejected_rows()?;
         if self.flush_alone()? {
             return Ok(());
         }
@@ -112,7 +125,7 @@ impl SubtaskWriter {
         if let Some(waiting) = changes.find(|waiting| waiting.since.elapsed() >= LAG_WARNING_DELAY) {
             self.has_warned_of_lag = true;
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!(
                     "table {}: a change waits for related tables, and no checkpoint completes meanwhile: {}",
                     self.member.table, waiting.rejection.failure.message
@@ -196,6 +209,7 @@ impl SubtaskWriter {
 
     fn on_boundary(&mut self, boundary: Boundary) -> OperatorResult<()> {
         self.flush_at = None;
+        self.report_rejected_rows()?;
         self.flush_alone()?;
 
         let mut state = self.member.lock();
@@ -235,7 +249,8 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
 
         let mut is_due = writer.is_full();
         let interval = writer.sink.interval;
-        if !interval.is_zero() {
+        // Pending rows stay invisible, so only those that may wait for other tables gain from an early flush.
+        if !interval.is_zero() && (!writer.commits_at_checkpoints() || writer.has_related_tables()) {
             // Delay the flush after an `UPDATE_BEFORE`: its `UPDATE_AFTER` may be in the next batch, and readers
             // should not see the row disappear in between.
             let kinds = writer.sink.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>());
@@ -251,15 +266,26 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.on_boundary(Boundary::Barrier(checkpoint))?;
-        Ok(Vec::new())
+
+        let state = &mut *self.member.lock();
+        let Some(pending) = &mut state.writer.pending else { return Ok(Vec::new()) };
+        Ok(Vec::from_iter(pending.prepare_commit(state.has_input_ended)?))
     }
 
     fn declines_checkpoint(&self) -> bool {
-        self.member.lock().writer.waiting.values().any(|waiting| !waiting.is_reported)
+        let state = self.member.lock();
+        // Another member may have written earlier rows of this one since its snapshot, which then lacks them.
+        let has_late_rows = !self.has_input_since_barrier
+            && state.writer.pending.as_ref().is_some_and(PendingWriter::has_rows);
+        has_late_rows || state.writer.waiting.values().any(|waiting| !waiting.is_reported)
     }
 
     fn on_committed(&mut self, _: CheckpointId) {
-        self.member.lock().declining_since = None;
+        let mut state = self.member.lock();
+        state.declining_since = None;
+        if state.writer.pending.as_ref().is_some_and(PendingWriter::may_have_rejected_rows) {
+            self.retry_at = Some(self.clock.now_ms());
+        }
         self.has_warned_of_lag = false;
     }
 

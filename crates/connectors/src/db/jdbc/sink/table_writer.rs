@@ -18,6 +18,7 @@ use super::super::dialect::{Change, JdbcWriteTarget, Rows};
 use super::super::target::CheckedTarget;
 use super::JdbcSink;
 use super::connection::{SinkConnection, is_deadlock};
+use super::pending_writer::PendingWriter;
 use super::rejection::{ChangeBatch, Rejections, Steps, is_conflict, is_rejection, violates_foreign_key};
 use super::relations::Relations;
 use super::replacement::Staging;
@@ -53,18 +54,20 @@ pub(super) struct TableWriter {
     pub(super) name: String,
     /// `None` if the table's constraints are unknown.
     pub(super) checked: Option<Arc<CheckedTarget>>,
-    /// The columns of a keyed view that has related tables.
+    /// The columns of a keyed view.
     pub(super) view: Option<CheckedTarget>,
     pub(super) connection: SinkConnection,
     pub(super) relations: Relations,
     /// Receives the rows of a resnapshot until the first barrier.
     pub(super) staging: Option<Staging>,
+    /// Receives the appended rows of an exactly-once sink, after any resnapshot.
+    pub(super) pending: Option<PendingWriter>,
     pub(super) row_encoder: Box<dyn Encoder>,
     pub(super) key_encoder: Box<dyn Encoder>,
     pub(super) screen: RowScreen,
     pub(super) buffer: Buffer,
     pub(super) flush_size: FlushSize,
-    /// The latest change of each key that has a conflict, by its [folded](Self::folded) key.
+    /// The latest change of each key that has a conflict.
     pub(super) waiting: BTreeMap<Vec<u8>, WaitingChange>,
     /// Numbers the waiting rows of a table without a key.
     pub(super) next_append_id: u64,
@@ -164,27 +167,62 @@ impl TableWriter {
         }
     }
 
-    fn write_appends(&mut self, buffer: &Buffer) -> OperatorResult<()> {
-        let (connection, target) = self.destination();
+    /// Whether flushed rows become visible only when their checkpoint is complete.
+    pub(super) fn commits_at_checkpoints(&self) -> bool {
+        self.pending.is_some() && self.staging.is_none()
+    }
+
+    /// Writes all rows at once. Returns false, and writes none, if rejected rows must be isolated.
+    fn try_append_all(&mut self, buffer: &Buffer) -> OperatorResult<bool> {
         let lines = &buffer.appended_rows;
-        let isolates_bad_rows = self.screen.bad_rows().is_tolerant();
+        let count = buffer.appended_row_count;
         let may_wait = self.has_related_tables();
-
-        let mut changes = Vec::new();
-        let rejections = connection.write(|session| {
-            match session.write(target, Rows::Appends { lines, count: buffer.appended_row_count }) {
-                Err(failure) if isolates_bad_rows && is_rejection(&failure) => session.roll_back()?,
-                Err(failure) if may_wait && violates_foreign_key(&failure) => session.roll_back()?,
-                written => return written.map(|()| Rejections::new()),
+        if let (Some(pending), None) = (&mut self.pending, &self.staging) {
+            if may_wait || pending.needs_dry_run() {
+                return Ok(false);
             }
+            return pending.push(lines, count).map(|()| true);
+        }
 
-            let lines = lines.split_inclusive(|byte| *byte == b'\n');
-            changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
-            let sql = if may_wait { self.row_sql() } else { None };
-            ChangeBatch { target, sql, changes: &changes, isolates_bad_rows }
-                .apply(&mut Steps::committing(session))
-        })?;
+        let (connection, target) = self.destination();
+        let isolates_bad_rows = self.screen.bad_rows().is_tolerant();
+        connection.write(|session| match session.write(target, Rows::Appends { lines, count }) {
+            Err(failure) if isolates_bad_rows && is_rejection(&failure) => {
+                session.roll_back().map(|()| false)
+            }
+            Err(failure) if may_wait && violates_foreign_key(&failure) => session.roll_back().map(|()| false),
+            written => written.map(|()| true),
+        })
+    }
 
+    /// Appends the rows that the table accepts.
+    fn append_accepted(&mut self, changes: &[Change<'_>]) -> OperatorResult<Rejections> {
+        let (connection, target) = self.destination();
+        let sql = if self.has_related_tables() { self.row_sql() } else { None };
+        let batch =
+            ChangeBatch { target, sql, changes, isolates_bad_rows: self.screen.bad_rows().is_tolerant() };
+        let (Some(pending), None) = (&self.pending, &self.staging) else {
+            return connection.write(|session| batch.apply(&mut Steps::committing(session)));
+        };
+
+        let rejections = pending.dry_run(&batch)?;
+        let accepted = changes.iter().enumerate().filter(|(index, _)| !rejections.contains_key(index));
+        let lines = Vec::from_iter(accepted.filter_map(|(_, change)| change.row));
+        if let Some(pending) = &mut self.pending {
+            pending.push(&lines.concat(), lines.len())?;
+        }
+        Ok(rejections)
+    }
+
+    fn write_appends(&mut self, buffer: &Buffer) -> OperatorResult<()> {
+        if self.try_append_all(buffer)? {
+            return Ok(());
+        }
+
+        let lines = buffer.appended_rows.split_inclusive(|byte| *byte == b'\n');
+        let changes = Vec::from_iter(lines.map(|line| Change { key: &[], row: Some(line) }));
+        let rejections = self.append_accepted(&changes)?;
+        let may_wait = self.has_related_tables();
         for (index, rejection) in rejections {
             let input = buffer.input.row(index as u64);
             if may_wait && violates_foreign_key(&rejection.failure) {
@@ -207,7 +245,6 @@ impl TableWriter {
 
         let mut invalid_keys = Vec::new();
         for (index, (key, (number, row))) in entries.into_iter().enumerate() {
-            // An earlier change may spell the same key in another case.
             self.stop_waiting(key)?;
             let Some(rejection) = rejections.remove(&index) else { continue };
             let input = buffer.input.row(*number);
@@ -247,6 +284,9 @@ impl TableWriter {
     pub(super) fn apply(&mut self, changes: &[Change<'_>]) -> OperatorResult<Rejections> {
         if changes.is_empty() {
             return Ok(Rejections::new());
+        }
+        if self.commits_at_checkpoints() {
+            return self.append_accepted(changes).map_err(|error| self.screen.bad_rows().with_remedy(error));
         }
         if self.checked.is_none()
             && self.staging.is_none()

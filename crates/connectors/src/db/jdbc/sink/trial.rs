@@ -44,8 +44,7 @@ impl<'a> Trial<'a> {
         let target = JdbcWriteTarget {
             name: database.table.clone(),
             columns: fields.iter().map(|field| dialect.quoted(&field.name)).collect(),
-            keys: Vec::new(),
-            has_other_unique_keys: false,
+            ..JdbcWriteTarget::default()
         };
         for statement in dialect.create_trial_sql(TRIAL_TABLE, &target, &stored) {
             let created = session.execute(&statement);

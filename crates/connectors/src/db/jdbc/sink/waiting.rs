@@ -43,20 +43,6 @@ impl WaitingChange {
 }
 
 impl TableWriter {
-    /// Converts a key to lowercase where the table ignores case, so that a waiting delete of `Ann` cannot follow
-    /// an insert of `ann`.
-    pub(super) fn folded(&self, key: &[u8]) -> Vec<u8> {
-        let Some(checked) =
-            self.checked.as_ref().filter(|checked| checked.key.iter().any(|column| column.ignores_case))
-        else {
-            return key.to_vec();
-        };
-        let literals = checked.dialect.literals(key).into_iter().zip(&checked.key);
-        let folded = literals
-            .map(|(literal, column)| if column.ignores_case { literal.to_lowercase() } else { literal });
-        Vec::from_iter(folded).join(",").into_bytes()
-    }
-
     pub(super) fn start_waiting(&mut self, change: Change<'_>, input: RecordBatch, rejection: Rejection) {
         let waiting = WaitingChange {
             key: change.key.to_vec(),
@@ -67,16 +53,13 @@ impl TableWriter {
             is_reported: false,
             is_replacement: self.is_replacing && !self.sink.keys.is_empty(),
         };
-        self.waiting.insert(self.folded(change.key), waiting);
+        self.waiting.insert(change.key.to_vec(), waiting);
         self.is_contended = true;
     }
 
     /// Removes the waiting change of a key, and cancels its error. Returns whether there was one.
     pub(super) fn stop_waiting(&mut self, key: &[u8]) -> OperatorResult<bool> {
-        if self.waiting.is_empty() {
-            return Ok(false);
-        }
-        let Some(waiting) = self.waiting.remove(&self.folded(key)) else { return Ok(false) };
+        let Some(waiting) = self.waiting.remove(key) else { return Ok(false) };
         if waiting.is_reported {
             self.screen.clear(&waiting.input)?;
         }
@@ -198,16 +181,16 @@ impl TableWriter {
 
         let mut dropped = Vec::new();
         let mut replaced_keys = Vec::new();
-        for (folded, waiting) in &self.waiting {
+        for (key, waiting) in &self.waiting {
             if waiting.is_reported && !self.screen.is_pending(&waiting.input)? {
-                dropped.push(folded.clone());
+                dropped.push(key.clone());
                 replaced_keys.extend(waiting.is_replacement.then(|| waiting.key.clone()));
             }
         }
 
         self.delete_keys(&replaced_keys)?;
-        for folded in dropped {
-            self.waiting.remove(&folded);
+        for key in dropped {
+            self.waiting.remove(&key);
         }
         Ok(())
     }
