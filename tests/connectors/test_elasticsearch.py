@@ -55,7 +55,7 @@ def test_ids_indices_and_values(runner, opensearch):
     runner.succeeds(table(search.url, "kinds", columns, {"document-id.key-delimiter": "$", "connector": "opensearch"}) + f"INSERT INTO kinds VALUES {row};")
     same(search.documents("kinds"), {'kinds/a "ü"$2024-02-29$2024-02-29T10:00$1.50': {
         "s": 'a "ü"', "d": "2024-02-29", "at": "2024-02-29 10:00:00", "n": 1.5, "tags": ["x"], "place": {"x": 0.5, "ok": True}, "b": "AP8="}})
-    rows = "VALUES (1, 'eu', TO_TIMESTAMP_LTZ(82800, 0)), (2, CAST(NULL AS STRING), TO_TIMESTAMP_LTZ(0, 0));"
+    rows = "VALUES (1, 'eu', TO_TIMESTAMP_LTZ(82800, 0)), (2, CAST(NULL AS STRING), TO_TIMESTAMP_LTZ(0, 0)) ON CONFLICT DO DEDUPLICATE;"
     for index in ["by-{region}", "by-{at|yyyy.MM.dd}-day", "by-{now()|''now''}"]:
         runner.succeeds("SET 'table.local-time-zone' = 'Asia/Tokyo';"
                + table(search.url, "t", "id INT, region STRING, at TIMESTAMP_LTZ(0), PRIMARY KEY (id) NOT ENFORCED", {"index": index}) + f"INSERT INTO t {rows}")
@@ -105,7 +105,8 @@ def test_errors_of_an_index_lose_no_document(runner, opensearch):
     search.ask("PUT", "/two", {"aliases": {"both": {}}})
     search.ask("PUT", "/piped", {"settings": {"index.default_pipeline": "absent"}})
     search.ask("PUT", "/routed", {"mappings": {"_routing": {"required": True}}})
-    for index, error in [("both", "no write index"), ("piped", "does not exist"), ("routed", "routing"), ("Upper", "lowercase")]:
+    runner.fails(table(search.url, "t", "id INT, v STRING", once | {"index": "both"}) + insert, "no write index")
+    for index, error in [("piped", "does not exist"), ("routed", "routing"), ("Upper", "lowercase")]:
         runner.fails(table(search.url, "t", KEYED, once | {"index": index}) + insert, error)
     search.ask("PUT", "/_cluster/settings", {"persistent": {"cluster.max_shards_per_node": 1}})
     try:
@@ -126,12 +127,120 @@ def test_data_streams(runner, opensearch):
     runner.fails(keyed + rows, "remove the table's PRIMARY KEY")
 
 
-def test_upserts_into_an_alias_of_several_indexes_warn(runner, opensearch):
+def test_upserts_into_an_alias_of_several_indexes_are_rejected(runner, opensearch):
     script = table(opensearch.url, "rolled", "id INT PRIMARY KEY NOT ENFORCED") + "INSERT INTO rolled VALUES (1);"
     opensearch.ask("PUT", "/rolled-1", {"aliases": {"rolled": {"is_write_index": True}}})
-    assert "several indexes" not in runner.run(script).stderr
+    runner.succeeds(script)
     opensearch.ask("POST", "/rolled/_rollover", {})
-    assert "several indexes" in runner.run(script).stderr
+    runner.fails(script, "several indexes")
+    same(list(opensearch.documents("rolled")), ["rolled-1/1"])
+
+
+def test_upsert_replaces_maps(runner, opensearch):
+    opensearch.ask("PUT", "/maps/_doc/1", {"note": "kept"})
+    maps = table(opensearch.url, "maps", "id INT PRIMARY KEY NOT ENFORCED, m MAP<STRING, INT>, r ROW<m MAP<STRING, INT>>")
+    for entries in ["MAP['a', 1, 'b', 2]", "MAP['b', 3]"]:
+        runner.succeeds(maps + f"INSERT INTO maps SELECT id, {entries}, ROW({entries}) FROM (VALUES (1), (2)) AS t (id);")
+    fields = {"m": {"b": 3}, "r": {"m": {"b": 3}}}
+    same(opensearch.documents("maps"), {"maps/1": {"note": "kept", "id": 1} | fields, "maps/2": {"id": 2} | fields})
+
+
+def test_key_with_the_id_of_another_key_is_a_bad_row(runner, opensearch, directory):
+    columns = "a STRING, b STRING, n BIGINT, PRIMARY KEY (a, b) NOT ENFORCED"
+    pairs = table(opensearch.url, "pairs", columns)
+    runner.fails(pairs + "INSERT INTO pairs VALUES ('a_b', 'c', 1), ('a', 'b_c', 2), ('x', 'y', 3);", "another key has this id")
+    runner.succeeds(pairs + "INSERT INTO pairs VALUES ('a_b', 'c', 4);")
+    expected = {"pairs/a_b_c": {"a": "a_b", "b": "c", "n": 4}, "pairs/x_y": {"a": "x", "b": "y", "n": 3}}
+    same(opensearch.documents("pairs"), expected)
+
+    def delete(a: str, b: str) -> None:
+        with open(f"{directory}/changes.json", "w", encoding="utf-8") as file:
+            json.dump({"op": "d", "before": {"a": a, "b": b, "n": 4}}, file)
+        runner.succeeds(pairs + f"CREATE TABLE changes ({columns}) WITH ('connector' = 'filesystem', 'path' = '{directory}/changes.json', "
+                        "'format' = 'debezium-json'); INSERT INTO pairs SELECT * FROM changes;")
+
+    delete("a", "b_c")
+    delete("never_written", "z")
+    same(opensearch.documents("pairs"), expected)
+    delete("a_b", "c")
+    same(list(opensearch.documents("pairs")), ["pairs/x_y"])
+
+    apart = table(opensearch.url, "apart", columns, {"document-id.key-delimiter": "|"})
+    runner.succeeds(apart + "INSERT INTO apart VALUES ('a_b', 'c', 1), ('a', 'b_c', 2);")
+    same(sorted(opensearch.documents("apart")), ["apart/a_b|c", "apart/a|b_c"])
+
+
+def test_appends_are_exactly_once_through_crashes_rescales_and_a_rollover(binary, opensearch, directory, monkeypatch):
+    search = opensearch
+    search.ask("PUT", "/_index_template/events", {"index_patterns": ["events"], "data_stream": {}})
+    script = (KEYS.format(directory=directory) + "CREATE TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'format' = 'csv', "
+              f"'path' = '{directory}/input', 'source.monitor-interval' = '50 ms');" + table(search.url, "events", "`@timestamp` STRING, n INT, r STRING")
+              + "INSERT INTO events SELECT '2024-01-01', n, UUID() FROM numbers;")
+    os.mkdir(f"{directory}/input")
+    expected = []
+
+    def feed() -> None:
+        added = range(len(expected), len(expected) + 50)
+        expected.extend(added)
+        with open(f"{directory}/next", "w", encoding="utf-8") as file:
+            file.writelines(f"{n}\n" for n in added)
+        os.rename(f"{directory}/next", f"{directory}/input/{len(expected)}.csv")
+
+    def written() -> list[int]:
+        return sorted(document["n"] for document in search.documents("events*").values())
+
+    for parallelism, fault in [(1, "before-commit:1"), (3, "after-commit:1"), (2, "before-commit:1"), (1, "")]:
+        monkeypatch.setenv("STREAMKEEPER_FAULT", fault)
+        job = Job(binary, f"SET 'parallelism.default' = '{parallelism}';" + script, directory)
+        for _ in range(3):
+            feed()
+        try:
+            job.start()
+            wait_for(lambda job=job: job.process.poll() is not None or len(written()) >= len(expected), "rows are missing")
+        finally:
+            job.kill()
+        if fault == "after-commit:1":
+            search.ask("POST", "/events/_rollover")
+    same(written(), expected)
+
+
+def test_appends_report_bad_rows_before_their_checkpoint(runner, opensearch, directory):
+    search = opensearch
+    search.ask("PUT", "/typed", {"mappings": {"properties": {"v": {"type": "integer"}}}})
+    script = ("SET 'execution.checkpointing.interval' = '1 min';" + table(search.url, "typed", "v STRING")
+              + "INSERT INTO typed VALUES ('1'), ('two'), ('1');")
+    runner.fails(script, "mapper_parsing_exception")
+    same(search.documents("typed"), {})
+
+    letters = table(search.url, "letters", "row_data STRING") + "SET 'table.exec.dead-letter-table' = 'letters';"
+    runner.succeeds(letters + script)
+    same(list(search.documents("typed").values()), [{"v": "1"}] * 2)
+    same(list(search.documents("letters").values()), [{"row_data": '{"v":"two"}'}])
+    same(search.documents("streamkeeper-staging-typed"), {})
+
+
+def test_row_that_only_the_commit_rejects_is_written_after_a_change_of_the_mapping(binary, opensearch, directory):
+    search = opensearch
+    search.ask("PUT", "/terms", {"mappings": {"properties": {"v": {"type": "keyword"}}}})
+    script = KEYS.format(directory=directory) + numbers(3) + table(search.url, "terms", "n INT, v STRING")
+    job = Job(binary, script + "INSERT INTO terms SELECT n, REPEAT('x', n * 15000) FROM numbers;", directory)
+    try:
+        job.start()
+        check(job.process.wait(120) == 1, "the server takes an immense term")
+        with open(job.log, encoding="utf-8") as log:
+            check("change the mapping" in log.read(), f"see {job.log}")
+        search.ask("PUT", "/terms/_mapping", {"properties": {"v": {"type": "keyword", "ignore_above": 256}}})
+        job.start()
+        check(job.process.wait(120) == 0, f"see {job.log}")
+    finally:
+        job.kill()
+    same(sorted(document["n"] for document in search.documents("terms").values()), [1, 2, 3])
+
+
+def test_missing_privilege_for_staging_names_at_least_once(runner):
+    script = "SET 'execution.checkpointing.interval' = '1 min';"
+    with mock(lambda _: 403) as (url, _):
+        runner.fails(script + table(url, "t", "v STRING") + "INSERT INTO t VALUES ('a');", "streamkeeper-staging-t", "'at-least-once'")
 
 
 def test_random_pipelines(binary, directory, postgres, opensearch):
@@ -140,7 +249,7 @@ def test_random_pipelines(binary, directory, postgres, opensearch):
 
 
 def test_index_is_exact_under_kills(runner, opensearch, parameters, directory):
-    """Counts come, change and go; without a key no row is lost."""
+    """Counts come, change and go; without a key each row is there once."""
     args = parameters(faults=(1, 12), rows=40_000)
     search, rng = opensearch, random.Random(args.seed)
     script = (
@@ -171,8 +280,8 @@ def test_index_is_exact_under_kills(runner, opensearch, parameters, directory):
     sums = {k: sum(range(k or 997, args.rows + 1, 997)) for k in range(997)}
     same(search.documents("counts"), {f"counts/{k}": {"k": k, "total": total} for k, total in sums.items() if total % 3})
     added = [document["n"] for document in search.documents("log").values()]
-    same(set(added), set(range(20, args.rows + 1, 20)))
-    print(f"the index is right after {dict(struck)} kills; without a key {len(added) - len(set(added))} of {len(set(added))} rows are there twice")
+    same(sorted(added), list(range(20, args.rows + 1, 20)))
+    print(f"the indexes are right after {dict(struck)} kills")
 
 
 @contextlib.contextmanager
@@ -181,7 +290,13 @@ def mock(answer: Callable[[list[dict]], int | list[int]], certificate: str | Non
     requests = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_error(403)
+
         def do_POST(self) -> None:
+            if "/_bulk" not in self.path:
+                self.send_error(403)
+                return
             lines = [json.loads(line) for line in self.rfile.read(int(self.headers["content-length"])).splitlines()]
             changes = [line["update"] | {"v": document["doc"]["v"]} for line, document in zip(lines[::2], lines[1::2], strict=True)]
             requests.append((self.path.split("?")[0], self.headers["authorization"], changes))

@@ -115,6 +115,8 @@ pub struct Capabilities {
     /// Whether the sink commits at checkpoints if its request has a
     /// [commit interval](crate::table::SinkRequest::commit_interval).
     pub uses_commit_interval: bool,
+    /// Whether a sink with a primary key writes at once, whatever its `sink.delivery-guarantee`.
+    pub upserts_immediately: bool,
     /// Whether the server retains its write-ahead log until a checkpoint of the source completes.
     pub retains_wal: bool,
     /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key.
@@ -164,6 +166,7 @@ impl Capabilities {
             resumes_without_old_rows: false,
             redelivers_changes: false,
             uses_commit_interval: false,
+            upserts_immediately: false,
             retains_wal: false,
             moves_rows: |_| false,
             name_option: None,

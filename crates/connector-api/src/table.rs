@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::api::source::Source;
@@ -91,8 +91,10 @@ pub struct SinkRequest {
     /// The sink's stable id within the job. It distinguishes the files of two sinks that share a directory.
     pub uid: String,
     /// Whether the output replaces existing data. In a partitioned table, only partitions that receive rows
-    /// are replaced.
+    /// are replaced, and the [`Self::static_partition`].
     pub overwrites: bool,
+    /// A single-row array for each partition column, if the `PARTITION` clause sets all of them.
+    pub static_partition: Option<Vec<ArrayRef>>,
     /// The physical columns that the INSERT omits, as indices. They are NULL in the batches. A sink that
     /// supports partial updates leaves their existing values unchanged.
     pub unnamed: Vec<usize>,
@@ -107,10 +109,10 @@ impl SinkRequest {
             self.unnamed.iter().map(|at| format!("`{}`", table.columns[*at].name)).collect();
         if !names.is_empty() {
             options.warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen("the column list of the INSERT"),
                 format_args!(
                     "the INSERT does not list {}, which will be set to NULL in existing rows too: '{}' \
-                 writes whole rows",
+                     writes whole rows",
                     names.join(", "),
                     table.options.get("connector").map_or("", String::as_str)
                 ),

@@ -2,9 +2,7 @@
 
 use serde_json::{Value, json};
 use streamkeeper_connector_api::contents::TableContents;
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
@@ -19,21 +17,33 @@ pub(super) struct IndexContents {
 }
 
 impl IndexContents {
-    /// Warns if the name stands for several indexes, as after a rollover. Document ids are unique only within each.
-    pub(super) fn warn_of_several_indexes(&self) {
+    /// Fails if the name stands for several indexes, as after a rollover. Document ids are unique only within each.
+    pub(super) fn require_single_index(&self) -> OperatorResult<()> {
         match self.request(&Method::GET, "_field_caps?fields=_id", "") {
-            Ok(Some(response)) if response["indices"].get(1).is_some() => notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "'{}' is an alias of several indexes, but updates and deletes reach only its write index, so a key \
-                 can have several documents. Write to a single index",
-                    self.index
-                ),
-            ),
-            Ok(_) => {}
+            Ok(Some(response)) if response["indices"].get(1).is_some() => Err(OperatorError::fatal(format!(
+                "cannot write to '{}' by key: it has several indexes, and a key's document would remain in an older \
+                 one. Write to a single index, or remove the table's PRIMARY KEY to append rows",
+                self.index
+            ))),
+            Ok(_) => Ok(()),
             // Writing needs no privilege for this request, and reports an outage itself.
-            Err(error) => tracing::debug!("cannot inspect the index: {error}"),
+            Err(error) => {
+                tracing::debug!("cannot inspect the index: {error}");
+                Ok(())
+            }
         }
+    }
+
+    /// The name of a data stream's newest backing index.
+    pub(super) fn newest_index(&self) -> OperatorResult<String> {
+        let response = self.request(&Method::GET, "_settings/index.creation_date", "")?.unwrap_or_default();
+        let created_at =
+            |index: &Value| index["settings"]["index"]["creation_date"].as_str()?.parse::<i64>().ok();
+        let newest = response.as_object().into_iter().flatten().max_by_key(|(_, index)| created_at(index));
+        let (name, _) = newest.ok_or_else(|| {
+            OperatorError::recoverable(format!("data stream '{}' has no index", self.index))
+        })?;
+        Ok(name.clone())
     }
 
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
@@ -41,8 +51,13 @@ impl IndexContents {
     }
 
     /// Calls an endpoint of the index, on the first server that responds. Returns `None` if the index does
-    /// not exist.
-    fn request(&self, method: &Method, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
+    /// not exist. A missing document and an index that already exists are no errors.
+    pub(super) fn request(
+        &self,
+        method: &Method,
+        endpoint: &str,
+        body: &str,
+    ) -> OperatorResult<Option<Value>> {
         let path = format!("/{}/{endpoint}", encode_component(&self.index));
         let mut last_failure = String::new();
         for server in &self.servers {
@@ -53,20 +68,29 @@ impl IndexContents {
                         if document["error"]["type"] == "index_not_found_exception" {
                             return Ok(None);
                         }
+                        if document["found"] == false
+                            || document["result"] == "not_found"
+                            || document["error"]["type"] == "resource_already_exists_exception"
+                        {
+                            return Ok(Some(document));
+                        }
                         let has_failed_shards = document["_shards"]["failed"].as_u64() > Some(0);
                         if response.meaning() == ResponseClass::Done && !has_failed_shards {
                             return Ok(Some(document));
                         }
+                        let is_blocked = document["error"]["type"] == "cluster_block_exception";
                         (
                             response.said(),
-                            has_failed_shards || matches!(response.meaning(), ResponseClass::Again(_)),
+                            has_failed_shards
+                                || is_blocked
+                                || matches!(response.meaning(), ResponseClass::Again(_)),
                         )
                     }
                     Err(error) => (error.reason.to_string(), error.is_transient()),
                 };
             last_failure = format!("{method} {path} failed at {server}: {reason}");
             if !is_transient {
-                return Err(OperatorError::fatal(last_failure));
+                return Err(OperatorError::service(last_failure, false));
             }
         }
         Err(OperatorError::recoverable(last_failure))

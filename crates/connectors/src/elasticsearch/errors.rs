@@ -26,6 +26,10 @@ use ErrorClass::{Configuration, DataStream, Document, IndexName, Transient};
 const CHECK_CREDENTIALS: ErrorClass =
     Configuration("Check 'username' and 'password', and the user's privileges");
 
+const ALLOW_SCRIPTS: ErrorClass = Configuration(
+    "Maps, and keys that contain the delimiter, need a server that allows inline Painless scripts",
+);
+
 /// Known errors, recognized by a part of their type or reason. The first match applies. Servers use the type
 /// `illegal_argument_exception` for many causes, so those errors are recognized by their reason.
 const KNOWN_ERRORS: &[(Pattern, ErrorClass)] = &[
@@ -51,6 +55,9 @@ const KNOWN_ERRORS: &[(Pattern, ErrorClass)] = &[
         Configuration("Upserts need an index with _source enabled"),
     ),
     (Pattern::Reason("Failed to parse mapping"), Configuration("Correct the index template")),
+    (Pattern::Cause("[script] Too many dynamic script compilations"), Transient),
+    (Pattern::Cause("cannot execute"), ALLOW_SCRIPTS),
+    (Pattern::Cause("script_lang not supported"), ALLOW_SCRIPTS),
     // The server rejects a whole request for one invalid id, but the cause is a single document.
     (Pattern::Validation("is too long, must be no longer than"), Document),
     (Pattern::Validation("id is missing"), Document),
@@ -62,6 +69,8 @@ enum Pattern {
     Type(&'static str),
     /// The start of the reason. Later parts may quote the document.
     Reason(&'static str),
+    /// The start of the reason of the error's direct cause.
+    Cause(&'static str),
     /// Words in the reason of a failed request validation.
     Validation(&'static str),
 }
@@ -72,6 +81,9 @@ impl Pattern {
         match self {
             Self::Type(name) => error["type"] == *name,
             Self::Reason(start) => reason.starts_with(start),
+            Self::Cause(start) => {
+                error["caused_by"]["reason"].as_str().is_some_and(|cause| cause.starts_with(start))
+            }
             Self::Validation(words) => reason.starts_with("Validation Failed") && reason.contains(words),
         }
     }

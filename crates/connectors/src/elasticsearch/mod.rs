@@ -5,14 +5,17 @@
 //! - `bulk`: buffers actions into a request; `response`: parses the outcome of each action
 //! - `contents`: deletes all documents of an index; `identity`: identifies the cluster and the index
 //! - `errors`: classifies the server's errors
-//! - `sink`: sends requests, and retries until all actions are accepted
+//! - `sink`: buffers rows; `sender`: sends requests, and retries until all actions are accepted
+//! - `staging`: writes appended rows exactly once
 
 mod bulk;
 mod contents;
 mod errors;
 mod identity;
 mod response;
+mod sender;
 mod sink;
+mod staging;
 mod target;
 
 use std::io;
@@ -33,9 +36,12 @@ use streamkeeper_net::blocking::{Client, Server};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_types::ConnectorError;
 
+use self::bulk::BulkSyntax;
 use self::contents::IndexContents;
-use self::sink::{RetryPolicy, SearchSink};
-use self::target::DocumentTarget;
+use self::sender::{BulkSender, RetryPolicy};
+use self::sink::SearchSink;
+use self::staging::Staging;
+use self::target::{DocumentTarget, has_merged_map};
 use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
@@ -68,6 +74,8 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.operational_options =
         &["hosts", "ssl.*", "allow-insecure", "connection.*", "socket.timeout", "sink.*", "failure-handler"];
     capabilities.needs_every_change = false;
+    capabilities.uses_commit_interval = true;
+    capabilities.upserts_immediately = true;
     capabilities.identify = Some(identity::identify);
     capabilities.contents = Some(CONTENTS);
     capabilities.target_options = &["hosts", "index"];
@@ -150,7 +158,11 @@ static OPTIONS: [OptionSpec; 30] = [
          and continues",
     ),
     text("format", "`json`", "the only supported format; see [its options](formats.md#json)"),
-    only("sink.delivery-guarantee", "at-least-once"),
+    text(
+        "sink.delivery-guarantee",
+        "[automatic](#exactly-once)",
+        "without a PRIMARY KEY, `exactly-once` writes at checkpoints; `at-least-once` and `none` write at once",
+    ),
     only("sink.flush-on-checkpoint", "true"),
     ignored("sink.parallelism"),
     needless("connection.request-timeout"),
@@ -188,36 +200,52 @@ fn table_sink(
 
     let max_actions = options.number::<i64>("sink.bulk-flush.max-actions")?.unwrap_or(1000);
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
+    let max_actions = usize::try_from(max_actions)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .map_or(MAX_ACTIONS, |limit| limit.min(MAX_ACTIONS));
+    let ignores_failures = parse_failure_handler(options)?;
+
+    let target = DocumentTarget::new(table, request, options)?;
+    let ambiguous_columns = target.ambiguous_columns.iter().map(|at| table.columns[*at].name.as_str());
+    let sender = BulkSender {
+        servers: parse_servers(&table.name, options)?,
+        next_server: 0,
+        backoff: parse_retry_policy(options)?,
+        syntax: BulkSyntax {
+            conflict_retries: options.number::<i32>("sink.retry-on-conflicts")?.unwrap_or(0).max(0),
+            has_maps: table.columns.iter().any(|column| has_merged_map(&column.data_type.kind)),
+            ambiguous_columns: serde_json::Value::from_iter(ambiguous_columns).to_string(),
+            ..BulkSyntax::default()
+        },
+        has_ids: target.has_ids(),
+        has_index_per_row: target.has_index_per_row(),
+    };
+    let staging = Staging {
+        index: staging::index_name(options.required("index")?),
+        uid: request.uid.clone(),
+        sender: sender.clone(),
+        has_types: options.is_of("elasticsearch-6"),
+        max_actions,
+        ignores_failures,
+    };
+
     let sink = SearchSink {
+        sender,
+        staging: is_exactly_once(table, request, options)?.then(|| Arc::new(staging)),
         screen: RowScreen::of_table(table, request),
         index: index_contents(table, options).ok(),
         replaced,
-        servers: parse_servers(&table.name, options)?,
-        target: DocumentTarget::new(table, request, options)?,
+        target,
         columns: table.columns.clone(),
         json: JsonOptions::from_options(options, "json")?,
         has_kinds: request.changelog,
-        conflict_retries: options.number::<i32>("sink.retry-on-conflicts")?.unwrap_or(0).max(0),
-        max_actions: usize::try_from(max_actions)
-            .ok()
-            .filter(|limit| *limit > 0)
-            .map_or(MAX_ACTIONS, |limit| limit.min(MAX_ACTIONS)),
+        max_actions,
         max_bytes: if max_bytes == 0 { MAX_BULK_BYTES } else { max_bytes.min(MAX_BULK_BYTES) } as usize,
         flush_interval: FlushInterval::from_option(options, "sink.bulk-flush.interval")?,
-        backoff: parse_retry_policy(options)?,
-        ignores_failures: match options
-            .get("failure-handler")
-            .map(|name| name.to_ascii_lowercase().replace('_', "-"))
-            .as_deref()
-        {
-            None | Some("fail" | "retry-rejected") => false,
-            Some("ignore") => true,
-            Some(other) => {
-                return Err(options.invalid("failure-handler", other, "fail, retry-rejected or ignore"));
-            }
-        },
+        ignores_failures,
     };
-    let hosts: Vec<&str> = sink.servers.iter().map(Server::url).collect();
+    let hosts: Vec<&str> = sink.sender.servers.iter().map(Server::url).collect();
     let description = format!(
         "{} {} ({})",
         options.whole("connector").unwrap_or_default(),
@@ -228,6 +256,35 @@ fn table_sink(
         return Ok((Arc::new(sink), description));
     }
     Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
+}
+
+/// Whether the sink stages its rows until a checkpoint. By default, an appending sink of a checkpointed job does.
+fn is_exactly_once(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<bool, ConnectorError> {
+    const OPTION: &str = "sink.delivery-guarantee";
+    let is_wanted =
+        match options.get(OPTION).map(|name| name.to_ascii_lowercase().replace('_', "-")).as_deref() {
+            None => request.commit_interval.is_some(),
+            Some("exactly-once") => true,
+            Some("at-least-once" | "none") => false,
+            Some(other) => {
+                return Err(options.invalid(OPTION, other, "exactly-once, at-least-once or none"));
+            }
+        };
+    // An upsert is idempotent, so it need not wait.
+    Ok(is_wanted && table.primary_key.is_empty())
+}
+
+/// Whether the table drops the documents that the server rejects.
+fn parse_failure_handler(options: &Options<'_>) -> Result<bool, ConnectorError> {
+    match options.get("failure-handler").map(|name| name.to_ascii_lowercase().replace('_', "-")).as_deref() {
+        None | Some("fail" | "retry-rejected") => Ok(false),
+        Some("ignore") => Ok(true),
+        Some(other) => Err(options.invalid("failure-handler", other, "fail, retry-rejected or ignore")),
+    }
 }
 
 fn index_contents(table: &TableDescriptor, options: &Options<'_>) -> Result<IndexContents, ConnectorError> {

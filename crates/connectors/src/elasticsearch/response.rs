@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::bulk::Action;
+use super::bulk::{Action, BulkActionType};
 use super::errors::{ErrorClass, classify, describe};
 
 /// The request path. `filter_path` removes unused fields from the response.
@@ -52,6 +52,10 @@ fn action_outcome(ItemResult { status, error }: &ItemResult, action: &Action) ->
         200..=299 => ActionOutcome::Done,
         // Treat the delete as done, because the document or its index does not exist.
         404 if action.is_delete() => ActionOutcome::Done,
+        // A conflict is the expected result of a validation, and of a repeated commit.
+        409 if matches!(action.action_type, BulkActionType::Validate | BulkActionType::Create) => {
+            ActionOutcome::Done
+        }
         // Blame unrecognized errors on the document: mappers and ingest processors use many error types.
         _ => {
             let class = classify(*status, error).unwrap_or(ErrorClass::Document);
@@ -62,14 +66,19 @@ fn action_outcome(ItemResult { status, error }: &ItemResult, action: &Action) ->
 
 #[cfg(test)]
 mod tests {
-    use super::super::bulk::BulkActionType;
     use super::*;
 
     #[test]
     fn bulk_response_yields_one_outcome_per_action() {
         let actions =
             [BulkActionType::Index, BulkActionType::Delete, BulkActionType::Update, BulkActionType::Update]
-                .map(|action_type| Action { action_type, target: 0..0, document: 0..0, row: 0 });
+                .map(|action_type| Action {
+                    action_type,
+                    target: 0..0,
+                    ambiguous_key: 0..0,
+                    document: 0..0,
+                    row: 0,
+                });
         let body = br#"{"items":[{"index":{"status":201}},{"delete":{"status":404}},
             {"update":{"status":403,"error":{"type":"cluster_block_exception","reason":"read-only"}}},
             {"update":{"status":400,"error":{"type":"mapper_parsing_exception","reason":"field [n]","caused_by":{"reason":"no number"}}}}]}"#;

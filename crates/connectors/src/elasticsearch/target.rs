@@ -4,7 +4,6 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::json::write_string;
 use streamkeeper_formats::options::Options;
@@ -26,6 +25,9 @@ pub(super) struct DocumentTarget {
     document_type: Option<String>,
     keys: Vec<usize>,
     delimiter: String,
+    /// The key columns that can contain the delimiter. Empty unless there are several, since an id can
+    /// otherwise be split in only one way.
+    pub(super) ambiguous_columns: Vec<usize>,
 }
 
 #[derive(Clone)]
@@ -97,9 +99,6 @@ impl DocumentTarget {
             )));
         }
 
-        if !table.primary_key.is_empty() {
-            warn_of_merged_maps(table, options);
-        }
         let document_type = match options.is_of("elasticsearch-6") {
             true => Some(options.required("document-type")?.to_owned()),
             false => {
@@ -107,13 +106,21 @@ impl DocumentTarget {
                 None
             }
         };
+
+        let delimiter = options.get("document-id.key-delimiter").unwrap_or("_");
+        let mut ambiguous_columns = table.primary_key.clone();
+        ambiguous_columns.retain(|at| can_contain(&table.columns[*at].data_type.kind, delimiter));
+        if ambiguous_columns.len() < 2 {
+            ambiguous_columns.clear();
+        }
         Ok(Self {
             index_affixes: (prefix.to_owned(), suffix.to_owned()),
             part,
             zone: table.time_zone,
             document_type,
             keys: table.primary_key.clone(),
-            delimiter: options.get("document-id.key-delimiter").unwrap_or("_").to_owned(),
+            delimiter: delimiter.to_owned(),
+            ambiguous_columns,
         })
     }
 
@@ -144,19 +151,17 @@ impl DocumentTarget {
     }
 }
 
-/// Warns of map columns, which an upsert merges instead of replacing.
-fn warn_of_merged_maps(table: &TableDescriptor, options: &Options<'_>) {
-    for column in table.columns.iter().filter(|column| has_merged_map(&column.data_type.kind)) {
-        options.warn(WarningKind::Unreviewed, format_args!(
-            "an upsert merges objects, so keys that are removed from column `{}` remain in the document: write \
-             its entries as an ARRAY",
-            column.name
-        ));
-    }
+/// Whether the text of a key column's value can overlap the delimiter.
+fn can_contain(kind: &TypeKind, delimiter: &str) -> bool {
+    let is_in_numbers_or_times =
+        |character: char| character.is_ascii_alphanumeric() || "+-.:".contains(character);
+    matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_))
+        || delimiter.is_empty()
+        || delimiter.contains(is_in_numbers_or_times)
 }
 
 /// Whether the type has a map that the server merges. The server replaces arrays as a whole.
-fn has_merged_map(kind: &TypeKind) -> bool {
+pub(super) fn has_merged_map(kind: &TypeKind) -> bool {
     match kind {
         TypeKind::Map(..) | TypeKind::Multiset(..) => true,
         TypeKind::Row(fields) => fields.iter().any(|field| has_merged_map(&field.data_type.kind)),
@@ -250,6 +255,24 @@ impl DocumentTargetEncoder<'_> {
         Ok(())
     }
 
+    /// Appends an unambiguous form of the key, if another key can have the id that [`Self::write`] has just written.
+    pub(super) fn write_key_if_ambiguous(&self, row: usize, out: &mut Vec<u8>) {
+        if self.target.ambiguous_columns.is_empty() {
+            return;
+        }
+        let delimiter = self.target.delimiter.as_bytes();
+        let occurrences = (0..=self.text.len()).filter(|at| self.text[*at..].starts_with(delimiter));
+        if !delimiter.is_empty() && occurrences.count() < self.keys.len() {
+            return;
+        }
+
+        for key in &self.keys {
+            write_value(&key.cells, row, out);
+            // UTF-8 does not use this byte.
+            out.push(0xff);
+        }
+    }
+
     fn write_part(&mut self, row: usize) {
         let zone = self.target.zone;
         let in_session_zone = |ms: i64| Moment {
@@ -257,7 +280,9 @@ impl DocumentTargetEncoder<'_> {
             ..Moment::of_millis(ms.saturating_add(zone.offset_ms(ms)))
         };
         let (pattern, moment) = match (&self.target.part, &self.part) {
-            (_, Some(column)) if column.is_null(row) => return self.text.extend_from_slice(b"null"),
+            (_, Some(column)) if column.is_null(row) => {
+                return self.text.extend_from_slice(b"null");
+            }
             (DynamicIndexPart::Value(_, max_chars), Some(column)) => {
                 let begin = self.text.len();
                 match &column.cells {

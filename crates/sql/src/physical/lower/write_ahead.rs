@@ -40,7 +40,9 @@ impl Lowering<'_> {
             return None;
         }
 
-        let has_committer = sink.table.jar.is_none() && declares_exactly_once(&self.descriptor(&sink.table));
+        let has_committer = sink.table.jar.is_none()
+            && !sink.table.capabilities().upserts_immediately
+            && declares_exactly_once(&self.descriptor(&sink.table));
         let spec = self.write_ahead_spec(sink, delivery, has_committer)?;
         // Deduplication drops an event that restores the checkpoint's row, unless the state has a TTL.
         let is_deduplicated = |plan: &Plan| {
