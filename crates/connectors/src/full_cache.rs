@@ -165,10 +165,7 @@ impl Reloader {
                 // Keep serving the cache, which still has a complete copy from the last reload.
                 Err(error) if is_complete && error.is_recoverable() && !has_emitted.get() => {
                     if is_up_to_date {
-                        warn!(
-                            Unreviewed,
-                            "{error}; using the cached rows of `{name}` until it can be reloaded"
-                        );
+                        warn!(Retry, "{error}; using the cached rows of `{name}` until it can be reloaded");
                     }
                     is_up_to_date = false;
                 }

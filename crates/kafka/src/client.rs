@@ -96,7 +96,7 @@ impl Client {
             cluster_id: None,
             connections: BTreeMap::new(),
             bootstrap_connection: None,
-            on_wait: Box::new(|reason| warn!(Unreviewed, "{reason}")),
+            on_wait: Box::new(|reason| warn!(Retry, "{reason}")),
         }
     }
 

@@ -150,7 +150,7 @@ impl Tokens {
                 Ok(text)
             }
             (Err(error), Some(token)) if now < token.expires_at => {
-                warn!(Unreviewed, "{error}; using the previous token, which is still valid");
+                warn!(Retry, "{error}; using the previous token, which is still valid");
                 Ok(token.text.clone())
             }
             (Err(error), _) => Err(error),

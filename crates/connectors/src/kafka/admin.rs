@@ -6,7 +6,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::settings::Settings;
 
-use super::options::with_process_hooks;
+use super::client_settings::with_process_hooks;
 use super::to_operator_error;
 
 /// Asks for the brokers' `num.partitions`.

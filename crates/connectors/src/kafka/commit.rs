@@ -229,7 +229,7 @@ impl KafkaCommitter {
             Err(error) => {
                 // Brokers before 3.0 cannot list transactions.
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Speed,
                     format_args!(
                         "cannot list lingering transactions ({error}): read_committed consumers may \
                      block until they time out"
@@ -299,7 +299,7 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
         }
     };
     if let Err(error) = std::thread::Builder::new().name("kafka-left".into()).spawn(abort) {
-        warn!(Unreviewed, "cannot start a thread to look for open transactions: {error}");
+        warn!(Speed, "cannot start a thread to look for open transactions: {error}");
     }
 }
 

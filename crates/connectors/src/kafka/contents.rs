@@ -100,7 +100,7 @@ impl TopicContents {
     }
 
     fn new_client(&self) -> Client {
-        Client::new(self.settings.clone()).on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason))
+        Client::new(self.settings.clone()).on_wait(|reason| notice::warn(WarningKind::Retry, reason))
     }
 
     /// The offsets of the retained records, for each partition that has any.
@@ -193,7 +193,7 @@ impl TopicContents {
                 }
                 Some(Event::Failed(error)) => return Err(to_operator_error(error)),
                 Some(Event::Waits(reason)) => {
-                    notice::warn(WarningKind::Unreviewed, reason);
+                    notice::warn(WarningKind::Retry, reason);
                     continue;
                 }
                 Some(Event::Partitions(_) | Event::Identified(..) | Event::Begun(..)) => continue,

@@ -88,7 +88,7 @@ impl DeadLetterQueue for DeadLetterProducer {
             Some(producer) => producer,
             none => {
                 let client = Client::new(target.settings.clone())
-                    .on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason));
+                    .on_wait(|reason| notice::warn(WarningKind::Retry, reason));
                 none.insert(Producer::of(client, &target.topic).map_err(failed)?)
             }
         };

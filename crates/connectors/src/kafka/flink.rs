@@ -91,9 +91,17 @@ impl FlinkOffsets {
             missing.remove(&(place.topic.clone(), place.partition));
         }
 
+        // The offsets of such a topic's other partitions belong to another topic of the same name.
+        let exists = |topic: &str| partitions.iter().any(|partition| partition.place.topic == topic);
+        if let Some((topic, partition)) = missing.keys().find(|(topic, _)| exists(topic)) {
+            return Err(Error::Settings(format!(
+                "cannot resume from Flink's savepoint: topic '{topic}' has no partition {partition}, so it was \
+                 recreated or is in another cluster. Check 'properties.bootstrap.servers', or start without state"
+            )));
+        }
         if let Some((topic, partition)) = missing.keys().next() {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen("topic"),
                 format_args!(
                     "{} partitions in Flink's savepoint do not exist, such as partition {partition} of topic \
                  '{topic}'; check 'properties.bootstrap.servers'",

@@ -1,6 +1,7 @@
 //! The `kafka` and `upsert-kafka` connectors.
 //!
-//! - `options`: table options; `columns`: maps columns to a record's key and value
+//! - `options`: the connectors' definitions; `client_settings`, `source_options`, `sink_options`: parse a
+//!   table's options; `columns`: maps columns to a record's key and value
 //! - `splits`: topic partitions and their assignment to readers; `flink`: offsets from Flink's savepoints
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
@@ -14,6 +15,7 @@
 //! The protocol is implemented in the crate `streamkeeper-kafka`.
 
 mod admin;
+mod client_settings;
 mod columns;
 mod commit;
 mod contents;
@@ -29,6 +31,8 @@ mod resend;
 mod retractions;
 mod rows;
 mod sink;
+mod sink_options;
+mod source_options;
 mod splits;
 mod typed;
 mod unacknowledged;

@@ -92,16 +92,13 @@ impl<'a> EndedTransaction<'a> {
 
         if let Err(error) = self.copy_records(&mut producer) {
             if let Err(abort_error) = producer.abort() {
-                warn!(
-                    Unreviewed,
-                    "cannot abort the copy of transaction '{}': {abort_error}", self.pending.id
-                );
+                warn!(Speed, "cannot abort the copy of transaction '{}': {abort_error}", self.pending.id);
             }
             return Err(error);
         }
         fault::point("after-resend");
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Retry,
             format_args!(
                 "a transaction on topic '{}' has timed out, so its records were sent again",
                 self.topic

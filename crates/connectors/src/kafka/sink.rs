@@ -105,8 +105,8 @@ impl Sink<RecordBatch> for KafkaSink {
             );
         }
 
-        let client = Client::new(self.settings.clone())
-            .on_wait(|reason| notice::warn(WarningKind::Unreviewed, reason));
+        let client =
+            Client::new(self.settings.clone()).on_wait(|reason| notice::warn(WarningKind::Retry, reason));
         let producer = Producer::of(client, &self.topic).map_err(to_operator_error)?;
         let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
             abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);
@@ -254,7 +254,7 @@ impl Writer {
         }
 
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Chosen("sink.resnapshot.commit-in-parts"),
             format_args!(
                 "the replacement of topic '{}' is committed in parts, so consumers see some rows missing until it is \
              complete. A longer 'properties.transaction.timeout.ms' permits a larger transaction",
@@ -447,7 +447,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         if let Err(error) = self.producer.abort() {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Speed,
                 format_args!(
                     "cannot abort the transaction on topic '{}' ({error}): read_committed consumers \
                  block until it times out or the job resumes",

@@ -244,7 +244,7 @@ fn group_offsets(
 
     if let (Some(first), Some(group)) = (recreated.first(), group) {
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Retry,
             format!(
                 "topic '{}' was deleted and recreated since group '{group}' committed its offsets: \
              reading it from its first record",

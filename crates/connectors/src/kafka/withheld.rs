@@ -151,7 +151,7 @@ impl WithheldRecords {
         let bytes_before = self.chunks.len();
         if let Err(error) = self.chunks.push(&self.last_chunk) {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Speed,
                 format_args!("Kafka records are sent before their checkpoint: {error}"),
             );
             self.is_full = true;

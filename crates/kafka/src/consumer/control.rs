@@ -372,7 +372,7 @@ fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPa
             if let Err(error) = thread.spawn(move || run_fetcher(&thread_state, leader)) {
                 active_fetchers.remove(&leader);
                 position.invalidate_leader();
-                warn!(Unreviewed, "cannot start a thread to read Kafka: {error}");
+                warn!(Retry, "cannot start a thread to read Kafka: {error}");
             }
         }
     }
