@@ -75,9 +75,12 @@ def test_equality_deletes_are_committed_only_on_request(binary, directory, setti
     assert compaction["total-records"] == "1" and table.load().properties["flink-maintenance.expire-snapshots.enabled"] == "true"
 
 
-def test_job_with_another_key_than_the_table_warns(binary, directory):
+def test_upserts_by_another_key_than_the_table_has_are_rejected(binary, directory):
+    table = Table(binary, directory)
     script = "CREATE TEMPORARY TABLE other (PRIMARY KEY (v) NOT ENFORCED) LIKE t (EXCLUDING CONSTRAINTS); INSERT INTO other VALUES (1, 1, '');"
-    assert "has the key (`k`)" in Table(binary, directory).sql.succeeds(script).stderr
+    table.sql.fails(script, "has the key (`k`)")
+    table.sql.fails("INSERT INTO t /*+ OPTIONS('upsert_enabled' = 'false') */ VALUES (1, 1, '');", "did you mean 'upsert-enabled'")
+    assert table.rows() == []
 
 
 def test_key_index_spills_and_follows_a_compaction(parameters, directory, cleanup):

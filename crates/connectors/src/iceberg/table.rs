@@ -120,7 +120,7 @@ impl Table {
             Err(error) => Err(error.to_string()),
         };
         Ok(parsed.unwrap_or_else(|reason| {
-            warn!(Unreviewed, "skipping the earlier metadata file {file}: {reason}");
+            warn!(NoEffect, "skipping the earlier metadata file {file}: {reason}");
             None
         }))
     }
@@ -128,7 +128,7 @@ impl Table {
     /// Deletes files that no snapshot refers to. After a failure they remain as orphans.
     pub(super) fn remove_unused<'a>(&self, files: impl IntoIterator<Item = &'a String>) {
         if let Err(error) = files.into_iter().try_for_each(|file| self.storage.remove(file)) {
-            warn!(Unreviewed, "cannot delete an unused file: {error}");
+            warn!(Growth, "cannot delete an unused file: {error}");
         }
     }
 

@@ -99,7 +99,7 @@ impl HadoopCatalog {
         let removed = checksum.iter().chain(obsolete).try_for_each(|file| self.storage.remove(file));
         if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
             streamkeeper_dataflow::base::notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!("the commit succeeded, but the cleanup after it failed: {error}"),
             );
         }

@@ -148,10 +148,7 @@ impl<M: Metastore> MetastoreCatalog<M> {
 
     fn remove_unused(&self, file: &str) {
         if let Err(error) = self.storage.remove(file) {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!("cannot delete an unused metadata file: {error}"),
-            );
+            notice::warn(WarningKind::Growth, format_args!("cannot delete an unused metadata file: {error}"));
         }
     }
 

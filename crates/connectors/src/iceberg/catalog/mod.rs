@@ -276,7 +276,7 @@ impl IcebergTableRef {
     pub(super) fn of(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
         let invalid = |reason| ConnectorError::invalid(format!("table `{}`: {reason}", table.name));
         let catalog = create_catalog(&options.rest(), &table.base_dir).map_err(invalid)?;
-        // Warn of likely typos, because any unknown option silently becomes a table property.
+        // Reject likely typos, because any unknown option silently becomes a table property.
         let normalized = |name: &str| name.to_ascii_lowercase().replace(['-', '_', '.'], "");
         for known in
             super::CONNECTOR.options.iter().copied().flatten().filter(|known| !known.name.ends_with('*'))
@@ -286,16 +286,16 @@ impl IcebergTableRef {
                 .keys()
                 .find(|name| *name != known.name && normalized(name) == normalized(known.name))
             {
-                options.warn(
-                    WarningKind::Unreviewed,
-                    format_args!("unknown option '{misspelled}'; did you mean '{}'?", known.name),
-                );
+                return Err(invalid(format!(
+                    "unknown option '{misspelled}'; did you mean '{}'?",
+                    known.name
+                )));
             }
         }
 
         for name in ignored_options(&table.options) {
             options.warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!("the storage option '{name}' is not supported, and has no effect"),
             );
         }

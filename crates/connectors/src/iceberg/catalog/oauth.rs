@@ -70,7 +70,7 @@ impl OAuthSession {
         let requested = Instant::now();
         let response = match (request(), valid) {
             (Err(error), Some(token)) => {
-                warn!(Unreviewed, "cannot renew the OAuth token, which is still valid: {error}");
+                warn!(Retry, "cannot renew the OAuth token, which is still valid: {error}");
                 return Ok(token.value.clone());
             }
             (response, _) => response?,

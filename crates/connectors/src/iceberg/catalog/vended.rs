@@ -105,7 +105,7 @@ pub(super) fn table_storage(
         ignored.sort_unstable();
         ignored.dedup();
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::NoEffect,
             format_args!(
                 "the Iceberg catalog at {} sets storage options that are not supported, and have no effect: '{}'",
                 client.uri,

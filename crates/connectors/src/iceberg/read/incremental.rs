@@ -79,7 +79,7 @@ pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     if is_overwrite(snapshot) {
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Chosen("start-snapshot-id"),
             format_args!(
                 "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
              skipped, including the rows that they add: only appends are read",

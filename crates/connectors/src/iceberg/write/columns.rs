@@ -2,8 +2,6 @@
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 use super::IcebergWriteTarget;
 use crate::iceberg::format::literal::{Literal, literals};
@@ -45,26 +43,22 @@ pub(super) fn written_columns(
     Ok((columns, is_provided))
 }
 
-/// Warns if the job's key, given as field ids, is not the table's.
-pub(super) fn warn_of_other_key(table: &Table, key_ids: &[i32]) {
+/// Fails if the table has a key, and the job's key, given as field ids, is another one.
+pub(super) fn require_table_key(table: &Table, key_ids: &[i32]) -> OperatorResult<()> {
     let schema = &table.metadata.schema;
     let is_same =
         key_ids.len() == schema.identifiers.len() && key_ids.iter().all(|id| schema.identifiers.contains(id));
     if is_same || schema.identifiers.is_empty() {
-        return;
+        return Ok(());
     }
 
     let identifiers = schema.identifiers.iter().filter_map(|id| schema.find(*id));
     let names: Vec<String> = identifiers.map(|column| format!("`{}`", column.name)).collect();
-    notice::warn(
-        WarningKind::Unreviewed,
-        format_args!(
-            "Iceberg table `{}` has the key ({}), but the job declares another key or none, so it can duplicate or \
-         replace the wrong rows. Declare these columns as its PRIMARY KEY",
-            table.name,
-            names.join(", ")
-        ),
-    );
+    Err(table.fatal_error(format!(
+        "it has the key ({}), but the job declares another key or none, so its updates would duplicate rows or \
+         replace the wrong ones. Declare these columns as the PRIMARY KEY",
+        names.join(", ")
+    )))
 }
 
 /// The index path to a column through nested structs, and the column's type.

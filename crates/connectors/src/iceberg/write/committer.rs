@@ -104,7 +104,7 @@ impl IcebergCommitter {
         if is_stale {
             match self.target.table_ref.load(History::Heads) {
                 Ok(table) => self.state().sequence = Some((table.metadata.last_sequence, Instant::now())),
-                Err(error) => warn!(Unreviewed, "cannot load the table before a checkpoint: {error}"),
+                Err(error) => warn!(Retry, "cannot load the table before a checkpoint: {error}"),
             }
         }
         let mut state = self.state();
@@ -242,30 +242,18 @@ impl IcebergCommitter {
 
     /// Whether a restored commit that was not found in the branch has to be applied.
     fn must_apply(&self, table: &Table, commit: &Commit, status: CommitStatus) -> OperatorResult<bool> {
-        let name = &table.name;
         let checkpoint = commit.checkpoint;
-        let warn = |text: &str| {
-            notice::warn(WarningKind::Unreviewed, format_args!("Iceberg table `{name}`: {text}"))
-        };
         let unknown = format!(
             "cannot tell whether checkpoint {checkpoint} was committed, because the snapshots of that time have \
              expired and the table does not list its files"
         );
         match (status, commit.missing_file(table)?, self.target.unknown_commit) {
-            (CommitStatus::Unknown, Some(path), _) => {
-                warn(&format!(
-                    "{path} of checkpoint {checkpoint} is missing. Assuming that it was committed, compacted and \
-                     expired; if it was removed as an orphan, its rows are missing"
-                ));
-                Ok(false)
-            }
-            (CommitStatus::Unknown, None, Some(action)) => Ok(action == UnknownCommit::Commit),
-            // Earlier releases stored no base sequence number, so any snapshot expiry makes the status of
-            // their commits unknown. Apply the commit, as they did.
-            (CommitStatus::Unknown, None, None) if commit.base_sequence.is_none() => {
-                warn(&format!("{unknown}. Committing it; if its files were compacted, its rows are now duplicated"));
-                Ok(true)
-            }
+            (CommitStatus::Unknown, _, Some(UnknownCommit::Skip)) => Ok(false),
+            (CommitStatus::Unknown, None, Some(UnknownCommit::Commit)) => Ok(true),
+            (CommitStatus::Unknown, Some(path), _) => Err(table.fatal_error(format!(
+                "{unknown}, and {path} is missing. If it was compacted, restore the job with the sink option \
+                 '{UNKNOWN_COMMIT}' = 'skip'. If it was removed as an orphan, restore an earlier checkpoint"
+            ))),
             (CommitStatus::Unknown, None, None) => Err(table.fatal_error(format!(
                 "{unknown}. Check whether the table has the rows of {}, and restore the job with the sink option \
                  '{UNKNOWN_COMMIT}' = 'skip' if it does, or 'commit' if not",
@@ -277,10 +265,14 @@ impl IcebergCommitter {
             ))),
             (_, None, _) => {
                 if table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot)) {
-                    warn(&format!(
-                        "the table was rolled back, so checkpoint {checkpoint} is committed again. The rows of \
-                         earlier checkpoints that were rolled back are not written again"
-                    ));
+                    notice::warn(
+                        WarningKind::Chosen("rollback_to_snapshot"),
+                        format_args!(
+                            "Iceberg table `{}`: the table was rolled back, so checkpoint {checkpoint} is committed \
+                             again. The rows of earlier checkpoints that were rolled back are not written again",
+                            table.name
+                        ),
+                    );
                 }
                 Ok(true)
             }
@@ -313,7 +305,7 @@ impl IcebergCommitter {
                 .is_some_and(|s| s.id != id)
         {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen("rollback_to_snapshot"),
                 format_args!(
                     "Iceberg table `{name}` was rolled back while the job was running. The rows that the rollback \
                  removed are not written again"
@@ -335,7 +327,7 @@ impl IcebergCommitter {
         drop((state, base));
         if may_expire && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!("the commit succeeded, but the snapshot expiry after it failed: {error}"),
             );
         }
@@ -396,7 +388,7 @@ fn scoped_files<'a>(
         return Ok(None);
     };
     notice::warn(
-        WarningKind::Unreviewed,
+        WarningKind::Speed,
         format_args!(
             "Iceberg table `{}` uses several partition specs, so deletes apply to all partitions, which slows \
          queries down. To end that, rewrite the older files (rewrite_data_files) and restart the job",
@@ -443,7 +435,7 @@ impl Committer for IcebergCommitter {
                         )));
                     }
                     Err(error) if error.is_recoverable() && failures < MAX_FAILURES => {
-                        notice::warn(WarningKind::Unreviewed, format_args!("{error}; retrying the commit"));
+                        notice::warn(WarningKind::Retry, format_args!("{error}; retrying the commit"));
                         failures += 1;
                     }
                     Err(error) => return Err(error),

@@ -45,7 +45,7 @@ pub(super) fn replacement_commit(
             .open()
             .and_then(|table| unused.iter().try_for_each(|(_, file)| table.storage.remove(&file.path)));
         if let Err(error) = removed {
-            warn!(Unreviewed, "cannot delete an unused delete file: {error}");
+            warn!(Growth, "cannot delete an unused delete file: {error}");
         }
     }
 

@@ -74,7 +74,7 @@ impl Layout {
         };
         for property in &metrics.invalid_properties {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::NoEffect,
                 format_args!(
                     "Iceberg table `{}`: '{property}' is ignored: it must be none, counts, truncate(N) or full",
                     table.name

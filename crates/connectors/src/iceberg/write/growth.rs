@@ -38,7 +38,7 @@ impl GrowthWarnings {
         if !compacts && delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
             self.warned_delete_files = delete_files;
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!(
                     "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
                  down. {remedy}"
@@ -51,7 +51,7 @@ impl GrowthWarnings {
         if !compacts && has_small_files && self.warned_delete_files == 0 && !self.has_warned_of_small_files {
             self.has_warned_of_small_files = true;
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!(
                     "Iceberg table `{name}` has {data_files} small data files, which accumulate and slow every query \
                  down. {remedy}"
@@ -69,7 +69,7 @@ impl GrowthWarnings {
         {
             self.has_warned_of_metadata_files = true;
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!(
                     "Iceberg table `{name}` retains the metadata file of every commit. To delete old ones, set \
                  '{DELETE_OLD_METADATA}' = 'true'"
@@ -86,7 +86,7 @@ impl GrowthWarnings {
                 false => format!("set '{}' = 'true'", expire::ENABLED),
             };
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Growth,
                 format_args!(
                     "Iceberg table `{name}` has {} MiB of metadata, which every commit rewrites and every query \
                  reads. To retain fewer snapshots, {remedy}, or checkpoint less often",

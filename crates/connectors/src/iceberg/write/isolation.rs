@@ -6,9 +6,7 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::commit::Commit;
@@ -44,14 +42,10 @@ pub(super) fn check_no_conflict(table: &Table, commit: &Commit) -> OperatorResul
     let file = base_file(table, &commit.sink);
     let Some(bytes) = table.storage.read_if_exists(&file)? else {
         // The job was started by an earlier release, which did not write this file.
-        notice::warn(
-            WarningKind::Unreviewed,
-            format_args!(
-                "Iceberg table `{}`: INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing",
-                table.name
-            ),
-        );
-        return Ok(());
+        return Err(table.fatal_error(format!(
+            "INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing. Nothing was \
+             overwritten. Run the statement again"
+        )));
     };
     let base: OverwriteBase = serde_json::from_slice(&bytes)
         .map_err(|error| table.fatal_error(format!("{file} cannot be read: {error}")))?;

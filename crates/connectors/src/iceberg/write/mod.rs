@@ -210,8 +210,9 @@ fn warn_of_ignored_maintenance(table: &TableDescriptor, options: &Options<'_>) {
         match is_known {
             Ok(false) if !value.eq_ignore_ascii_case("false") => options.warn_ignored(name),
             Ok(_) => {}
-            Err(reason) => options
-                .warn(WarningKind::Unreviewed, format_args!("'{name}' = '{value}' is ignored: {reason}")),
+            Err(reason) => {
+                options.warn(WarningKind::NoEffect, format_args!("'{name}' = '{value}' is ignored: {reason}"))
+            }
         }
     }
 }
@@ -269,7 +270,7 @@ impl IcebergWriteTarget {
 
         for name in streamkeeper_connector_api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
-                options.warn(WarningKind::Unreviewed, format_args!(
+                options.warn(WarningKind::Chosen("ALTER TABLE ADD"), format_args!(
                     "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes, \
                      unless it has a default"
                 ));

@@ -96,7 +96,7 @@ fn rewrite_data_files(
                         |reason| OperatorError::fatal(format!("'{name}' = '{value}' is invalid: {reason}"));
                     if !options.set(&name, &value).map_err(invalid_value)? {
                         notice::warn(
-                            WarningKind::Unreviewed,
+                            WarningKind::NoEffect,
                             format_args!(
                                 "the option '{name}' = '{value}' is not supported, and has no effect"
                             ),

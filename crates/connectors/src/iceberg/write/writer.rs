@@ -28,7 +28,7 @@ use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, Type, position_columns};
 use super::super::random_uuid;
 use super::super::table::Table;
-use super::columns::{partition_sources, values_at, warn_of_other_key, written_columns};
+use super::columns::{partition_sources, require_table_key, values_at, written_columns};
 use super::file::{Layout, OpenFile};
 use super::storage_types::{WriteDefaults, to_storage_type};
 use super::{IcebergWriteTarget, check_format, is_upsert};
@@ -409,11 +409,13 @@ impl SharedWriterState {
         let key: Vec<usize> = (0..declared.columns.len())
             .filter(|at| declared.primary_key.contains(&columns[*at].name))
             .collect();
-        warn_of_other_key(&table, &key.iter().map(|at| columns[*at].id).collect::<Vec<i32>>());
 
         let upserts = is_upsert(&options) && !target.overwrites;
         if upserts && key.is_empty() {
             return Err(table.fatal_error("upserts are enabled, which needs a PRIMARY KEY"));
+        }
+        if upserts || target.changelog {
+            require_table_key(&table, &key.iter().map(|at| columns[*at].id).collect::<Vec<i32>>())?;
         }
 
         let is_outside_key = |path: &[usize]| upserts && path.first().is_some_and(|at| !key.contains(at));

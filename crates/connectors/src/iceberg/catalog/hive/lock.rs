@@ -155,7 +155,7 @@ impl TableLock {
                 )));
             }
             if start.elapsed() > WARN_AFTER && !has_warned {
-                notice::warn(WarningKind::Unreviewed, format_args!("the commit waits, because {cause}"));
+                notice::warn(WarningKind::Retry, format_args!("the commit waits, because {cause}"));
                 has_warned = true;
             }
         }
@@ -193,7 +193,7 @@ impl TableLock {
     pub(super) fn release(self, session: &mut Session<'_>) {
         if let Err(error) = session.call(&UNLOCK, id_arguments(self.id)) {
             notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!("{error}; the next commit to `{}` releases the lock", self.table),
             );
             abandon(self.agent);

@@ -120,7 +120,7 @@ impl BackgroundCompactor {
         match spawned {
             Ok(thread) => state.thread = Some(thread),
             Err(error) => notice::warn(
-                WarningKind::Unreviewed,
+                WarningKind::Retry,
                 format_args!("cannot start a thread to compact {}: {error}", self.table_ref.description()),
             ),
         }
@@ -182,7 +182,7 @@ impl Shared {
                 Ok(_) => conflicts = 0,
                 Err(_) if self.is_cancelled.load(Ordering::Relaxed) => return,
                 Err(error) => notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Retry,
                     format_args!("cannot compact {name}; the next compaction retries: {error}"),
                 ),
             }
@@ -190,7 +190,7 @@ impl Shared {
             if conflicts >= MAX_CONFLICTS {
                 has_work_left = false;
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Growth,
                     format_args!(
                         "the compaction of {name} keeps conflicting with another writer that rewrites the same files. \
                      Let only one job or engine compact the table"

@@ -48,10 +48,7 @@ impl DeleteResolver {
 
     pub(super) fn enforce_memory_limit(&mut self) {
         if let Err(error) = self.finder.enforce_memory_limit() {
-            warn!(
-                Unreviewed,
-                "dropped the key index of an Iceberg table, because it cannot be spilled: {error}"
-            );
+            warn!(Speed, "dropped the key index of an Iceberg table, because it cannot be spilled: {error}");
         }
     }
 
@@ -155,7 +152,7 @@ impl DeleteResolver {
         };
 
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Speed,
             format_args!(
                 "Iceberg table `{}` has {obstacle}, so the job commits equality deletes, which some engines cannot \
              read. Compact the table into Parquet files (rewrite_data_files in Spark)",
