@@ -7,11 +7,13 @@
 //! A restore increments the fence's epoch. Writes by earlier attempts are then rejected, and their checkpoint
 //! ids may be reused.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::{CreateMode, Error, Multi, Outcome, ZooKeeper};
+
+use super::znode::Mode;
 
 /// Maximum attempts of a commit that conflicts with concurrent writes.
 const MAX_COMMIT_ATTEMPTS: usize = 20;
@@ -114,6 +116,7 @@ pub(crate) async fn bump_fence_epoch(zookeeper: &ZooKeeper, path: &str) -> Opera
 pub(crate) async fn commit(
     zookeeper: &ZooKeeper,
     chunk: &Chunk,
+    mode: Mode,
     on_conflict: OnConflict,
     written_versions: &mut WrittenVersions,
 ) -> OperatorResult<()> {
@@ -130,11 +133,14 @@ pub(crate) async fn commit(
         }
 
         let paths = chunk.changes.iter().map(|(path, _)| path.clone()).collect();
-        let znodes_exist: Vec<bool> =
-            zookeeper.get_many(paths).await.map_err(to_operator_error)?.iter().map(Option::is_some).collect();
+        let znodes = zookeeper.get_many(paths).await.map_err(to_operator_error)?;
+        let znodes_exist: Vec<bool> = znodes.iter().map(Option::is_some).collect();
+        let child_counts = znodes.iter().map(|znode| znode.as_ref().map(|(_, stat)| stat.num_children));
+        let tree_chunk = (mode == Mode::Tree).then(|| retaining_parents(chunk, child_counts));
+        let chunk = tree_chunk.as_ref().unwrap_or(chunk);
+
         let fence = Fence::new(chunk.epoch, chunk.place).encode()?;
         let multi = build_multi(chunk, fence, version, &znodes_exist, written_versions);
-        let is_conflict = |path: &str| written_versions.contains_key(path) && on_conflict == OnConflict::Fail;
         match zookeeper.multi(multi).await {
             Ok(outcomes) => {
                 if on_conflict == OnConflict::Fail {
@@ -149,24 +155,23 @@ pub(crate) async fn commit(
             Err(Error::Multi { index, source }) => {
                 match *source {
                     Error::BadVersion { ref path } if index > 0 => return Err(conflict_error(path)),
-                    Error::NodeExists { ref path } | Error::NoNode { ref path } if is_conflict(path) => {
+                    Error::NodeExists { ref path } if written_versions.contains_key(path) => {
                         return Err(conflict_error(path));
                     }
-                    // The parent is missing, or the znode was deleted concurrently. Create the parent and
-                    // retry.
-                    Error::NoNode { ref path } => {
-                        if let Some((parent, _)) =
-                            path.rsplit_once('/').filter(|(parent, _)| !parent.is_empty())
-                        {
-                            zookeeper.create_all(parent).await.map_err(to_operator_error)?;
-                        }
+                    Error::NoNode { ref path } if matches!(written_versions.get(path), Some(Some(_))) => {
+                        return Err(conflict_error(path));
                     }
-                    Error::NodeExists { .. } | Error::BadVersion { .. } => {}
-                    Error::NotEmpty { ref path } => {
+                    // A parent is missing, or the znode was deleted concurrently.
+                    Error::NoNode { .. } => {
+                        create_parents(zookeeper, chunk, &znodes_exist, written_versions).await?;
+                    }
+                    Error::NotEmpty { ref path } if mode != Mode::Tree => {
                         return Err(OperatorError::fatal(format!(
-                            "cannot delete {path}, which has children; delete their rows first"
+                            "cannot delete {path}, because another client has created children of it: delete them, \
+                             and resume the job"
                         )));
                     }
+                    Error::NodeExists { .. } | Error::BadVersion { .. } | Error::NotEmpty { .. } => {}
                     error => return Err(to_operator_error(error)),
                 }
                 last_error = Some(*source);
@@ -180,6 +185,59 @@ pub(crate) async fn commit(
         "{}: every commit attempt conflicted with concurrent writes: {last_error}",
         chunk.fence
     )))
+}
+
+/// The ancestors of a znode other than `/`, starting with its parent.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    path.rmatch_indices('/').map(|(at, _)| &path[..at]).filter(|ancestor| !ancestor.is_empty())
+}
+
+/// Returns a chunk that empties a znode instead of deleting it, if the znode will still have children. It is
+/// then like any parent without a row. `child_counts` has `None` for each change whose znode does not exist.
+fn retaining_parents(chunk: &Chunk, child_counts: impl Iterator<Item = Option<i32>>) -> Chunk {
+    let written = chunk.changes.iter().filter(|(_, data)| data.is_some());
+    let ancestors_of_written: HashSet<&str> = written.flat_map(|(path, _)| ancestors(path)).collect();
+
+    // A chunk deletes children before their parent.
+    let mut deleted_children: HashMap<&str, i32> = HashMap::new();
+    let mut result = chunk.clone();
+    for (at, ((path, data), child_count)) in chunk.changes.iter().zip(child_counts).enumerate() {
+        let (None, Some(child_count)) = (data, child_count) else { continue };
+        let deleted_count = deleted_children.get(path.as_str()).copied().unwrap_or(0);
+        if child_count > deleted_count || ancestors_of_written.contains(path.as_str()) {
+            result.changes[at].1 = Some(Vec::new());
+        } else if let Some(parent) = ancestors(path).next() {
+            *deleted_children.entry(parent).or_default() += 1;
+        }
+    }
+    result
+}
+
+/// Creates the parents of a chunk's new znodes, except for those that the chunk writes.
+async fn create_parents(
+    zookeeper: &ZooKeeper,
+    chunk: &Chunk,
+    znodes_exist: &[bool],
+    written_versions: &mut WrittenVersions,
+) -> OperatorResult<()> {
+    let mut written = HashSet::new();
+    let mut parents = BTreeSet::new();
+    for ((path, _), exists) in chunk.changes.iter().zip(znodes_exist).filter(|((_, data), _)| data.is_some())
+    {
+        written.insert(path.as_str());
+        parents.extend(ancestors(path).next().filter(|parent| !exists && !written.contains(parent)));
+    }
+
+    for parent in parents {
+        zookeeper.create_all(parent).await.map_err(to_operator_error)?;
+        // The sink itself has created these znodes again, so their existence is no conflict.
+        for path in ancestors(parent).chain([parent]) {
+            if written_versions.get(path) == Some(&None) {
+                written_versions.remove(path);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Builds the `multi`: the fence update, then a create, set or delete for each change, depending on whether

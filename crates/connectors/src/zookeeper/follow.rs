@@ -138,9 +138,12 @@ impl ZNodeWatcher {
                 &quorum[quorum.find('/').unwrap_or(0)..]
             ),
         };
-        let effect =
-            if self.reads_once { "the table is empty" } else { "its rows are emitted once it is created" };
-        self.notices.warn(WarningKind::Unreviewed, format!("{missing}: {effect}"));
+        if self.reads_once {
+            self.notices.warn(WarningKind::NoEffect, format!("{missing}: the table is empty"));
+        } else {
+            self.notices
+                .warn(WarningKind::Retry, format!("{missing}: its rows are emitted once it is created"));
+        }
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::Encoder;
+use streamkeeper_formats::codec::{Encoder, shorten};
 use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
@@ -21,7 +21,7 @@ use crate::zookeeper::commit::{
     Chunk, OnConflict, WrittenVersions, bump_fence_epoch, commit, read_fence, to_operator_error,
 };
 use crate::zookeeper::contents::TableZnodes;
-use crate::zookeeper::znode::{Mode, join};
+use crate::zookeeper::znode::{Mode, join, relative_path};
 
 /// Maximum number of changes per request.
 const MAX_OPERATIONS: usize = 500;
@@ -59,6 +59,27 @@ pub(crate) struct SinkOptions {
 impl SinkOptions {
     fn znodes(&self) -> TableZnodes<'_> {
         TableZnodes { root: &self.root, mode: self.mode, fence: &self.fence }
+    }
+
+    /// The bytes of a request that changes can use.
+    fn max_chunk_bytes(&self) -> usize {
+        self.session.max_request_bytes - REQUEST_MARGIN_BYTES
+    }
+
+    /// The size of a change in a request, where its path starts with the chroot.
+    fn operation_bytes(&self, path: &str, document_bytes: usize) -> usize {
+        self.chroot().len() + Multi::operation_bytes(path, document_bytes)
+    }
+
+    fn chroot(&self) -> &str {
+        let quorum = &self.session.quorum;
+        quorum.find('/').map_or("", |at| &quorum[at..])
+    }
+
+    /// Whether a znode belongs to the fences or to the server.
+    fn is_reserved(&self, path: &str) -> bool {
+        let is_within = |root: &str| path == root || relative_path(root, path).is_some();
+        is_within(&self.fence) || (is_within("/zookeeper") && self.chroot().is_empty())
     }
 }
 
@@ -211,6 +232,7 @@ impl Writer {
             || name.starts_with('/')
             || !streamkeeper_zk_client::path::is_valid(&path)
             || (options.mode == Mode::Children && is_nested)
+            || (options.is_reserved(&path) && !options.is_reserved(&options.root))
         {
             let root = &options.root;
             return Err(OperatorError::fatal(format!(
@@ -234,20 +256,29 @@ impl Writer {
             // The old row of an update is deleted too, because the new row may have another key.
             let is_delete = kinds.is_some_and(|kinds| matches!(kinds.value(row), 1 | 3));
             // Without a key, only a retraction that fails as well cancels the error of its row.
-            if !is_delete || self.shared.options.key_column.is_none() {
-                self.check_size(&path, document.len()).map_err(OperatorError::of_bad_row)?;
-            }
+            let is_checked = !is_delete || self.shared.options.key_column.is_none();
+            let length = if is_checked { document.len() } else { 0 };
+            self.check_size(&path, length).map_err(OperatorError::of_bad_row)?;
             changes.push((path, (!is_delete).then_some(document)));
         }
         changes.into_iter().try_for_each(|(path, document)| self.buffer_change(path, document))
     }
 
     fn check_size(&self, path: &str, length: usize) -> OperatorResult<()> {
-        let limit = self.shared.options.max_document_bytes;
+        let options = &self.shared.options;
+        let limit = options.max_document_bytes;
         if length > limit {
             return Err(OperatorError::fatal(format!(
                 "{path}: a document of {length} bytes is over the limit of {limit} ('sink.max-document-size'); ZooKeeper is for \
                  small documents"
+            )));
+        }
+        let bytes = options.operation_bytes(path, length);
+        if bytes > options.max_chunk_bytes() {
+            return Err(OperatorError::fatal(format!(
+                "{}: the znode's path and data take {bytes} bytes, but a ZooKeeper request has room for {}",
+                shorten(path.as_bytes()),
+                options.max_chunk_bytes()
             )));
         }
         Ok(())
@@ -284,7 +315,7 @@ impl SinkWriter<RecordBatch> for Writer {
         let (deletes, writes): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.changes).into_iter().partition(|(_, document)| document.is_none());
 
-        let max_chunk_bytes = self.shared.options.session.max_request_bytes - REQUEST_MARGIN_BYTES;
+        let options = &self.shared.options;
         let new_chunk = |number: u32| Chunk {
             fence: self.fence.clone(),
             epoch: self.epoch,
@@ -296,9 +327,9 @@ impl SinkWriter<RecordBatch> for Writer {
         let mut bytes = 0;
         self.changed_bytes = 0;
         for (path, document) in deletes.into_iter().rev().chain(writes) {
-            let operation_bytes = Multi::operation_bytes(&path, document.as_ref().map_or(0, Vec::len));
+            let operation_bytes = options.operation_bytes(&path, document.as_ref().map_or(0, Vec::len));
             let needs_new_chunk = chunks.last().is_none_or(|last| {
-                last.changes.len() >= MAX_OPERATIONS || bytes + operation_bytes > max_chunk_bytes
+                last.changes.len() >= MAX_OPERATIONS || bytes + operation_bytes > options.max_chunk_bytes()
             });
             if needs_new_chunk {
                 bytes = 0;
@@ -334,12 +365,13 @@ impl Committer for ZooKeeperCommitter {
         }
 
         let zookeeper = self.shared.zookeeper()?;
+        let SinkOptions { mode, on_conflict, .. } = self.shared.options;
         // Hold the lock while committing, so that the cached versions stay consistent with the writes.
         let mut written_versions =
             self.shared.written_versions.lock().unwrap_or_else(PoisonError::into_inner);
         block_on(async {
             for chunk in &chunks {
-                commit(&zookeeper, chunk, self.shared.options.on_conflict, &mut written_versions).await?;
+                commit(&zookeeper, chunk, mode, on_conflict, &mut written_versions).await?;
             }
             Ok(())
         })

@@ -177,6 +177,69 @@ fn oversized_documents_and_invalid_names_are_rejected() {
 }
 
 #[test]
+fn znode_that_no_request_can_hold_and_reserved_names_are_bad_rows() {
+    let keeper = start_server(None, None);
+    let mut writer = sink(&keeper, &[("path", "/")]).writer(&context(0, 1)).unwrap();
+    let long_name = "x".repeat(1 << 20);
+    for (kind, name) in
+        [(0, long_name.as_str()), (3, &long_name), (3, "zookeeper"), (0, "streamkeeper-sinks/a")]
+    {
+        assert!(writer.write(batch(&[(kind, name, 1)])).unwrap_err().is_bad_row(), "{name:.30}");
+    }
+    assert!(writer.prepare_commit(1).unwrap().is_empty());
+}
+
+#[test]
+fn chunks_leave_room_for_a_chroot() {
+    let keeper = start_server(None, None);
+    let client = ExternalClient::connect(&keeper);
+    let chroot = format!("/{}", "c".repeat(500));
+    let sink = sink(&keeper, &[("zookeeper.quorum", &format!("{}{chroot}", quorum(&keeper)))]);
+    let names: Vec<String> = (0..500).map(|n| format!("{n:02000}")).collect();
+    let mut writer = sink.writer(&context(0, 1)).unwrap();
+    writer.write(batch(&Vec::from_iter(names.iter().map(|name| (0, name.as_str(), 1))))).unwrap();
+    sink.committer().unwrap().commit(&writer.prepare_commit(1).unwrap()).unwrap();
+    assert!(client.get(&format!("{chroot}/out/{}", names[499])).is_some());
+}
+
+#[test]
+fn tree_commits_any_changes_of_parents_and_children() {
+    let keeper = start_server(None, None);
+    let client = ExternalClient::connect(&keeper);
+    for policy in ["overwrite", "fail"] {
+        let sink = sink(&keeper, &[("sink.on-conflict", policy), ("path", &format!("/{policy}"))]);
+        let mut context = context(0, 1);
+        context.lineage = policy.to_owned();
+        let mut writer = sink.writer(&context).unwrap();
+        let mut checkpoint = 0;
+        let mut commit = |rows: &[(i8, &str, i64)]| {
+            checkpoint += 1;
+            writer.write(batch(rows)).unwrap();
+            sink.committer().unwrap().commit(&writer.prepare_commit(checkpoint).unwrap()).unwrap();
+        };
+        let read = |name: &str| client.get(&format!("/{policy}/{name}"));
+        let one = Some(r#"{"n":1}"#.to_owned());
+
+        let names: Vec<String> = (0..50).map(|n| format!("p{n}/c")).collect();
+        commit(&Vec::from_iter(names.iter().map(|name| (0, name.as_str(), 1))));
+        assert!(names.iter().all(|name| read(name) == one));
+
+        // The parent `a` keeps a child, `b` gets one, and `c` loses its last one.
+        commit(&[(0, "a", 1), (0, "a/x", 1), (0, "b", 1), (0, "c", 1), (0, "c/x", 1)]);
+        commit(&[(3, "a", 1), (3, "b", 1), (0, "b/x/y", 1), (3, "c", 1), (3, "c/x", 1)]);
+        let empty = Some(String::new());
+        assert_eq!(
+            ["a", "a/x", "b", "b/x/y", "c"].map(read),
+            [&empty, &one, &empty, &one, &None].map(Clone::clone)
+        );
+
+        commit(&[(0, "c/x", 1)]);
+        commit(&[(0, "c", 1)]);
+        assert_eq!([read("c"), read("c/x")], [one.clone(), one]);
+    }
+}
+
+#[test]
 fn external_edit_is_overwritten_or_fails_by_conflict_policy() {
     let keeper = start_server(None, None);
     let client = ExternalClient::connect(&keeper);
