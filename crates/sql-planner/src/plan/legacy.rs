@@ -84,7 +84,7 @@ changes! {
     DeferredOverflows since 5, Improvement: "overflows in rows without a key that wait for their retraction",
     StandardOperators since 5, Correction: "standard results for tied ranks and LAG, temporal joins on further columns, and UNNEST of NULL rows",
     DeduplicatedEvents since 5, Improvement: "aggregates and joins that tolerate repeated change events without a setting",
-    ExactlyOnceAppends since 5, Improvement: "exactly-once delivery to Kafka without an option",
+    ExactlyOnceAppends since 5, Improvement: "exactly-once appends to Kafka, databases and Elasticsearch without an option",
     PythonAccumulators since 5, Improvement: "Python aggregates that receive each row once",
     InferredFractions since 5, Correction: "fractions in AVG and division of integers whose type was inferred",
     ExactSinks since 5, Correction: "materializers despite upsert-materialize NONE, and exact retractions of lookups in changelog sinks",
