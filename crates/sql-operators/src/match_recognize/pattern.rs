@@ -13,9 +13,10 @@ use std::ops::Range;
 use streamkeeper_sql_expr::pattern::{PatternElement, SkipStrategy};
 
 use super::attempts::PartialMatchQueue;
+use super::running::RunningAggregates;
 
 /// A partial or complete match.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PartialMatch {
     /// The index of the current NFA state.
     pub state: usize,
@@ -23,9 +24,14 @@ pub(crate) struct PartialMatch {
     pub start: u64,
     /// The number of rows that each variable has matched.
     pub rows: Vec<u32>,
+    pub aggregates: RunningAggregates,
 }
 
 impl PartialMatch {
+    pub(super) fn new(state: usize, start: u64, rows: Vec<u32>) -> Self {
+        Self { state, start, rows, aggregates: RunningAggregates::default() }
+    }
+
     /// The row numbers that a variable has matched or, for `None`, those of the whole match.
     pub(crate) fn rows_of(&self, variable: Option<usize>) -> Range<u64> {
         let sum = |rows: &[u32]| rows.iter().map(|rows| u64::from(*rows)).sum::<u64>();
@@ -207,15 +213,16 @@ pub(super) struct StepBuffers {
     previous_partials: Vec<PartialMatch>,
     /// The matches that the step has completed.
     completed: PartialMatchQueue,
-    /// The `rows` vectors of failed partial matches, retained to reuse their allocations.
-    spare_rows: Vec<Vec<u32>>,
+    /// Failed partial matches, retained to reuse their allocations.
+    spares: Vec<PartialMatch>,
 }
 
-/// Clones a partial match into a spare allocation, if there is one.
-fn clone_into_spare(partial: &PartialMatch, spare_rows: &mut Vec<Vec<u32>>) -> PartialMatch {
-    let mut rows = spare_rows.pop().unwrap_or_default();
-    rows.clone_from(&partial.rows);
-    PartialMatch { rows, ..*partial }
+/// Clones a partial match into the allocations of a spare one, if there is one.
+fn clone_into_spare(partial: &PartialMatch, spares: &mut Vec<PartialMatch>) -> PartialMatch {
+    let mut spare = spares.pop().unwrap_or_default();
+    spare.rows.clone_from(&partial.rows);
+    spare.aggregates.copy_from(&partial.aggregates);
+    PartialMatch { state: partial.state, start: partial.start, ..spare }
 }
 
 /// The partial and complete matches of one partition.
@@ -230,7 +237,7 @@ pub(crate) struct NfaState {
 impl NfaState {
     /// Creates the state of a partition without rows.
     pub(crate) fn new(nfa: &Nfa) -> Self {
-        let fresh = PartialMatch { state: nfa.start, start: NO_ROW, rows: vec![0; nfa.element_count] };
+        let fresh = PartialMatch::new(nfa.start, NO_ROW, vec![0; nfa.element_count]);
         Self { partial: PartialMatchQueue::from_iter([fresh]), waiting_matches: PartialMatchQueue::default() }
     }
 
@@ -290,7 +297,7 @@ impl NfaState {
         number: u64,
         mut accepts: impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
     ) -> Result<Vec<PartialMatch>, E> {
-        let StepBuffers { previous_partials: previous, completed, spare_rows } = buffers;
+        let StepBuffers { previous_partials: previous, completed, spares } = buffers;
         previous.extend(self.partial.drain());
         for mut attempt in previous.drain(..) {
             let is_fresh = attempt.start == NO_ROW;
@@ -306,18 +313,18 @@ impl NfaState {
             let mut last = None;
             nfa.for_each_successor(&mut attempt, &mut accepts, |attempt, successor| {
                 if let Some(earlier) = last.replace(successor) {
-                    push(clone_into_spare(attempt, spare_rows), earlier);
+                    push(clone_into_spare(attempt, spares), earlier);
                 }
             })?;
             if is_fresh {
                 if let Some(last) = last {
-                    push(clone_into_spare(&attempt, spare_rows), last);
+                    push(clone_into_spare(&attempt, spares), last);
                 }
                 self.partial.push(PartialMatch { start: NO_ROW, ..attempt });
             } else if let Some(last) = last {
                 push(attempt, last);
-            } else if spare_rows.len() < MAX_SPARE_MATCHES {
-                spare_rows.push(attempt.rows);
+            } else if spares.len() < MAX_SPARE_MATCHES {
+                spares.push(attempt);
             }
         }
 

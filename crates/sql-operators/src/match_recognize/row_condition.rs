@@ -1,8 +1,8 @@
 //! Evaluates common DEFINE conditions on single values, without building Arrow arrays.
 //!
 //! A condition that refers to earlier rows is evaluated once per row and partial match, so it cannot be
-//! vectorized. This module covers comparisons, logic and arithmetic on the first and last rows of variables,
-//! and on their COUNT, SUM, AVG, MIN and MAX.
+//! vectorized. This module covers comparisons, logic, CASE and arithmetic on the first and last rows of
+//! variables, and on their [running aggregates](super::running).
 //!
 //! Invariant: a condition is compiled only if it cannot fail, except by an overflow. It then has no result, and
 //! otherwise that of the general evaluator.
@@ -11,25 +11,20 @@ use std::cell::Cell;
 use std::cmp::Ordering;
 use std::hint::black_box;
 
-use arrow::array::{Array, ArrayRef, AsArray};
-use arrow::datatypes::{
-    DataType as ArrowType, Date32Type, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type,
-    Int64Type, TimeUnit, TimestampMillisecondType,
-};
-use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use arrow::array::ArrayRef;
 use streamkeeper_sql_expr::expr::types::{exact_digits, is_integer};
 use streamkeeper_sql_expr::expr::{ScalarExpr, decimal};
 use streamkeeper_sql_expr::pattern::{MatchReference, MatchValue};
 use streamkeeper_sql_expr::spec::AggregateCall;
-use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::running::{AggregateResult, is_supported};
+use super::scalar::{Value, stored_value, value_at, value_reader};
 use super::values::MatchView;
 use crate::join::row_store::RowStore;
 
 /// Maximum depth of a compiled expression. Deeper expressions are left to the general evaluator.
 const MAX_DEPTH: usize = 64;
-/// Maximum precision of the decimals in a compiled SUM or AVG. Such a sum cannot overflow.
-const MAX_SUMMED_PRECISION: u8 = 18;
 
 /// A compiled DEFINE condition, or a part of one.
 #[derive(Debug, Clone)]
@@ -50,49 +45,16 @@ pub enum RowCondition {
     /// A lossless cast between exact numeric types, which multiplies the unscaled value by this factor.
     Widen(i128, Box<Self>),
     IntegerToDouble(Box<Self>),
-}
-
-/// A value that is not NULL. The operands of an operation have the same type.
-#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
-enum Value<'a> {
-    Boolean(bool),
-    /// An integer, a time, or an unscaled decimal.
-    Exact(i128),
-    Double(f64),
-    Text(&'a str),
-}
-
-/// Reads a value that is not NULL.
-type Reader = fn(&ArrayRef, usize) -> Value<'_>;
-
-fn value_reader(data_type: &ArrowType) -> Option<Reader> {
-    Some(match data_type {
-        ArrowType::Boolean => |array, row| Value::Boolean(array.as_boolean().value(row)),
-        ArrowType::Int8 => |array, row| Value::Exact(array.as_primitive::<Int8Type>().value(row).into()),
-        ArrowType::Int16 => |array, row| Value::Exact(array.as_primitive::<Int16Type>().value(row).into()),
-        ArrowType::Int32 => |array, row| Value::Exact(array.as_primitive::<Int32Type>().value(row).into()),
-        ArrowType::Int64 => |array, row| Value::Exact(array.as_primitive::<Int64Type>().value(row).into()),
-        ArrowType::Date32 => |array, row| Value::Exact(array.as_primitive::<Date32Type>().value(row).into()),
-        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
-            |array, row| Value::Exact(array.as_primitive::<TimestampMillisecondType>().value(row).into())
-        }
-        ArrowType::Decimal128(..) => {
-            |array, row| Value::Exact(array.as_primitive::<Decimal128Type>().value(row))
-        }
-        ArrowType::Float64 => |array, row| Value::Double(array.as_primitive::<Float64Type>().value(row)),
-        ArrowType::Utf8 => |array, row| Value::Text(array.as_string::<i32>().value(row)),
-        _ => return None,
-    })
-}
-
-fn value_at(array: &ArrayRef, row: usize) -> Option<Value<'_>> {
-    if array.is_null(row) { None } else { Some(value_reader(array.data_type())?(array, row)) }
+    /// ABS, with the type of the result.
+    Absolute(TypeKind, Box<Self>),
+    /// Pairs of a condition and its result, and the result if no condition holds.
+    Case(Vec<[Self; 2]>, Box<Self>),
 }
 
 /// Prefetches the values of a column in these rows.
 pub(super) fn prefetch_values(store: &RowStore, column: usize, slots: &[u32]) {
     for slot in slots {
-        black_box(store.cell(*slot, column).and_then(|(array, row)| value_at(array, row)));
+        black_box(stored_value(store, *slot, column));
     }
 }
 
@@ -120,8 +82,9 @@ impl RowCondition {
             ScalarExpr::Cast { input, .. } => {
                 Self::cast(Self::from_expr(input, reads)?, &input.data_type().kind, kind)
             }
+            ScalarExpr::Call { function: "CASE", args, .. } => Self::case(args, expr.data_type(), reads),
             ScalarExpr::Call { function, args, .. } => match args.as_slice() {
-                [operand] => Self::unary(function, Box::new(Self::from_expr(operand, reads)?)),
+                [operand] => Self::unary(function, kind, Box::new(Self::from_expr(operand, reads)?)),
                 [a, b] => {
                     let operands = Box::new([Self::from_expr(a, reads)?, Self::from_expr(b, reads)?]);
                     Self::binary(function, [&a.data_type().kind, &b.data_type().kind], kind, operands)
@@ -144,8 +107,21 @@ impl RowCondition {
         is_lossless.then(|| Self::Widen(decimal::pow10(new_scale - scale), Box::new(input)))
     }
 
-    fn unary(function: &str, operand: Box<Self>) -> Option<Self> {
+    fn case(args: &[ScalarExpr], result: &DataType, reads: &[MatchReference]) -> Option<Self> {
+        let compile_result = |expr: &ScalarExpr| {
+            let has_result_type = expr.data_type().to_arrow() == result.to_arrow();
+            if has_result_type { Self::from_expr(expr, reads) } else { None }
+        };
+        let (branches, [otherwise]) = args.as_chunks::<2>() else { return None };
+        let branches = branches
+            .iter()
+            .map(|[condition, value]| Some([Self::from_expr(condition, reads)?, compile_result(value)?]));
+        Some(Self::Case(branches.collect::<Option<_>>()?, Box::new(compile_result(otherwise)?)))
+    }
+
+    fn unary(function: &str, result: &TypeKind, operand: Box<Self>) -> Option<Self> {
         match function {
+            "ABS" if has_arithmetic(result) => Some(Self::Absolute(result.clone(), operand)),
             "NOT" => Some(Self::Not(operand)),
             "IS NULL" => Some(Self::IsNull(operand)),
             "IS NOT NULL" => Some(Self::Not(Box::new(Self::IsNull(operand)))),
@@ -168,12 +144,7 @@ impl RowCondition {
             ">=" => Self::Compare(Ordering::is_ge, false, operands),
             "AND" => Self::Logic(false, operands),
             "OR" => Self::Logic(true, operands),
-            "+" | "-" | "*"
-                if matches!(
-                    result,
-                    TypeKind::Int | TypeKind::BigInt | TypeKind::Double | TypeKind::Decimal { .. }
-                ) =>
-            {
+            "+" | "-" | "*" if has_arithmetic(result) => {
                 let scales = types.map(|kind| exact_digits(kind).map_or(0, |(_, scale)| scale));
                 Self::Arithmetic(function.chars().next()?, scales, result.clone(), operands)
             }
@@ -197,23 +168,18 @@ impl RowCondition {
     ) -> Option<Value<'a>> {
         let eval = |operand: &'a Self| operand.eval(view, store, has_overflow);
         let checked = |value: Option<Value<'a>>, kind: &TypeKind| {
-            let value = value.filter(|value| fits(*value, kind));
+            let value = value.filter(|value| value.fits(kind));
             has_overflow.set(has_overflow.get() || value.is_none());
             value
         };
         Some(match self {
             Self::Literal(value) => value_at(value, 0)?,
-            Self::Read(column, reference) => {
-                let (array, row) = store.cell(view.slot(reference), *column)?;
-                value_at(array, row)?
-            }
-            Self::Aggregate(variable, call) => {
-                let rows = view.rows.rows_of(*variable);
-                let Some(column) = call.args.first() else { return Some(Value::Exact(rows.count() as i128)) };
-                let cells = rows.filter_map(|row| store.cell(view.events.slot(row), *column));
-                let value = aggregate(call, cells.filter_map(|(array, row)| value_at(array, row)))?;
-                checked(Some(value), &call.data_type.kind)?
-            }
+            Self::Read(column, reference) => stored_value(store, view.slot(reference), *column)?,
+            Self::Aggregate(variable, call) => match view.running_aggregate(*variable, call, store) {
+                AggregateResult::Number(value) => value?,
+                AggregateResult::Stored { slot, column } => stored_value(store, slot, column)?,
+                AggregateResult::Overflow => checked(None, &call.data_type.kind)?,
+            },
             Self::Compare(holds, nan_result, operands) => Value::Boolean(
                 eval(&operands[0])?.partial_cmp(&eval(&operands[1])?).map_or(*nan_result, holds),
             ),
@@ -230,68 +196,23 @@ impl RowCondition {
             Self::Arithmetic(op, scales, result, operands) => {
                 checked(arithmetic(*op, eval(&operands[0])?, eval(&operands[1])?, *scales, result), result)?
             }
-            Self::Widen(factor, operand) => Value::Exact(as_exact(eval(operand)?)?.checked_mul(*factor)?),
-            Self::IntegerToDouble(operand) => Value::Double(as_exact(eval(operand)?)? as i64 as f64),
+            Self::Widen(factor, operand) => Value::Exact(eval(operand)?.as_exact()?.checked_mul(*factor)?),
+            Self::IntegerToDouble(operand) => Value::Double(eval(operand)?.as_exact()? as i64 as f64),
+            Self::Absolute(result, operand) => match eval(operand)? {
+                Value::Double(value) => Value::Double(value.abs()),
+                value => checked(value.as_exact().and_then(i128::checked_abs).map(Value::Exact), result)?,
+            },
+            Self::Case(branches, otherwise) => {
+                let taken =
+                    branches.iter().find(|[condition, _]| eval(condition) == Some(Value::Boolean(true)));
+                eval(taken.map_or(otherwise, |[_, value]| value))?
+            }
         })
     }
 }
 
-/// Whether `call` is `COUNT(*)` or an aggregate that [`aggregate`] can compute.
-fn is_supported(call: &AggregateCall) -> bool {
-    use streamkeeper_sql_expr::expr::aggregate::AggregateFunction::{Avg, Count, Max, Min, Sum};
-    let is_plain = !call.distinct && call.filter.is_none() && call.of_user.is_none();
-    is_plain
-        && match (call.function, call.arg_types.as_slice()) {
-            (Count, []) => call.args.is_empty(),
-            (Count, [argument]) => value_reader(&argument.to_arrow()).is_some(),
-            (Min | Max, [argument]) => exact_digits(&argument.kind).is_some(),
-            (Sum | Avg, [argument]) => match argument.kind {
-                TypeKind::Int | TypeKind::BigInt | TypeKind::Double => argument.kind == call.data_type.kind,
-                TypeKind::Decimal { precision, .. } => precision <= MAX_SUMMED_PRECISION,
-                _ => false,
-            },
-            _ => false,
-        }
-}
-
-/// Aggregates values that are not NULL, in their order.
-fn aggregate<'a>(call: &AggregateCall, mut values: impl Iterator<Item = Value<'a>>) -> Option<Value<'a>> {
-    match call.function {
-        AggregateFunction::Count => return Some(Value::Exact(values.count() as i128)),
-        AggregateFunction::Min => return values.filter_map(as_exact).min().map(Value::Exact),
-        AggregateFunction::Max => return values.filter_map(as_exact).max().map(Value::Exact),
-        _ => {}
-    }
-    let mut sum = values.next()?;
-    let mut count = 1;
-    for value in values {
-        count += 1;
-        sum = match (sum, value) {
-            (Value::Double(sum), Value::Double(value)) => Value::Double(sum + value),
-            _ => Value::Exact(as_exact(sum)? + as_exact(value)?),
-        };
-    }
-    let divisor: i64 = if call.function == AggregateFunction::Avg { count } else { 1 };
-    Some(match (sum, &call.data_type.kind) {
-        (Value::Double(sum), _) => Value::Double(sum / divisor as f64),
-        (_, TypeKind::Decimal { scale, .. }) => {
-            let shift = u32::from(*scale).saturating_sub(exact_digits(&call.arg_types.first()?.kind)?.1);
-            Value::Exact(decimal::divide((as_exact(sum)?, 0), (divisor.into(), 0), shift)?)
-        }
-        _ => Value::Exact(as_exact(sum)? / i128::from(divisor)),
-    })
-}
-
-fn fits(value: Value<'_>, kind: &TypeKind) -> bool {
-    match (value, kind) {
-        (Value::Exact(value), TypeKind::Int) => i32::try_from(value).is_ok(),
-        (Value::Exact(value), TypeKind::BigInt) => i64::try_from(value).is_ok(),
-        _ => true,
-    }
-}
-
-fn as_exact(value: Value<'_>) -> Option<i128> {
-    if let Value::Exact(value) = value { Some(value) } else { None }
+fn has_arithmetic(kind: &TypeKind) -> bool {
+    matches!(kind, TypeKind::Int | TypeKind::BigInt | TypeKind::Double | TypeKind::Decimal { .. })
 }
 
 fn arithmetic<'a>(
@@ -314,8 +235,8 @@ fn arithmetic<'a>(
     if let (Value::Double(x), Value::Double(y)) = (x, y) {
         return Some(Value::Double(apply(op, x, y)));
     }
-    let x = as_exact(x)?;
-    let y = as_exact(y)?;
+    let x = x.as_exact()?;
+    let y = y.as_exact()?;
     Some(Value::Exact(match result {
         TypeKind::Decimal { precision, scale } => {
             decimal::apply(op, (x, scales[0]), (y, scales[1]), (*precision, *scale))?

@@ -97,11 +97,7 @@ impl MatchRecognizeState {
                 .values()
                 .to_vec();
             let start = u64::try_from(start.value(row)).unwrap_or(NO_ROW);
-            self.unsettled.1.push((
-                *key,
-                PartialMatch { state: state.value(row) as usize, start, rows },
-                time,
-            ));
+            self.unsettled.1.push((*key, PartialMatch::new(state.value(row) as usize, start, rows), time));
         }
         Ok(())
     }

@@ -13,6 +13,8 @@ use streamkeeper_sql_expr::spec::AggregateCall;
 
 use super::Events;
 use super::pattern::PartialMatch;
+use super::running::{self, AggregateResult};
+use super::scalar::number_array;
 use crate::aggregate::Aggregates;
 use crate::join::row_store::{NO_ROW, RowStore};
 
@@ -43,18 +45,46 @@ impl MatchView<'_> {
         };
         row.filter(|row| rows.contains(row)).map_or(NO_ROW, |row| self.events.slot(row))
     }
+
+    /// The result of a [supported](running::is_supported) aggregate over the rows of a variable.
+    pub(super) fn running_aggregate(
+        &self,
+        variable: Option<usize>,
+        call: &AggregateCall,
+        store: &RowStore,
+    ) -> AggregateResult {
+        self.rows.aggregates.result(variable, call, self.rows.rows_of(variable), self.events, store)
+    }
+
+    /// The value of `reference`, from a running aggregate if there is one.
+    fn read(&self, reference: &MatchReference, store: &RowStore) -> OperatorResult<ArrayRef> {
+        if let MatchValue::Aggregate(call) = &reference.what
+            && running::is_supported(call)
+        {
+            let array = match self.running_aggregate(reference.variable, call, store) {
+                AggregateResult::Number(value) => number_array(value, &call.data_type.to_arrow()),
+                AggregateResult::Stored { slot, column } => Some(store.column(column, &[slot])?),
+                AggregateResult::Overflow => None,
+            };
+            if let Some(array) = array {
+                return Ok(array);
+            }
+        }
+        read_reference(reference, std::slice::from_ref(self), store)
+    }
 }
 
 impl MatchExpr {
     /// Evaluates the expression for each match.
     pub(super) fn eval(&self, matches: &[MatchView<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
-        let mut columns = Vec::with_capacity(self.reads.len());
-        for reference in &self.reads {
-            columns.push(read_reference(reference, matches, store)?);
-        }
+        let columns = self.reads.iter().map(|reference| read_reference(reference, matches, store));
+        self.eval_columns(columns.collect::<OperatorResult<_>>()?, matches.len())
+    }
 
+    /// Evaluates the expression on the values of its references.
+    fn eval_columns(&self, columns: Vec<ArrayRef>, row_count: usize) -> OperatorResult<ArrayRef> {
         let fields = columns.iter().map(|column| ArrowField::new("", column.data_type().clone(), true));
-        let options = RecordBatchOptions::new().with_row_count(Some(matches.len()));
+        let options = RecordBatchOptions::new().with_row_count(Some(row_count));
         let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
         let batch = RecordBatch::try_new_with_options(schema, columns, &options)?;
 
@@ -62,14 +92,15 @@ impl MatchExpr {
         Ok(match value {
             ColumnarValue::Array(values) => values,
             ColumnarValue::Scalar(value) => {
-                arrow::compute::take(&value, &arrow::array::UInt32Array::from(vec![0; matches.len()]), None)?
+                arrow::compute::take(&value, &arrow::array::UInt32Array::from(vec![0; row_count]), None)?
             }
         })
     }
 
     /// Whether the condition is true for one partial match.
     pub(super) fn is_true(&self, view: MatchView<'_>, store: &RowStore) -> OperatorResult<bool> {
-        let value = self.eval(&[view], store)?;
+        let columns = self.reads.iter().map(|reference| view.read(reference, store));
+        let value = self.eval_columns(columns.collect::<OperatorResult<_>>()?, 1)?;
         Ok(value.as_boolean_opt().is_some_and(|value| value.iter().next() == Some(Some(true))))
     }
 }

@@ -1,6 +1,6 @@
 //! Computed join keys and compiled DEFINE conditions give the results of the general evaluator.
 //!
-//! `COALESCE(condition, FALSE)` accepts the same rows as the condition, but disables both optimizations.
+//! A condition that is compared as a string accepts the same rows, but disables both optimizations.
 
 use std::fmt::Write as _;
 
@@ -61,7 +61,8 @@ impl Table {
 
     /// Compares a query, in which `?` stands for the condition, with the general evaluator.
     fn check(&self, query: &str, condition: &str) {
-        let expected = self.rows(&query.replace('?', &format!("COALESCE({condition}, FALSE)")));
+        let expected =
+            self.rows(&query.replace('?', &format!("CAST(COALESCE({condition}, FALSE) AS STRING) = 'TRUE'")));
         assert!(!expected.is_empty(), "{query} {condition}");
         assert_eq!(self.rows(&query.replace('?', condition)), expected, "{query} {condition}");
     }
@@ -179,8 +180,36 @@ fn compiled_define_conditions_match_the_general_evaluator() {
         "SUM(B.n) < 4 AND COUNT(B.s) < 4 OR SUM(B.x) > A.x",
         "AVG(B.d) >= 1.05 AND SUM(B.d) < 5 OR AVG(B.n) = 1",
         "COUNT(*) < 6 AND (MIN(B.d) < MAX(B.d) OR AVG(B.x) > 1 OR AVG(B.i) > 1)",
+        "ABS(B.x - A.x) < 2 OR ABS(B.d - 2) > 1 OR ABS(B.n) > 2",
+        "COALESCE(B.i, LAST(B.i, 1), 0) >= CASE WHEN A.s = 'a' THEN 2 WHEN A.x > 1 THEN A.i ELSE 1 END",
     ];
     for (seed, condition) in (0..).zip(conditions) {
         Table::new(seed).check(query, condition);
+    }
+}
+
+/// MEASURES aggregates each match anew, so it checks the running aggregates of DEFINE.
+#[test]
+fn running_aggregates_match_those_of_complete_matches() {
+    let conditions = [
+        "SUM(B.n) > 3 OR COUNT(B.s) = 4",
+        "AVG(B.d) > 1.05 AND SUM(B.d) < 6",
+        "MIN(B.x) < MAX(B.x) OR AVG(B.x) IS NULL",
+        "MAX(B.s) > 'a' AND MIN(B.s) < 'A' OR MAX(B.ts) IS NULL",
+        "MOD(SUM(B.n), 2) = 0 AND UPPER(MAX(B.s)) = 'B' OR ROUND(AVG(B.d), 0) = 2",
+    ];
+    for (seed, condition) in (0..).zip(conditions) {
+        // B tries the aggregates with each further row, also with the row that C then takes.
+        let query = |last: &str| {
+            format!(
+                "SELECT a, c FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a, C.id AS c, {condition} AS holds \
+                 AFTER MATCH SKIP TO NEXT ROW PATTERN (A B{{1,9}} C) \
+                 DEFINE B AS (({condition}) IS NULL OR B.id > 0) AND B.id - A.id <= 4, C AS C.id - A.id = 5 AND {last})"
+            )
+        };
+        let table = Table::new(seed);
+        let expected = table.rows(&format!("{} WHERE holds", query("TRUE")));
+        assert!((1..55).contains(&expected.len()), "{condition}: {expected:?}");
+        assert_eq!(table.rows(&query(&format!("({condition})"))), expected, "{condition}");
     }
 }
