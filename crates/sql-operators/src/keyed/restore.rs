@@ -79,7 +79,14 @@ impl<S: KeyedLogic> TieredState<S> {
         if slices.len() <= 1 {
             return each(self, restored);
         }
-        slices.iter().try_for_each(|slice| each(self, &restored.of(slice)))
+        for slice in &slices {
+            each(self, &restored.of(slice))?;
+            // A pass in steps would fall behind, because unsettled state takes no step until its slice ends.
+            if let Some(cold) = &mut self.cold {
+                cold.spill_at_once(&mut self.state, &self.states, &mut self.access)?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds the stored rows that `select` returns. It receives the key columns of each batch, and the batch.
