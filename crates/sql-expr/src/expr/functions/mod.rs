@@ -20,6 +20,7 @@ pub(super) mod lists;
 pub(super) mod maps;
 mod math;
 pub(super) mod pattern;
+pub(super) mod pattern_cache;
 mod printf;
 pub(super) mod regexp;
 pub mod signature;

@@ -4,29 +4,24 @@
 //! Invariant: patterns have the semantics of `java.util.regex`: `\d`, `\w` and `\s` match ASCII only.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::rc::Rc;
 
 use regex::{CaptureLocations, Regex, RegexBuilder};
 
+use super::pattern_cache::{self, Bounded, PatternCache};
 use super::simple_pattern::{ByteClass, Match, SimplePattern, SimpleSearcher};
 use crate::expr::EvalError;
 use crate::expr::budget;
 
-/// Maximum number of compiled patterns per thread. The cache is cleared when it is full, which can happen if
-/// patterns come from data.
-const MAX_CACHED_PATTERNS: usize = 256;
-/// Maximum size of a compiled pattern, in bytes.
-const MAX_COMPILED_BYTES: usize = 8 << 20;
-
 thread_local! {
-    static PATTERN_CACHE: RefCell<HashMap<String, Option<CompiledPattern>>> = RefCell::new(HashMap::new());
+    static PATTERN_CACHE: RefCell<PatternCache<Option<CompiledPattern>>> = RefCell::default();
 }
 
 /// A regular expression, compiled for the `regex` crate and, if it is simple, for the faster matcher.
 #[derive(Clone)]
 pub(super) struct CompiledPattern {
-    pub(super) regex: Regex,
+    /// Shared, because a clone of a `Regex` starts without the states that its searches have built.
+    pub(super) regex: Rc<Regex>,
     simple: Option<Rc<SimplePattern>>,
     /// A buffer for the groups of a match.
     groups: Option<CaptureLocations>,
@@ -97,7 +92,7 @@ impl RegexCache {
     /// # Errors
     /// When the pattern uses look-around or a backreference, which only `java.util.regex` has.
     pub(crate) fn get(&mut self, pattern: &str) -> Result<Option<&Regex>, EvalError> {
-        Ok(self.compiled(pattern)?.map(|compiled| &compiled.regex))
+        Ok(self.compiled(pattern)?.map(|compiled| &*compiled.regex))
     }
 
     /// Like [`RegexCache::get`], for a caller that needs the positions of matches.
@@ -110,7 +105,7 @@ impl RegexCache {
     }
 }
 
-/// Requests memory for a pattern's syntax tree, which is built before [`MAX_COMPILED_BYTES`] applies.
+/// Requests memory for a pattern's syntax tree, which is built before the size limit applies.
 pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
     const NODE_BYTES: usize = 128;
     budget::require(pattern.len().saturating_mul(NODE_BYTES))
@@ -123,10 +118,11 @@ fn compile_cached(pattern: &str) -> Result<Option<CompiledPattern>, EvalError> {
         }
         require_compilation(pattern)?;
         let translated = translate_java_pattern(pattern);
-        let regex = match RegexBuilder::new(&translated).crlf(true).size_limit(MAX_COMPILED_BYTES).build() {
+        let compiled = pattern_cache::compile(RegexBuilder::new(&translated).crlf(true));
+        let regex = match compiled.value {
             Ok(regex) => {
                 let simple = SimplePattern::new(&translated).map(Rc::new);
-                Some(CompiledPattern { regex, simple, groups: None })
+                Some(CompiledPattern { regex: Rc::new(regex), simple, groups: None })
             }
             Err(error) => {
                 let text = error.to_string();
@@ -139,10 +135,7 @@ fn compile_cached(pattern: &str) -> Result<Option<CompiledPattern>, EvalError> {
                 None
             }
         };
-        if cache.len() >= MAX_CACHED_PATTERNS {
-            cache.clear();
-        }
-        cache.insert(pattern.to_owned(), regex.clone());
+        cache.insert(pattern, Bounded { value: regex.clone(), max_bytes: compiled.max_bytes });
         Ok(regex)
     })
 }

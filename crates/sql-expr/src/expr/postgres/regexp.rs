@@ -14,12 +14,8 @@ use super::strings::{TEXT_ARRAY, escape_character, length, split_at_char};
 use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of};
 use crate::expr::functions::pattern::require_compilation;
+use crate::expr::functions::pattern_cache::{self, Bounded, PatternCache};
 use crate::expr::{EvalError, budget};
-
-/// Maximum number of compiled patterns per thread.
-const MAX_CACHED_PATTERNS: usize = 32;
-/// Maximum size of a compiled pattern, in bytes.
-const MAX_COMPILED_BYTES: usize = 8 << 20;
 
 pub(super) const TABLE: &[Overload] = &[
     overload(
@@ -133,7 +129,8 @@ pub(super) const TABLE: &[Overload] = &[
 ];
 
 thread_local! {
-    static PATTERN_CACHE: RefCell<Vec<(String, String, Rc<Regex>)>> = const { RefCell::new(Vec::new()) };
+    /// The keys consist of the flags, a slash and the pattern. The string is a buffer for them.
+    static PATTERN_CACHE: RefCell<(PatternCache<Rc<Regex>>, String)> = RefCell::default();
 }
 
 fn reject_global_flag(flags: &str) -> Result<&str> {
@@ -141,33 +138,35 @@ fn reject_global_flag(flags: &str) -> Result<&str> {
 }
 
 fn compile_cached(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
-    PATTERN_CACHE.with_borrow_mut(|cache| {
-        if let Some((.., regex)) = cache.iter().find(|entry| entry.0 == pattern && entry.1 == flags) {
+    let mut ignores_case = false;
+    let mut is_multiline = false;
+    for flag in flags.chars() {
+        match flag {
+            'i' | 'c' => ignores_case = flag == 'i',
+            'n' | 'm' | 's' => is_multiline = flag != 's',
+            'g' => {}
+            other => return fail(format!("the regular expression option \"{other}\" is not supported")),
+        }
+    }
+
+    PATTERN_CACHE.with_borrow_mut(|(cache, key)| {
+        key.clear();
+        key.extend([flags, "/", pattern]);
+        if let Some(regex) = cache.get(key) {
             return Ok(Rc::clone(regex));
         }
+
         require_compilation(pattern)?;
-        let mut ignores_case = false;
-        let mut is_multiline = false;
-        for flag in flags.chars() {
-            match flag {
-                'i' | 'c' => ignores_case = flag == 'i',
-                'n' | 'm' | 's' => is_multiline = flag != 's',
-                'g' => {}
-                other => return fail(format!("the regular expression option \"{other}\" is not supported")),
-            }
-        }
-        let regex = RegexBuilder::new(&translate_pattern(pattern, is_multiline)?)
-            .case_insensitive(ignores_case)
-            .multi_line(is_multiline)
-            .dot_matches_new_line(!is_multiline)
-            .size_limit(MAX_COMPILED_BYTES)
-            .build();
-        let regex =
-            Rc::new(regex.map_err(|error| {
-                invalid_pattern_error(error.to_string().lines().last().unwrap_or_default())
-            })?);
-        cache.truncate(MAX_CACHED_PATTERNS - 1);
-        cache.insert(0, (pattern.to_owned(), flags.to_owned(), Rc::clone(&regex)));
+        let compiled = pattern_cache::compile(
+            RegexBuilder::new(&translate_pattern(pattern, is_multiline)?)
+                .case_insensitive(ignores_case)
+                .multi_line(is_multiline)
+                .dot_matches_new_line(!is_multiline),
+        );
+        let invalid =
+            |error: regex::Error| invalid_pattern_error(error.to_string().lines().last().unwrap_or_default());
+        let regex = Rc::new(compiled.value.map_err(invalid)?);
+        cache.insert(key, Bounded { value: Rc::clone(&regex), max_bytes: compiled.max_bytes });
         Ok(regex)
     })
 }
