@@ -5,11 +5,13 @@ use streamkeeper_sql_operators::first_rows::FirstRows;
 use streamkeeper_sql_operators::rank::{Rank, RankSpec};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
+use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_sql_planner::plan::fields;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 
 use super::stream::Stream;
 use super::{Lowering, Request};
+use crate::analysis::demand::Demand;
 use crate::analysis::rank_limit::RankLimit;
 use crate::physical::kind::{Lateness, OperatorKind};
 
@@ -46,7 +48,10 @@ impl Lowering<'_> {
         };
 
         let ttl = self.config.ttl(None);
-        let mini_batch = self.config.mini_batch == Some(true);
+        // Only net changes are safe if a replay need not overwrite the rows that a failed attempt has emitted.
+        let is_automatic = self.config.features.has(Feature::AutomaticMiniBatch)
+            && self.usage.of(plan).needs.demand <= Demand::CurrentRows;
+        let mini_batch = self.config.mini_batch.unwrap_or(is_automatic);
         let node = self.operator_node(plan, OperatorKind::Rank, move |settings| {
             let operator = Rank::new(spec.clone()).with_limit_column(limit_column).with_ttl(settings.ttl());
             Box::new(operator.with_mini_batch(mini_batch))
