@@ -1,6 +1,7 @@
 """PyFlink-style UDFs in one process and on a cluster: their results, and the errors when one raises, dies or hangs."""
 
 import os
+import random
 import subprocess
 import sys
 import zipfile
@@ -192,3 +193,47 @@ def test_on_a_cluster(binary, python, directory, cleanup):
     cluster.start_all()
     cluster.leading()
     check_queries(binary, python, QUERIES[:4], FAILURES[:2], "-m", f"127.0.0.1:{cluster.rest['jm0']}")
+
+
+COUNTED_AGGREGATES = """import collections, os
+from pyflink.table.udf import AggregateFunction, udaf
+
+CALLS = os.open(os.path.join(os.path.dirname(__file__), "calls"), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+
+class Values(AggregateFunction):
+    def create_accumulator(self): return []
+    def accumulate(self, values, n): values.append(n); values.sort(); os.write(CALLS, b".")
+    def get_value(self, values): return values
+
+class RetractedValues(Values):
+    def retract(self, values, n): values.remove(n)
+
+class Unpicklable(Values):
+    def create_accumulator(self): return collections.defaultdict(lambda: 0)
+    def accumulate(self, counts, n): counts[n] += 1
+    def get_value(self, counts): return sorted(n for n, count in counts.items() for _ in range(count))
+
+appended, retracted, unpicklable = (udaf(kind(), result_type="ARRAY<INT>") for kind in (Values, RetractedValues, Unpicklable))
+"""
+LATEST_ROWS = "(SELECT id, LAST_VALUE(k) AS k, LAST_VALUE(n) AS n FROM t GROUP BY id)"
+
+
+@pytest.mark.parametrize(("function", "source", "max_calls"), [
+    ("appended", "t", 300), ("retracted", LATEST_ROWS, 300), ("appended", LATEST_ROWS, None), ("unpicklable", "t", None),
+])
+def test_aggregate_emits_each_result_and_receives_each_row_once(binary, python, tmp_path, function, source, max_calls):
+    rng = random.Random(1)
+    rows = [(rng.randrange(40), rng.randrange(3), rng.randrange(50)) for _ in range(300)]
+    (tmp_path / "t.csv").write_text("".join(f"{row_id},{k},{n}\n" for row_id, k, n in rows))
+    (tmp_path / "counted.py").write_text(COUNTED_AGGREGATES)
+    done = run(binary, python, f"""SET 'python.files' = '{tmp_path}/counted.py';
+        CREATE TEMPORARY FUNCTION f AS 'counted.{function}' LANGUAGE PYTHON;
+        CREATE TABLE t (id INT, k INT, n INT) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/t.csv', 'format' = 'csv');
+        CREATE TABLE o WITH ('connector' = 'print') AS SELECT k, f(n) AS n FROM {source} GROUP BY k""", "-p", "1")
+    check(done.returncode == 0, done.stderr)
+
+    # Each retraction must repeat an earlier result, although the function returns the list that it keeps changing.
+    current = rows if source == "t" else {row[0]: row for row in rows}.values()
+    assert rows_in_the_end(done.stdout) == [f"{key}, {sorted(n for _, k, n in current if k == key)}" for key in range(3)]
+    if max_calls:
+        assert 0 < (tmp_path / "calls").stat().st_size <= max_calls

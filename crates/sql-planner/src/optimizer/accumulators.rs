@@ -13,13 +13,16 @@ use streamkeeper_sql_expr::expr::error_values::attempted;
 use streamkeeper_sql_expr::expr::failed_results::{ResultFailure, valid_result};
 use streamkeeper_sql_expr::expr::{ScalarExpr, cast};
 use streamkeeper_sql_expr::spec::AggregateCall;
+use streamkeeper_sql_expr::udf::python::ACCUMULATOR_LAYOUT as PYTHON_LAYOUT;
 use streamkeeper_sql_expr::udf::{UserFunction, row_of_group};
 
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::PlanFeatures;
+use crate::plan::legacy::PlanChange;
 use crate::plan::{Column, Node, Plan, column, is_same_expr};
 
 /// Applies the rule to one node. Column pruning later removes the ARRAY_AGG calls that become unused.
-pub(super) fn use_accumulators(mut plan: Plan) -> Plan {
+pub(super) fn use_accumulators(mut plan: Plan, features: PlanFeatures) -> Plan {
     if let Node::Calc { input, filter, projection } = &mut plan.node
         && matches!(input.node, Node::Aggregate { .. })
         && projection.iter().chain(&*filter).any(calls_udf)
@@ -34,6 +37,9 @@ pub(super) fn use_accumulators(mut plan: Plan) -> Plan {
                     return column.clone();
                 }
                 let ScalarExpr::User { function, args, .. } = &expr else { return expr };
+                if !has_accumulators(function, features) {
+                    return expr;
+                }
                 let Some(column) = add_udf_call(aggregation, function, args, is_attempt) else { return expr };
                 moved_calls.push((expr, column.clone()));
                 column
@@ -41,6 +47,12 @@ pub(super) fn use_accumulators(mut plan: Plan) -> Plan {
         }
     }
     plan
+}
+
+fn has_accumulators(function: &UserFunction, features: PlanFeatures) -> bool {
+    function.evaluation.accumulation().is_some_and(|accumulation| {
+        accumulation.layout() != PYTHON_LAYOUT || features.includes(PlanChange::PythonAccumulators)
+    })
 }
 
 fn calls_udf(expr: &ScalarExpr) -> bool {

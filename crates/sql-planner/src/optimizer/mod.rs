@@ -41,6 +41,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::statistics::TableStatistics;
 
 pub use self::calc::calc_over;
+use self::accumulators::use_accumulators;
 use self::columns::ColumnPruning;
 use self::decisions::{Decisions, shape};
 use self::estimates::Estimator;
@@ -140,7 +141,7 @@ impl<'a> Optimizer<'a> {
             volatile::share_copies(&mut plans);
         }
         let fused = plans.into_iter().map(|plan| plan.rewrite_up(&mut windows::fuse));
-        let fused = fused.map(|plan| plan.rewrite_up(&mut accumulators::use_accumulators));
+        let fused = fused.map(|plan| plan.rewrite_up(&mut |plan| use_accumulators(plan, self.features)));
         plans = fused.collect();
         if has_joins && self.features.has(Feature::AsOfJoins) {
             plans = plans
