@@ -22,6 +22,18 @@ const TICK_MS: i64 = 50;
 
 type BoxedOperator = Box<dyn SqlOperator>;
 
+/// How an operator exchanges the time with the other operators of its windows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClockRole {
+    /// It reads its clock, and forwards the watermarks of its input.
+    Standalone,
+    /// It assigns windows by its clock, and emits that clock as its watermark.
+    Emitter,
+    /// It closes windows at the emitters' watermarks, which cannot overtake a row. While all its inputs are idle,
+    /// it receives no watermarks, and acts as an emitter.
+    Follower,
+}
+
 /// Drives an event-time operator with the wall clock.
 pub struct ProcessingTimeAdapter {
     inner: BoxedOperator,
@@ -31,12 +43,60 @@ pub struct ProcessingTimeAdapter {
     /// The latest time that was passed to the operator.
     now: Timestamp,
     next_tick: Option<Timestamp>,
+    role: ClockRole,
+    is_idle: bool,
+    /// The latest watermark that the operator has received, and the one that it has returned.
+    input_watermark: Timestamp,
+    output_watermark: Timestamp,
 }
 
 impl ProcessingTimeAdapter {
     /// Wraps `inner`, which reads the time of each input from the column in `times`.
     pub fn new(inner: BoxedOperator, times: Vec<Option<usize>>) -> Self {
-        Self { inner, time_columns: times, clock: Arc::new(SystemClock), now: MIN_WATERMARK, next_tick: None }
+        Self {
+            inner,
+            time_columns: times,
+            clock: Arc::new(SystemClock),
+            now: MIN_WATERMARK,
+            next_tick: None,
+            role: ClockRole::Standalone,
+            is_idle: false,
+            input_watermark: MIN_WATERMARK,
+            output_watermark: MIN_WATERMARK,
+        }
+    }
+
+    #[must_use]
+    pub fn with_role(self, role: ClockRole) -> Self {
+        Self { role, ..self }
+    }
+
+    /// Passes a watermark to the operator, unless it has received a later one. Returns whether its output
+    /// watermark has advanced.
+    fn close_until(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<bool> {
+        if watermark <= self.input_watermark {
+            return Ok(false);
+        }
+        self.input_watermark = watermark;
+        let previous = self.output_watermark;
+        self.output_watermark = previous.max(self.inner.on_watermark(watermark, out)?);
+        Ok(self.output_watermark > previous)
+    }
+
+    /// As [`Self::close_until`], for a watermark that does not come from the input.
+    fn close_by_clock(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.close_until(watermark, out)? && self.role != ClockRole::Standalone {
+            out.watermark(self.output_watermark)?;
+        }
+        Ok(())
     }
 
     /// Advances time monotonically: if the clock is set back, time stands still until it has caught up.
@@ -71,6 +131,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.clock = Arc::clone(&context.clock);
         self.next_tick = Some(self.clock.now_ms());
+        (self.is_idle, self.input_watermark, self.output_watermark) = (false, MIN_WATERMARK, MIN_WATERMARK);
         self.inner.reassign(context)
     }
 
@@ -107,8 +168,30 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
             self.inner.on_processing_time(now, out)?;
         }
 
+        if self.role == ClockRole::Follower && !self.is_idle {
+            return Ok(());
+        }
+
         // The watermark stays below `now`, because more rows may arrive in this millisecond.
-        self.inner.on_watermark(now - 1, out).map(drop)
+        self.close_by_clock(now - 1, out)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        match self.role {
+            ClockRole::Standalone => return Ok(watermark),
+            ClockRole::Emitter => {}
+            ClockRole::Follower => _ = self.close_until(watermark, out)?,
+        }
+        Ok(self.output_watermark)
+    }
+
+    fn on_idle(&mut self, idle: bool) -> Option<bool> {
+        self.is_idle = idle;
+        Some(idle)
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -116,7 +199,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.inner.on_watermark(MAX_WATERMARK, out)?;
+        self.close_by_clock(MAX_WATERMARK, out)?;
         self.inner.finish(out)
     }
 

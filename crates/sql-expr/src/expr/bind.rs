@@ -550,7 +550,14 @@ fn is_niladic(name: &str) -> bool {
     lookup(&name.to_uppercase()).is_some_and(|function| function.bare)
 }
 
-fn build(name: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
+fn build(name: &str, mut args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
+    // In `FROM_UNIXTIME(millis / 1000)`, the quotient of an inferred integer is a DOUBLE.
+    if let ("FROM_UNIXTIME", [seconds, ..]) = (name, &mut args[..])
+        && seconds.data_type().kind == TypeKind::Double
+    {
+        *seconds = cast(seconds.clone(), TypeKind::BigInt.into(), false).map_err(|e| e.at(span))?;
+    }
+
     let string_column_name = |arg: &ScalarExpr| match arg {
         ScalarExpr::Column { name, data_type, .. } if is_string(&data_type.kind) => Some(name.clone()),
         _ => None,

@@ -8,6 +8,7 @@
 //! | [`subscriptions`] | whether a materialized table follows the cluster's shared readers |
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
+//! | [`clock_windows`] | which clock closes a processing-time window |
 //! | [`arrival_order`] | whether a result depends on the order of its input |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`copied_columns`], [`source_rows`] | the source columns and rows that an operator copies |
@@ -19,6 +20,7 @@
 //! | [`usage`] | all properties that a node derives from its consumers |
 
 mod arrival_order;
+pub(crate) mod clock_windows;
 pub(crate) mod copied_columns;
 pub(crate) mod copies;
 pub(crate) mod copy_ttl;

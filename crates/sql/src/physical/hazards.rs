@@ -23,6 +23,7 @@ use streamkeeper_sql_planner::plan::retractions::Multiplicity;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Column, Node, Plan, Table, changelog};
 
+use crate::analysis::clock_windows::{clock_sources, consumes_clock_windows};
 use crate::analysis::delivery::Delivery;
 use crate::analysis::repeated_events::{can_deduplicate, counts_rows};
 use crate::analysis::table_keys::has_key;
@@ -408,6 +409,11 @@ impl Hazards<'_> {
                     )
                 })
             }
+            _ if consumes_clock_windows(plan) && clock_sources(plan).is_none() => Some(
+                "a processing-time window that is assigned before a join misses the rows that the join emits after \
+                 its end: apply the window after the join, or use a lookup join"
+                    .to_owned(),
+            ),
             _ => unmatchable_retractions(plan, exposure.unbounded.is_none()).map(str::to_owned),
         }
     }

@@ -36,6 +36,7 @@ fn inferred_integers_keep_their_fraction() {
     ] {
         assert_eq!(scripts.rows(query), ["1.5"], "{query}");
     }
+    assert_eq!(scripts.rows("SELECT FROM_UNIXTIME(x * 1700 / 1000, 'ss') FROM 'f.csv'"), ["01", "03"]);
 }
 
 #[test]

@@ -210,3 +210,26 @@ fn processing_time_window_time_is_not_a_grouping_key_and_can_be_windowed_again()
     let plan = plan.concat();
     assert!(plan.contains("time_col=[wt]") && !plan.contains("groupBy=[window_time]"), "{plan}");
 }
+
+#[test]
+fn rows_in_transit_are_not_late_for_their_processing_time_windows() {
+    let mut scripts = Scripts::new(
+        "CREATE TABLE t (a INT, p AS PROCTIME())
+         WITH ('connector' = 'datagen', 'number-of-rows' = '3000', 'rows-per-second' = '10000');
+         CREATE VIEW w AS SELECT * FROM TUMBLE(TABLE t, DESCRIPTOR(p), INTERVAL '0.01' SECOND);
+         CREATE VIEW counts AS
+         SELECT window_start, window_end, COUNT(*) AS n FROM w GROUP BY window_start, window_end, MOD(a, 10);
+         SET 'parallelism.default' = '3'",
+    );
+    for query in [
+        "SELECT SUM(n) AS n FROM counts GROUP BY window_start, window_end",
+        "SELECT n FROM counts QUALIFY ROW_NUMBER() OVER (PARTITION BY window_start, window_end ORDER BY n) <= 99",
+        "SELECT 1 AS n FROM w QUALIFY ROW_NUMBER() OVER (PARTITION BY window_start, window_end ORDER BY a) <= 9999",
+    ] {
+        assert_eq!(scripts.rows(&format!("SELECT SUM(n) FROM ({query})")), ["3000"], "{query}");
+    }
+    scripts.assert_fails(
+        "SELECT COUNT(*) FROM w JOIN t ON w.a = t.a GROUP BY window_start, window_end",
+        "apply the window after the join",
+    );
+}

@@ -329,7 +329,7 @@ fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Ok(true) => {}
             Ok(false) => {
                 failed = Some(EvalError::new(format!(
-                    "DECODE: the bytes are not valid {name}; name their character set, or use HEX or TO_BASE64"
+                    "the bytes are not valid {name}; name their character set, or use HEX or TO_BASE64"
                 )));
             }
             Err(error) => failed = Some(error),

@@ -74,19 +74,22 @@ impl Lowering<'_> {
                 let window = left.schema[left_window.0].window.map(|(_, w)| w);
                 let zone = self.window_zone(window);
                 let clock = attached_window_clock(window);
+                let role = self.clock_role(plan);
                 let spec = WindowJoinSpec { join: spec, left_window, right_window };
                 self.operator_node(plan, OperatorKind::WindowJoin, move |_| {
                     let join = WindowJoin::new(spec.clone()).with_time_zone(zone.clone());
-                    with_processing_time(Box::new(join.with_stored_keys(&keys)), clock.as_ref())
+                    with_processing_time(Box::new(join.with_stored_keys(&keys)), clock.as_ref(), role)
                 })
             }
             JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms } => {
                 let clock = left.schema[left_time].proctime.then(|| vec![Some(left_time), Some(right_time)]);
+                let role = self.clock_role(plan);
                 let spec = IntervalJoinSpec { join: spec, left_time, right_time, lower_ms, upper_ms };
                 self.operator_node(plan, OperatorKind::IntervalJoin, move |_| {
                     with_processing_time(
                         Box::new(IntervalJoin::new(spec.clone()).with_stored_keys(&keys)),
                         clock.as_ref(),
+                        role,
                     )
                 })
             }

@@ -76,6 +76,7 @@ use super::kind::OperatorKind;
 use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
+use crate::analysis::clock_windows::clock_emitters;
 use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::delivery::Delivery;
 use crate::analysis::legacy;
@@ -152,6 +153,7 @@ fn lower_with(
             lowering.usage.demand_every_change();
         }
         lowering.counted_plans = counted_plans(&job.sinks);
+        lowering.clock_emitters = clock_emitters(&job.sinks);
         lowering.find_copied_scans(&job.sinks);
         lowering.find_shared_delete_keys(&job.sinks);
 
@@ -279,6 +281,8 @@ struct Lowering<'a> {
     copied_scans: HashMap<String, DeleteNeeds>,
     /// The digests of the changelogs that must not repeat an event.
     counted_plans: HashSet<String>,
+    /// The digests of the operators that emit their clock as a watermark.
+    clock_emitters: HashSet<String>,
 }
 
 impl<'a> Lowering<'a> {
@@ -324,6 +328,7 @@ impl<'a> Lowering<'a> {
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
             counted_plans: HashSet::new(),
+            clock_emitters: HashSet::new(),
         }
     }
 

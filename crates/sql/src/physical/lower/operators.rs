@@ -12,12 +12,13 @@ use streamkeeper_sql_operators::changelog_functions::{FromChangelog, ToChangelog
 use streamkeeper_sql_operators::exact_retractions::ExactRetractions;
 use streamkeeper_sql_operators::input_screen::ValueRule;
 use streamkeeper_sql_operators::inserts::InsertsToChangelog;
-use streamkeeper_sql_operators::processing_time::ProcessingTimeAdapter;
+use streamkeeper_sql_operators::processing_time::{ClockRole, ProcessingTimeAdapter};
 use streamkeeper_sql_operators::temporal_filter::TemporalFilter;
 use streamkeeper_sql_operators::window::WindowTableFunction;
 use streamkeeper_sql_operators::window_rank::WindowRank;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::describe::describe;
+use streamkeeper_sql_planner::plan::digest::digest;
 use streamkeeper_sql_planner::plan::{
     JoinAlgorithm, Node, Plan, PlanRef, Window, WindowSource, changelog, fields,
 };
@@ -26,6 +27,7 @@ use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use super::deferred_errors::retracts_dead_letters;
 use super::stream::Stream;
 use super::{Lowering, Request};
+use crate::analysis::clock_windows::{clock_sources, consumes_clock_windows};
 use crate::physical::kind::OperatorKind;
 
 type BoxedOperator = Box<dyn SqlOperator>;
@@ -52,8 +54,13 @@ impl Lowering<'_> {
                     output: fields(&plan.schema),
                 };
                 let clock = window_clock(&WindowSource::Time { column: *time }, *window);
+                let role = self.clock_role(plan);
                 let node = self.operator_node(plan, OperatorKind::WindowTableFunction, move |_| {
-                    with_processing_time(Box::new(WindowTableFunction::new(spec.clone())), clock.as_ref())
+                    with_processing_time(
+                        Box::new(WindowTableFunction::new(spec.clone())),
+                        clock.as_ref(),
+                        role,
+                    )
                 });
                 Ok(self.distribute(plan, vec![stream], node))
             }
@@ -75,10 +82,12 @@ impl Lowering<'_> {
                 let window = input.schema[*start].window.map(|(_, w)| w);
                 let zone = self.window_zone(window);
                 let clock = attached_window_clock(window);
+                let role = self.clock_role(plan);
                 let node = self.operator_node(plan, OperatorKind::WindowRank, move |_| {
                     with_processing_time(
                         Box::new(WindowRank::new(spec.clone()).with_time_zone(zone.clone())),
                         clock.as_ref(),
+                        role,
                     )
                 });
                 Ok(self.distribute(plan, vec![stream], node))
@@ -188,6 +197,17 @@ impl Lowering<'_> {
         }
     }
 
+    /// How the operator of `plan` exchanges the time with others, if it runs on processing time.
+    pub(super) fn clock_role(&self, plan: &Plan) -> ClockRole {
+        if consumes_clock_windows(plan) && clock_sources(plan).is_some() {
+            ClockRole::Follower
+        } else if self.clock_emitters.contains(&digest(plan)) {
+            ClockRole::Emitter
+        } else {
+            ClockRole::Standalone
+        }
+    }
+
     pub(super) fn window_zone(&self, window: Option<Window>) -> Option<String> {
         window.filter(|w| w.ltz)?;
         self.ctx.record_zone_use();
@@ -237,10 +257,11 @@ impl Lowering<'_> {
 pub(super) fn with_processing_time(
     operator: BoxedOperator,
     times: Option<&Vec<Option<usize>>>,
+    role: ClockRole,
 ) -> BoxedOperator {
     match times {
         None => operator,
-        Some(times) => Box::new(ProcessingTimeAdapter::new(operator, times.clone())),
+        Some(times) => Box::new(ProcessingTimeAdapter::new(operator, times.clone()).with_role(role)),
     }
 }
 

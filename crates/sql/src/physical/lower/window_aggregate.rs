@@ -29,6 +29,7 @@ impl Lowering<'_> {
 
         let time_zone = self.window_zone(Some(*window));
         let clock = window_clock(source, *window);
+        let role = self.clock_role(plan);
         let mut spec = WindowAggregateSpec {
             input: fields(&input.schema),
             keys: keys.clone(),
@@ -52,7 +53,7 @@ impl Lowering<'_> {
                 emit_update_before: need_before,
             };
             let node = self.operator_node(plan, OperatorKind::WindowAggregate, move |_| {
-                with_processing_time(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref())
+                with_processing_time(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref(), role)
             });
             let node = self.screen_results(plan, node, need_before);
             return Ok(self.distribute(
@@ -85,7 +86,7 @@ impl Lowering<'_> {
         }
         let node = self.operator_node(plan, OperatorKind::WindowAggregate, move |_| {
             let aggregate = WindowAggregate::new(spec.clone()).with_time_zone(time_zone.clone());
-            with_processing_time(Box::new(aggregate), clock.as_ref())
+            with_processing_time(Box::new(aggregate), clock.as_ref(), role)
         });
         let node = self.screen_results(plan, node, false);
         Ok(self.distribute(plan, vec![stream], node))
