@@ -180,16 +180,14 @@ def write_file(path, fields, records):
 
 
 def expected_value(column, meanings):
-    """The value in a column, with excess digits rounded as documented. None if it must be rejected."""
+    """The value in a column, with the digits beyond a declared precision of time truncated. None if it must be rejected."""
     value = meanings.get(column.sql, meanings.get(column.kind))
     if value is None or column.step is None:
         return value
 
     steps = value / column.step
-    if column.kind == "integer" and steps.denominator != 1:
+    if (column.kind in ("integer", "decimal") or column.sql == "TIME(6)") and steps.denominator != 1:
         return None
-    if column.kind == "decimal":
-        steps = math.trunc(steps + Fraction(1 if steps > 0 else -1, 2))
     value = math.floor(steps) * column.step
     return value if column.low <= value < column.high else None
 
@@ -246,8 +244,6 @@ def test_each_value_is_converted_or_rejected_by_name(binary, tmp_path, parameter
 @pytest.mark.parametrize(("kind", "sql", "exact", "inexact"), [
     ({"type": "long", "logicalType": "local-timestamp-micros"}, "TIMESTAMP(3)", 1000, 1001),
     ({"type": "long", "connect.name": "io.debezium.time.MicroTime"}, "TIME(3)", 1000, 1001),
-    ({"type": "bytes", "logicalType": "decimal", "precision": 5, "scale": 2}, "DECIMAL(5, 1)", Decimal("1.50"), Decimal("1.55")),
-    ("string", "DECIMAL(5, 1)", "1.50", "1.55"),
     ({"type": "array", "items": "long"}, "ARRAY<DOUBLE>", [2**53], [2**53 + 1, 0]),
 ])
 def test_rounding_is_reported_with_its_column(binary, tmp_path, kind, sql, exact, inexact):

@@ -179,8 +179,34 @@ def test_surprise_after_the_sample(parameters: Callable[..., SimpleNamespace], t
         assert is_complete(scanned), (scanned.error, scanned.warnings, scanned.rows[late : late + 1])
         assert surprise.expected is ... or any("`v`" in warning for warning in scanned.warnings)
         sampled = query(settings.binary, tmp_path, f"SELECT * FROM '{number}' {SCAN_OFF}")
-        messages = " ".join([*sampled.warnings, sampled.error or ""])
+        messages = sampled.error or ""
         assert is_complete(sampled) or "`v`" in messages or "`b`" in messages, (messages, sampled.rows[late : late + 1])
+
+
+def test_each_record_with_a_field_beyond_the_sample_is_a_dead_letter(binary: str, tmp_path: Path) -> None:
+    (tmp_path / "in").mkdir()
+    for number in range(SAMPLED_FILES):
+        (tmp_path / f"in/{number:02}.json").write_text('{"id": 0}\n')
+    (tmp_path / "in/late.json").write_text('{"id": 1, "v": 2}\n' * 500)
+    hint = SCAN_OFF.replace(")", ", 'source.dead-letter.path' = 'bad')")
+    assert query(binary, tmp_path, f"SELECT * FROM 'in' {hint}").rows == [{"id": 0}] * SAMPLED_FILES
+    assert sum(len(path.read_text().splitlines()) for path in (tmp_path / "bad").iterdir()) == 500
+
+
+def test_digits_that_an_inferred_time_cannot_hold_fail_the_query(binary: str, tmp_path: Path) -> None:
+    table = pa.table({"t": [datetime.time(1, 2, 3, 4005)], "d": [datetime.timedelta(microseconds=1500)]})
+    pq.write_table(table, tmp_path / "a.parquet")
+    with pa.ipc.new_file(tmp_path / "a.arrow", table.schema) as writer:
+        writer.write_table(table)
+    write_schema = {"type": "record", "name": "r", "fields": [{"name": "t", "type": {"type": "long", "logicalType": "time-micros"}}]}
+    with (tmp_path / "a.avro").open("wb") as file:
+        fastavro.writer(file, write_schema, table.to_pylist())
+
+    assert "a duration has digits beyond milliseconds" in str(query(binary, tmp_path, "SELECT d FROM 'a.arrow'").error)
+    for form in "parquet", "arrow", "avro":
+        assert "declare the column as TIME(3)" in str(query(binary, tmp_path, f"SELECT t FROM 'a.{form}'").error), form
+        declared = f"CREATE TABLE a (t TIME(3)) WITH ('connector' = 'filesystem', 'path' = 'a.{form}', 'format' = '{form}'); TABLE a"
+        assert query(binary, tmp_path, declared).rows == [{"t": datetime.time(1, 2, 3, 4000)}]
 
 
 @pytest.mark.parametrize("suffix", [".gz", ".bz2", ".zst"])

@@ -8,6 +8,7 @@ import random
 import struct
 import subprocess
 import sys
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,8 @@ import pytest
 from harness.checks import check
 from harness.kafka import KafkaRunner
 
-SCALARS = {"int32": "INT", "sint32": "INT", "sfixed32": "INT", "uint32": "INT", "fixed32": "BIGINT", "int64": "BIGINT", "sint64": "BIGINT", "sfixed64": "BIGINT",
-           "uint64": "BIGINT", "fixed64": "BIGINT", "float": "FLOAT", "double": "DOUBLE", "bool": "BOOLEAN", "string": "STRING", "bytes": "BYTES", "State": "STRING"}
+SCALARS = {"int32": "INT", "sint32": "INT", "sfixed32": "INT", "uint32": "BIGINT", "fixed32": "BIGINT", "int64": "BIGINT", "sint64": "BIGINT", "sfixed64": "BIGINT",
+           "uint64": "DECIMAL(20, 0)", "fixed64": "DECIMAL(20, 0)", "float": "FLOAT", "double": "DOUBLE", "bool": "BOOLEAN", "string": "STRING", "bytes": "BYTES", "State": "STRING"}
 FILES = {
     "common/line.proto": 'syntax = "proto3"; package common; message Line { string item = 1; repeated int64 amounts = 2; }',
     "shop/order.proto": """syntax = "proto3"; package shop; option java_package = "com.acme"; option java_outer_classname = "OrderProto";
@@ -61,8 +62,7 @@ def expected(message: object) -> dict:
             return expected(given)
         if field.enum_type:
             return field.enum_type.values_by_number[given].name
-        bits = {field.TYPE_UINT32: 32, field.TYPE_UINT64: 64, field.TYPE_FIXED64: 64}.get(field.type)
-        return given - (given >> bits - 1 << bits) if bits else base64.b64encode(given).decode() if isinstance(given, bytes) else given
+        return base64.b64encode(given).decode() if isinstance(given, bytes) else given
 
     row = {}
     for field in message.DESCRIPTOR.fields:
@@ -124,7 +124,7 @@ def test_all_types(runner, classes, module_directory, parameters):
     by_set = by_file | {"protobuf.message-class-name": "shop.Order", "protobuf.schema-file": f"{module_directory}/all.desc"}
     found = written(runner, "rows", runner.table("orders", ORDER, **by_file) + runner.table("rows", ORDER) + "INSERT INTO `rows` SELECT * FROM orders;")
     for message, record in zip(messages, found, strict=True):
-        row = json.loads(record.value())
+        row = json.loads(record.value(), parse_float=lambda text: int(Decimal(text)) if "E+" in text else float(text))
         row["a_float"], *floats = struct.unpack(f"{1 + len(row['many_float'] or [])}f", b"".join(struct.pack("f", n) for n in [row["a_float"], *(row["many_float"] or [])]))
         check(row | {"many_float": floats or None} == expected(message), f"read {row}\nof   {expected(message)}")
     found = written(runner, "copies", runner.table("orders", ORDER, **by_set) + runner.table("copies", ORDER, **by_file) + "INSERT INTO copies SELECT * FROM orders;")
@@ -149,7 +149,7 @@ def test_proto2(runner, classes):
     runner.fails(runner.table("old", "id BIGINT, name INT", **given) + "SELECT * FROM `old`;", "Old.name is read as STRING, and not as INT")
     nothing = "CAST(NULL AS STRING)"
     sink = runner.table("new", OLD, **given, **{"protobuf.write-null-string-literal": "?"})
-    found = written(runner, "new", sink + f"INSERT INTO `new` VALUES (0, {nothing}, -1, CAST(4 AS TINYINT), ARRAY['a', {nothing}], 'm', 5, MAP[1, {nothing}]);")
+    found = written(runner, "new", sink + f"INSERT INTO `new` VALUES (0, {nothing}, -1, CAST(4 AS TINYINT), ARRAY['a', {nothing}], '', 5, MAP[1, {nothing}]);")
     check([make.FromString(record.value()) for record in found] == [make(id=0, n=-1, size=4, tags=["a", "?"], phone=5, notes={1: "?"})], f"wrote {found[0].value()}")
     runner.fails(sink + "INSERT INTO `new` (name) VALUES ('x');", "the required field `id` has no value")
     both = {f"{part}.{option}": text for part in ("key", "value") for option, text in given.items()}

@@ -174,12 +174,50 @@ def test_truncate_event_fails_the_query(binary, tmp_path, form, event):
 
 @pytest.mark.parametrize("form", ["json", "debezium-json", "avro", "parquet", "arrow"])
 def test_column_without_a_field_is_reported(binary, tmp_path, form):
-    written = table(tmp_path / "t", form, "userId INT, unset INT, r ROW<city INT, zip INT>")
+    written = table(tmp_path / "t", form, "users_id INT, unset INT, r ROW<city INT, zip INT>")
     declared = table(tmp_path / "t", form, "user_id INT, unset INT, absent INT, r ROW<cty_ INT, zip INT>, unread INT")
     done = run_sql(binary, f"""SET 'table.dml-sync' = 'true'; {written} INSERT INTO t VALUES (1, CAST(NULL AS INT), ROW(1, 2)); DROP TABLE t;
         {declared} SELECT user_id, unset, absent, r FROM t""")
     reported = [line.split("column `")[1].split("`")[0] for line in done.stderr.splitlines() if "matched no field" in line]
-    assert sorted(reported) == ["absent", "r.cty_", "user_id"] and "did you mean `userId`" in done.stderr, done.stderr
+    assert sorted(reported) == ["absent", "r.cty_", "user_id"] and "did you mean `users_id`" in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("form", "text", "query", "error", "remedy", "rows"), [
+    ("csv", "id,s\n1,a\n", "SELECT s FROM t", "looks like a header", {"csv.ignore-first-line": "true"}, ["a"]),
+    ("csv", "id,s\n1,a\n", "SELECT s FROM t", "looks like a header", {"csv.ignore-first-line": "false"}, ["a", "s"]),
+    ("json", '{"id": 1} "s": "a"}\n', "SELECT id FROM t", "after a record is not JSON", {"json.ignore-parse-errors": "true"}, ["1"]),
+    ("maxwell-json", '{"type": "insert", "data": {"id": 1}} x\n', "SELECT id FROM t", "after a record is not JSON", {"maxwell-json.ignore-parse-errors": "true"}, ["1"]),
+])
+def test_text_that_is_no_row_fails_the_query(binary, tmp_path, form, text, query, error, remedy, rows):
+    (tmp_path / "t").write_text(text)
+    assert error in sql_error(binary, table(tmp_path / "t", form) + query)
+    assert sql_rows(binary, table(tmp_path / "t", form, **remedy) + query) == rows
+
+
+@pytest.mark.parametrize(("form", "option"), [("json", "json.fail-on-missing-fields"), ("parquet", "parquet.utc-time-zone")])
+def test_misspelled_format_option_is_rejected(binary, tmp_path, form, option):
+    assert option in sql_error(binary, table(tmp_path, form, **{option: "false"}) + "SELECT * FROM t")
+
+
+def test_csv_table_returns_the_rows_that_it_accepted(binary, tmp_path):
+    script = "SET 'table.dml-sync' = 'true';" + table(tmp_path / "bad", "json", "error_message STRING", "bad")
+    script += table(tmp_path / "t", "csv", "id INT, s STRING, n INT, a ARRAY<STRING>, p STRING").replace(" WITH", " PARTITIONED BY (p) WITH")
+    rows = "(1, '', 0, ARRAY['a', ''], ''), (2, NULL, NULL, NULL, NULL), (3, 'x', 0, ARRAY['a;b', 'c'], 'x')"
+    sql_rows(binary, script + f"SET 'table.exec.dead-letter-table' = 'bad'; INSERT INTO t VALUES {rows}")
+    found = sql_rows(binary, script + "SELECT id, CHAR_LENGTH(s), n, CARDINALITY(a), CHAR_LENGTH(p) FROM t")
+    assert found == ["1,0,0,2,0", "2,,,,"]
+    assert ["'a;b' would be split" in message for message in sql_rows(binary, script + "TABLE bad")] == [True]
+
+
+def test_overwrite_without_rows_empties_only_its_static_partition(binary, tmp_path):
+    script = "SET 'execution.runtime-mode' = 'batch'; SET 'table.dml-sync' = 'true';"
+    script += table(tmp_path, "csv", "id INT, d DATE, s STRING").replace(" WITH", " PARTITIONED BY (d, s) WITH")
+    script += """INSERT INTO t VALUES (1, DATE '2024-01-01', 'a:b'), (2, DATE '2024-01-01', 'NULL'), (3, DATE '2024-01-01', NULL), (4, DATE '2024-01-02', 'a');
+        INSERT OVERWRITE t PARTITION (d = '2024-1-1', s = 'a:b') SELECT id FROM t WHERE id < 0;
+        INSERT OVERWRITE t PARTITION (d = '2024-01-01', s = NULL) SELECT id FROM t WHERE id < 0;
+        INSERT OVERWRITE t PARTITION (d = '2024-01-02') SELECT id, s FROM t WHERE id < 0;
+        INSERT OVERWRITE t PARTITION (d = '2024-01-01', s = 'NULL') SELECT id * 10 FROM t WHERE s = 'NULL' GROUP BY id;"""
+    assert sql_rows(binary, script + "SELECT id FROM t", "-p", "3") == ["20", "4"]
 
 
 def test_field_that_appears_late_is_not_reported(binary, tmp_path):

@@ -172,6 +172,7 @@ def test_text_formats_read_the_value_or_fail(parameters, directory, form):
 
 
 def test_field_in_another_case_fails_the_job(binary, directory):
-    rows = ['{"id": 1, "V": 7}']
+    rows = ['{"id": 1, "V": 7, "userId": 2}']
+    assert "Rename the column" in sql_error(binary, table(directory, "t", "user_id INT", rows, "json") + "TABLE t")
     assert "Rename the column" in sql_error(binary, table(directory, "t", "id INT, v INT", rows, "json") + "TABLE t")
     assert sql_rows(binary, table(directory, "t", "id INT, v INT, V INT", rows, "json") + "TABLE t") == ["1,,7"]

@@ -46,32 +46,59 @@ impl DocumentError {
     }
 }
 
-/// Input that parses as in Flink but is probably a mistake.
+/// Input that was skipped or replaced, because the table's definition asks for that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParseWarning {
-    /// A header line was read as a row.
+    /// A header line was read as a row, whose malformed fields are NULL.
     Header,
-    /// Malformed input became NULL or was skipped, as configured.
+    /// Malformed input became NULL or was skipped.
     Ignored,
     /// Text after a record on the same line was skipped.
     Rest,
     /// A malformed record was sent to the dead-letter output.
     DeadLetter,
-    /// The text is not valid Unicode.
+    /// A record that is not valid Unicode was skipped.
     Charset,
     /// A column or field is missing from the inferred schema, and is not read.
     UnknownColumn,
-    /// Input that holds no rows was skipped: totals or notes at the end of a file, or a TRUNCATE event.
+    /// Totals or notes at the end of a file were skipped.
     Footer,
     /// A marker such as `NA` became NULL.
     MissingValue,
-    /// A value has a higher precision than its column.
+    /// A value was rounded to the declared type of its column.
     Precision,
 }
+
+impl ParseWarning {
+    /// Logs this warning. `text` has the input's location and the reason.
+    pub fn log(self, text: impl std::fmt::Display) {
+        match self {
+            Self::Header | Self::Ignored | Self::Rest | Self::Charset | Self::UnknownColumn => {
+                warn!(Chosen("ignore-parse-errors"), "{text}")
+            }
+            Self::DeadLetter => warn!(Chosen("a dead-letter queue"), "{text}"),
+            Self::Footer | Self::MissingValue => warn!(Chosen(SCHEMA_INFERENCE), "{text}"),
+            Self::Precision => warn!(Chosen("the column's declared type"), "{text}"),
+        }
+    }
+}
+
+/// The reason for which a time does not fit a column whose type promises more digits than it stores.
+pub(crate) const SUBMILLISECOND_TIME_REASON: &str = "a time has digits beyond milliseconds, which TIME cannot hold; declare the column as TIME(3) to truncate them";
+
+/// The choice behind the warnings that describe an inferred table.
+pub(crate) const SCHEMA_INFERENCE: &str = "a table without declared columns";
 
 /// The remedy for input that does not match its inferred schema.
 pub const SCAN_ADVICE: &str =
     "/*+ OPTIONS('source.inference.scan-size' = 'all') */ infers the schema from the whole of each file";
+
+/// The reason for which input with a column or field that the inferred schema lacks is malformed.
+pub(crate) fn unknown_column_reason(name: &str) -> String {
+    format!(
+        "`{name}` is not in the inferred schema, so it cannot be read; {SCAN_ADVICE}. Or declare the columns"
+    )
+}
 
 /// The reason for which a record with invalid text in `column` is malformed.
 pub fn invalid_text_reason(column: &str, charset: Charset) -> String {
@@ -124,7 +151,7 @@ impl ReportedWarnings {
     /// Logs a record's warning with the file's path, once per kind.
     pub fn tell(&self, warning: ParseWarning, path: &Path, about: &RecordError) {
         if self.is_new(warning) {
-            warn!(Unreviewed, "{}: {}", path.display(), about.reason);
+            warning.log(format_args!("{}: {}", path.display(), about.reason));
         }
     }
 }

@@ -119,7 +119,7 @@ impl Bytes {
         &self.values[self.offsets[row] as usize..self.offsets[row + 1] as usize]
     }
 
-    fn push_null(&mut self) {
+    pub(crate) fn push_null(&mut self) {
         self.nulls.0.push(self.rows() as u32);
         self.close();
     }
@@ -427,9 +427,15 @@ impl Column {
 
     /// Parses and appends a number. Returns false if `text` is invalid or out of range.
     pub fn push_number(&mut self, text: &[u8]) -> bool {
+        // A finite number that overflows is parsed as an infinity.
+        let fits = |value: f64| !value.is_infinite() || text.ends_with(b"Infinity");
         match self {
-            Self::Float(c) => number::parse_f32(text).map(|v| c.values.push(v)).is_some(),
-            Self::Double(c) => number::parse_f64(text).map(|v| c.values.push(v)).is_some(),
+            Self::Float(c) => {
+                number::parse_f32(text).filter(|v| fits((*v).into())).map(|v| c.values.push(v)).is_some()
+            }
+            Self::Double(c) => {
+                number::parse_f64(text).filter(|v| fits(*v)).map(|v| c.values.push(v)).is_some()
+            }
             Self::Decimal { values, precision, scale } => {
                 let Some(Decimal::Value(value)) = number::parse_decimal(text, *precision, *scale) else {
                     return false;

@@ -582,7 +582,10 @@ fn changes_that_share_a_line_are_all_decoded() {
         ("maxwell-json", r#"{"type":"insert","data":{"id":ID}}"#),
     ];
     for (name, record) in dialects {
-        let given = BTreeMap::from([("format".to_owned(), name.to_owned())]);
+        let given = BTreeMap::from([
+            ("format".to_owned(), name.to_owned()),
+            (format!("{name}.ignore-parse-errors"), "true".to_owned()),
+        ]);
         let format = Format::from_options(&Options::new("t", "filesystem", &given)).unwrap();
         for (separator, period) in [("", 1), ("", 50), (" ", 3), (",", 7), ("\r", 2)] {
             let line = |id: usize| {
@@ -599,7 +602,7 @@ fn changes_that_share_a_line_are_all_decoded() {
             assert!(ids.iter().copied().eq(0..RECORD_COUNT as i32), "{name} with {separator:?}: {ids:?}");
 
             let warnings: Vec<_> = decoder.take_doubts().into_iter().map(|(_, about)| about.reason).collect();
-            assert_eq!(warnings, ["`end` after a record is ignored, as in Flink"]);
+            assert_eq!(warnings, ["`end` after a record is not JSON; it is skipped"]);
         }
     }
 }

@@ -16,6 +16,8 @@ pub struct DocumentDecoder {
     values: Values,
     /// Whether line ends within a document are replaced with spaces, so that they do not separate records.
     joins_lines: bool,
+    /// Whether a record is a single CSV field, so that an empty document is a row.
+    is_one_csv_field: bool,
     is_text: bool,
     /// Whether invalid UTF-8 makes a document malformed even in a field that is not read.
     validates_unread_fields: bool,
@@ -53,6 +55,7 @@ impl DocumentDecoder {
         };
         Self {
             values,
+            is_one_csv_field: matches!(format, Format::Csv(_)) && columns.len() == 1,
             joins_lines: matches!(format, Format::Json(_) | Format::Changes(_)),
             is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_) | Format::Log(_)),
             validates_unread_fields: false,
@@ -156,6 +159,7 @@ impl DocumentDecoder {
                 Ok(1)
             }
             Values::Records(decoder) => {
+                let document = if document.is_empty() && self.is_one_csv_field { b"\n" } else { document };
                 let rows_before = decoder.rows();
                 if decoder.decode_regular_document(document) {
                     self.watch.sample(|names| decoder.add_field_names(document, names));

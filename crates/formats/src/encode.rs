@@ -109,8 +109,9 @@ impl RowEncoder {
                 };
                 let options =
                     CsvOptions { delimiter, scientific: false, plain_doubles: true, ..CsvOptions::default() };
-                let encoder = CsvEncoder::new(options, columns).with_quoted_empty_texts();
-                RowEncoderKind::Text(Box::new(encoder.escaping_formulas(escapes_formulas)))
+                RowEncoderKind::Text(Box::new(
+                    CsvEncoder::new(options, columns).for_display(escapes_formulas),
+                ))
             }
             TextForm::Json => {
                 json::check(columns)?;

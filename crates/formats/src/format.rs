@@ -344,11 +344,6 @@ impl FileFormat {
                 options.declare("parquet.", &[parquet::OPTIONS]);
                 Ok(Self::Parquet(ParquetOptions::from_options(options)?))
             }
-            "json" => {
-                let format = Format::from_options(options)?;
-                options.within("json.").tolerate_unknown();
-                Ok(Self::Records(format))
-            }
             "arrow" => Ok(Self::Arrow),
             "avro" => Format::from_options(options).map(|_| Self::Avro),
             _ => Ok(Self::Records(Format::from_options(options)?)),

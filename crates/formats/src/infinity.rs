@@ -1,7 +1,5 @@
 //! Handles database-specific values: `infinity` and other times outside a column's range, years that do not
 //! have four digits, and money amounts.
-//!
-//! Without a defined mapping, any such value would fail the job.
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_diagnostics::WarningKind;
@@ -17,9 +15,9 @@ const MODE_OPTION: &str = "scan.infinity.mode";
 
 pub const INFINITY: OptionSpec = choice(
     MODE_OPTION,
-    &["LIMIT", "NULL", "FAIL"],
-    "`infinity`, `-infinity` and times outside the column type's range are clamped to that range \
-     (9999-12-31, 0001-01-01), read as NULL, or fail the job",
+    &["FAIL", "LIMIT", "NULL"],
+    "`infinity`, `-infinity` and times outside the column type's range are bad rows, are clamped to that range \
+     (9999-12-31, 0001-01-01), or are read as NULL",
 );
 
 const NANOS_PER_DAY: i64 = 86_400_000_000_000;
@@ -31,9 +29,9 @@ const MAX_EPOCH_DAY: i64 = 2_932_896;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InfinityMode {
     /// Clamp it to the type's minimum or maximum.
-    #[default]
     Limit,
     Null,
+    #[default]
     Fail,
 }
 
@@ -51,9 +49,9 @@ enum ParsedTime {
 impl InfinityMode {
     pub fn of(options: &Options<'_>) -> Result<Self, ConnectorError> {
         match options.get(MODE_OPTION).map(str::to_ascii_uppercase).as_deref() {
-            None | Some("LIMIT") => Ok(Self::Limit),
+            Some("LIMIT") => Ok(Self::Limit),
             Some("NULL") => Ok(Self::Null),
-            Some("FAIL") => Ok(Self::Fail),
+            None | Some("FAIL") => Ok(Self::Fail),
             Some(other) => Err(options.invalid(MODE_OPTION, other, "LIMIT, NULL or FAIL")),
         }
     }
@@ -92,7 +90,7 @@ impl InfinityMode {
                 };
                 let text = String::from_utf8_lossy(text.strip_suffix(b"Z").unwrap_or(text));
                 notice::warn(
-                    WarningKind::Unreviewed,
+                    WarningKind::Chosen(MODE_OPTION),
                     format_args!(
                         "column `{name}` has {text}, which is read as {becomes}; set '{MODE_OPTION}' to \
                      change this"

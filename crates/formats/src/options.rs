@@ -53,8 +53,7 @@ impl TableUsage {
 struct KnownOptions {
     /// The option names that were read.
     read_names: BTreeSet<String>,
-    /// The unknown option names that cause only a warning.
-    tolerated_names: BTreeSet<String>,
+
     /// The declared options, with their prefixes.
     declared: Vec<(String, &'static [OptionSpec])>,
 }
@@ -73,7 +72,6 @@ impl KnownOptions {
     fn is_known(&self, name: &str) -> bool {
         name == "connector"
             || self.read_names.contains(name)
-            || self.tolerated_names.contains(name)
             || self.is_declared(name, |option, name| option.name == name)
     }
 }
@@ -290,22 +288,6 @@ impl<'a> Options<'a> {
     /// Whether an option is the version of the option syntax, which all of Flink's factories accept.
     fn is_current_version(&self, name: &str) -> bool {
         name == "property-version" && self.whole(name) == Some("1")
-    }
-
-    /// Accepts the unknown options under the prefix, with a warning.
-    pub(crate) fn tolerate_unknown(&self) {
-        let mut known = self.known_options.borrow_mut();
-        for name in self.entries.keys().filter(|name| name.starts_with(&self.prefix)) {
-            if !known.is_known(name) {
-                self.warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "the option '{name}' is unknown and is ignored, as in Flink; check its spelling"
-                    ),
-                );
-                known.tolerated_names.insert(name.clone());
-            }
-        }
     }
 
     /// Rejects a [fixed](crate::declared::fixed) option whose value asks for other behavior.

@@ -2,8 +2,8 @@
 //!
 //! A column is matched once any reader of the source has seen its field or a value. An optional field may
 //! appear late, so the warning waits for the end of the input or for [`GRACE_PERIOD`], unless the input has a
-//! field with nearly the same name. A field whose name differs only in case is an error. Matched columns cost
-//! nothing.
+//! field with nearly the same name. A field whose name differs only in case or word separators is an error.
+//! Matched columns cost nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -101,16 +101,22 @@ impl State {
     fn report(&mut self, is_final: bool) {
         for path in std::mem::take(&mut self.pending) {
             match self.warning(&path, is_final) {
-                Some(warning) => warn!(Unreviewed, "{warning}"),
+                Some(warning) => warn!(Chosen("the declared columns"), "{warning}"),
                 None => self.pending.push(path),
             }
         }
     }
 
-    /// Fails if the input has a field that differs from an unmatched column only in case, and is no column itself.
-    fn check_case(&self, path: &[String]) -> OperatorResult<()> {
+    /// Fails if the input has a field that differs from an unmatched column only in case or word separators, and
+    /// is no column itself.
+    fn check_spelling(&self, path: &[String]) -> OperatorResult<()> {
         let Some((name, parent)) = path.split_last() else { return Ok(()) };
-        match self.unread_fields(parent).find(|field| field.to_lowercase() == name.to_lowercase()) {
+        let normalize = |name: &str| name.replace(['_', '-', ' '], "").to_lowercase();
+        // A leading underscore marks another field, such as MongoDB's `_id`.
+        let is_respelling = |field: &&str| {
+            normalize(field) == normalize(name) && field.starts_with('_') == name.starts_with('_')
+        };
+        match self.unread_fields(parent).find(is_respelling) {
             Some(field) => Err(OperatorError::fatal(format!(
                 "table `{}`: column `{}` would be NULL, because names must match exactly, and the input has `{}`. \
                  Rename the column; if they are different fields, declare both",
@@ -206,7 +212,7 @@ impl ColumnWatch {
     /// Marks the columns that have a value in this batch as matched, and logs the warnings that are due.
     ///
     /// # Errors
-    /// When a column has matched no field because of the case of its name.
+    /// When a column has matched no field because of the spelling of its name.
     pub fn observe(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         if self.is_done || batch.num_rows() == 0 {
             return Ok(());
@@ -218,7 +224,7 @@ impl ColumnWatch {
             batch.column_by_name(&path[0]).is_some_and(|array| is_all_null(array, &path[1..]))
         });
 
-        state.pending.iter().try_for_each(|path| state.check_case(path))?;
+        state.pending.iter().try_for_each(|path| state.check_spelling(path))?;
 
         let is_final = state.first_row_at.get_or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD;
         state.report(is_final);

@@ -10,7 +10,6 @@ use streamkeeper_types::text::notation::{self, DateOrder, Notation, Unit};
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::{TimestampFormat, parse_date, parse_timestamp};
 
-use crate::codec::shorten;
 use crate::column::Column;
 
 /// A set of types, one bit each.
@@ -73,6 +72,8 @@ pub(crate) struct TypeCandidates {
     fraction_digits: usize,
     /// Whether any date is outside the range of nanosecond timestamps.
     has_distant_date: bool,
+    /// Whether any time has a non-zero digit after its microseconds.
+    has_nanoseconds: bool,
 }
 
 impl Default for TypeCandidates {
@@ -86,6 +87,7 @@ impl Default for TypeCandidates {
             scale: 0,
             fraction_digits: 0,
             has_distant_date: false,
+            has_nanoseconds: false,
         }
     }
 }
@@ -122,6 +124,12 @@ impl TypeCandidates {
         self.scale = self.scale.max(found.scale);
         self.fraction_digits = self.fraction_digits.max(found.fraction_digits);
         self.has_distant_date |= found.days.abs() > NANOSECOND_RANGE_DAYS;
+        self.has_nanoseconds |= found.nanos % 1_000 != 0;
+        // No timestamp type holds both.
+        if self.has_distant_date && self.has_nanoseconds {
+            self.types = 0;
+            self.any_notation_types = 0;
+        }
     }
 
     /// Narrows the candidates by a CSV field in a localized `notation`. `normalized` is a scratch buffer.
@@ -169,8 +177,7 @@ impl TypeCandidates {
         let precision = match self.fraction_digits {
             0..=3 => 3,
             4..=6 => 6,
-            // Use microseconds, because no unit holds both distant dates and nanoseconds. The decoder warns
-            // if it has to drop a digit.
+            // The further digits are zeros.
             _ if self.has_distant_date => 6,
             _ => 9,
         };
@@ -259,7 +266,13 @@ fn localized_time_types(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
         (_, false) => TIMESTAMP,
         (_, true) => TIMESTAMP_LTZ,
     };
-    Some(ValueTypes { types, fraction_digits: digits, days, ..ValueTypes::default() })
+    Some(ValueTypes {
+        types,
+        fraction_digits: digits,
+        days,
+        nanos: nanos.unwrap_or(0),
+        ..ValueTypes::default()
+    })
 }
 
 fn types_of(text: &[u8]) -> ValueTypes {
@@ -385,29 +398,6 @@ pub(crate) fn is_lossless(column: &Column, text: &[u8], may_truncate: bool) -> b
         }
         _ => true,
     }
-}
-
-/// Whether a timestamp has nanoseconds that its microsecond column drops. Inference chooses microseconds for
-/// a column that has dates outside the nanosecond range, such as `9999-12-31 23:59:59.9999999`.
-pub(crate) fn drops_nanoseconds(column: &Column, text: &[u8]) -> bool {
-    matches!(column, Column::Timestamp { per_second: 1_000_000, .. })
-        && memchr::memrchr2(b'.', b',', text).is_some_and(|point| {
-            text[point + 1..]
-                .iter()
-                .take_while(|byte| byte.is_ascii_digit())
-                .skip(6)
-                .any(|digit| *digit != b'0')
-        })
-}
-
-/// The warning for a value for which [`drops_nanoseconds`] is true.
-pub(crate) fn nanoseconds_warning(column: &str, text: &[u8]) -> String {
-    format!(
-        "column `{column}`: {} and values like it are truncated to microseconds, the precision of the \
-         inferred type (nanoseconds only cover the years 1678 to 2261); declare the column as STRING to \
-         read all digits",
-        shorten(text)
-    )
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use crate::codec::{ParseWarning, SCAN_ADVICE};
+use crate::codec::{SCAN_ADVICE, unknown_column_reason};
 
 /// The number of decimal digits that survive a round trip through a double.
 pub(crate) const DOUBLE_DIGITS: u8 = 15;
@@ -115,12 +115,11 @@ pub struct InferredProjection<'a> {
 }
 
 impl InferredProjection<'_> {
-    /// Returns warnings about the data that the query would miss in a file with the `stored` columns.
+    /// Checks that the query loses no data of a file with the `stored` columns.
     ///
     /// # Errors
-    /// When a column's type is incompatible with the inferred one.
-    pub fn compare(&self, stored: &[Field]) -> Result<Vec<(ParseWarning, String)>, String> {
-        let mut warnings = Vec::new();
+    /// When the inferred schema lacks a column, or a column's inferred type cannot hold its stored type.
+    pub fn check(&self, stored: &[Field]) -> Result<(), String> {
         for (at, Field { name, data_type }) in stored.iter().enumerate() {
             if stored[..at].iter().any(|earlier| earlier.name == *name) {
                 continue;
@@ -128,8 +127,7 @@ impl InferredProjection<'_> {
             let Some(Field { data_type: inferred, .. }) = self.columns.iter().find(|c| c.name == *name)
             else {
                 if self.is_complete {
-                    let text = format!("column `{name}` is not in the inferred schema and is not read");
-                    warnings.push((ParseWarning::UnknownColumn, format!("{text}; {SCAN_ADVICE}")));
+                    return Err(format!("column {}", unknown_column_reason(name)));
                 }
                 continue;
             };
@@ -139,11 +137,13 @@ impl InferredProjection<'_> {
             })?;
             let is_timestamp = matches!(common.kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_));
             if common.kind != inferred.kind && !(is_timestamp && self.truncates_timestamps) {
-                let text = format!("{}, so it may lose digits or fields; {SCAN_ADVICE}", mismatch());
-                warnings.push((ParseWarning::Precision, text));
+                return Err(format!(
+                    "{}, so it would lose digits or fields; {SCAN_ADVICE}. Or declare the columns",
+                    mismatch()
+                ));
             }
         }
-        Ok(warnings)
+        Ok(())
     }
 }
 

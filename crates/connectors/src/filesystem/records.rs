@@ -10,7 +10,6 @@ use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePo
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::charset::CharsetRemedy;
 use streamkeeper_formats::codec::{
     Decoder, ParseWarning, RecordError, ReportedWarnings, invalid_text_reason,
@@ -283,7 +282,11 @@ impl OpenSplit {
 
             for (warning, details) in self.decoder.take_doubts() {
                 if self.reported_warnings.is_new(warning) {
-                    warn!(Unreviewed, "{}: {}", self.location(details.offset, buffer), details.reason);
+                    warning.log(format_args!(
+                        "{}: {}",
+                        self.location(details.offset, buffer),
+                        details.reason
+                    ));
                 }
             }
 
@@ -352,7 +355,8 @@ impl OpenSplit {
         }
         self.ignored_records += 1;
         if self.reported_warnings.is_new(ParseWarning::Charset) {
-            warn!(Unreviewed, "{}: {reason}; the record is skipped", self.location(0, buffer));
+            ParseWarning::Charset
+                .log(format_args!("{}: {reason}; the record is skipped", self.location(0, buffer)));
         }
         Ok(used)
     }

@@ -203,7 +203,7 @@ impl Reader {
         }
 
         let mut stored = Stored::Exactly;
-        match (reader, column) {
+        match (reader, &mut *column) {
             (Self::Null, column) => column.push_null(),
             (Self::Boolean, Column::Boolean(booleans)) => booleans.values.push(input.take(1)?[0] != 0),
             (Self::Integer(conversion), column) => stored = conversion.push(input.read_long()?, column)?,
@@ -230,7 +230,14 @@ impl Reader {
             (Self::Rejected(reason), _) => return Err(reason.clone()),
             (nested, column) => nested.read_nested(input, column)?,
         }
-        input.has_rounded |= stored == Stored::Rounded;
+        if stored == Stored::Rounded {
+            if matches!(column, Column::Decimal { .. }) {
+                return Err(
+                    "a value has more fractional digits than the column; declare a greater scale".into()
+                );
+            }
+            input.has_rounded = true;
+        }
         Ok(())
     }
 

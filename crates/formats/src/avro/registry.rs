@@ -208,7 +208,7 @@ impl Registry {
         for pause in RETRY_DELAYS_MS {
             match self.request_once(path, body) {
                 Err(error) if error.is_recoverable() && started_at.elapsed() < REQUEST_TIMEOUT => {
-                    warn!(Unreviewed, "{error}; retrying");
+                    warn!(Retry, "{error}; retrying");
                 }
                 result => return result,
             }

@@ -6,11 +6,11 @@ use arrow::array::{ArrayRef, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::input::Input;
 use super::reader::{RecordReader, rounding_warning};
-use crate::codec::{ParseWarning, ParseWarnings};
+use crate::codec::{ParseWarning, ParseWarnings, SUBMILLISECOND_TIME_REASON};
 use crate::column::Column;
 
 pub(super) struct RowBuffer {
@@ -62,6 +62,11 @@ impl RowBuffer {
         input: &mut Input<'_>,
     ) -> Result<(), String> {
         if let Some(column) = reader.read(input, &mut self.columns)? {
+            let is_finer_time =
+                |field: &Field| field.name == column && matches!(field.data_type.kind, TypeKind::Time(4..));
+            if self.fields.iter().any(is_finer_time) {
+                return Err(format!("column `{column}`: {SUBMILLISECOND_TIME_REASON}"));
+            }
             self.parse_warnings.add(ParseWarning::Precision, 0, 0, || rounding_warning(column));
         }
         self.kinds.push(kind);

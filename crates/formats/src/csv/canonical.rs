@@ -85,10 +85,16 @@ impl Fields<'_> {
     }
 
     #[inline(always)]
-    fn push_strings(self, simd: impl Simd, column: &mut Bytes, null_literal: Option<&[u8]>) -> usize {
+    fn push_strings(self, simd: impl Simd, column: &mut Bytes, null_text: Option<&[u8]>) -> usize {
+        let is_empty_null = null_text.is_some_and(<[u8]>::is_empty);
+        let null_literal = null_text.filter(|text| !text.is_empty());
         self.push_each(
             #[inline(always)]
             |value| {
+                if is_empty_null && value.start == value.end && !value.is_quoted {
+                    column.push_null();
+                    return Some(());
+                }
                 let old_length = column.values.len();
                 let is_complete = self.append_unquoted(simd, value, &mut column.values).is_some();
                 if !is_complete || null_literal.is_some_and(|null| *null == column.values[old_length..]) {
@@ -182,11 +188,17 @@ impl CanonicalParser {
     /// Appends the leading fields that are canonical, and returns their number. The caller guarantees that no
     /// string contains an escape character.
     #[inline(always)]
-    pub(super) fn push(&mut self, simd: impl Simd, column: &mut Column, fields: Fields<'_>) -> usize {
+    pub(super) fn push(
+        &mut self,
+        simd: impl Simd,
+        column: &mut Column,
+        is_nullable: bool,
+        fields: Fields<'_>,
+    ) -> usize {
         let bytes = fields.bytes;
         match column {
             Column::Text(c) if self.parses_strings => {
-                fields.push_strings(simd, c, self.null_literal.as_deref())
+                fields.push_strings(simd, c, self.null_literal.as_deref().or(is_nullable.then_some(&[])))
             }
             Column::BigInt(c) if self.parses_numbers => fields.push_integers(simd, c),
             Column::Int(c) if self.parses_numbers => fields.push_integers(simd, c),

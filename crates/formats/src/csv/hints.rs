@@ -7,7 +7,7 @@ use streamkeeper_types::text::number::trim;
 use super::CsvOptions;
 use super::scan::{Scan, scan_field};
 use super::values::push_value;
-use crate::codec::{SCAN_ADVICE, shorten};
+use crate::codec::{shorten, unknown_column_reason};
 use crate::column::Column;
 
 /// The hint on how to skip a header.
@@ -68,7 +68,9 @@ pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) 
     };
     let mut non_text =
         values.iter().zip(columns).filter(|(_, column)| !is_text(&column.data_type.kind)).peekable();
-    matches_column_names(columns, &values)
+    // Single letters in string columns are as likely values as names.
+    let may_be_names = non_text.peek().is_some() || values.iter().any(|value| value.len() > 1);
+    may_be_names && matches_column_names(columns, &values)
         || values.len() == columns.len()
             && non_text.peek().is_some()
             && non_text.all(|(value, column)| is_word(value, column))
@@ -99,13 +101,13 @@ pub(super) fn footer_warning(footer: &[u8]) -> String {
     )
 }
 
-/// The warning for a header column that is missing from the inferred schema.
-pub(super) fn unknown_column_warning(header: &[String], columns: &[Field]) -> Option<String> {
+/// Describes the first header column that is missing from the inferred schema.
+pub(super) fn find_unknown_column(header: &[String], columns: &[Field]) -> Option<String> {
     let is_unknown = |(at, name): &(usize, &String)| {
         **name != format!("column{at}") && columns.iter().all(|column| column.name != **name)
     };
     let (_, name) = header.iter().enumerate().find(is_unknown)?;
-    Some(format!("column `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}"))
+    Some(format!("column {}", unknown_column_reason(name)))
 }
 
 /// Counts the values that match their column's type.

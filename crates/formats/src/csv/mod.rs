@@ -2,6 +2,8 @@
 //!
 //! A field is quoted if its first byte is the quote character; a quote inside an unquoted field is literal. A
 //! record ends with `\n`, `\r\n` or `\r`. A record with fewer or more fields than columns is an error.
+//!
+//! Unlike in Flink, and as in PostgreSQL, an empty field is NULL, and `""` is the empty string.
 mod canonical;
 mod decode;
 mod encode;
@@ -42,7 +44,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     text("quote-character", "`\"`", ""),
     flag("disable-quote-character", "false", "treats quotes as ordinary characters"),
     text("escape-character", "none", ""),
-    text("null-literal", "none", "text that means NULL"),
+    text("null-literal", "an empty field", "text that means NULL"),
     text("array-element-delimiter", "`;`", ""),
     flag("allow-comments", "false", "skip lines that start with `#`, and empty lines"),
     flag(
@@ -121,6 +123,8 @@ pub struct CsvOptions {
     pub allow_comments: bool,
     /// Whether the first line of each file is skipped.
     pub ignore_first_line: bool,
+    /// Whether the user has declared the first line a row, even if it looks like a header.
+    pub has_no_header: bool,
     pub ignore_parse_errors: bool,
     pub null_literal: Option<Vec<u8>>,
     pub array_delimiter: Vec<u8>,
@@ -164,6 +168,7 @@ impl Default for CsvOptions {
             escape: None,
             allow_comments: false,
             ignore_first_line: false,
+            has_no_header: false,
             ignore_parse_errors: false,
             null_literal: None,
             array_delimiter: b";".to_vec(),
@@ -186,6 +191,12 @@ impl Default for CsvOptions {
 }
 
 impl CsvOptions {
+    /// The text that means NULL in a column. A NOT NULL column has none by default.
+    #[inline]
+    pub(crate) fn null_text(&self, is_nullable: bool) -> Option<&[u8]> {
+        self.null_literal.as_deref().or(is_nullable.then_some(&[]))
+    }
+
     /// Whether `csv.missing-values` makes this field NULL in a column that is not a string.
     pub(crate) fn is_missing_value(&self, field: &[u8]) -> bool {
         self.missing_values.as_ref().is_some_and(|markers| {
@@ -233,6 +244,7 @@ impl CsvOptions {
             escape: options.character("csv.escape-character", None)?,
             allow_comments: options.bool("csv.allow-comments", false)?,
             ignore_first_line: is_filesystem && options.bool("csv.ignore-first-line", false)?,
+            has_no_header: is_filesystem && !options.bool("csv.ignore-first-line", true)?,
             ignore_parse_errors: options.bool("csv.ignore-parse-errors", false)?,
             null_literal: options.get("csv.null-literal").map(|text| text.as_bytes().to_vec()),
             array_delimiter,
@@ -300,5 +312,7 @@ fn is_nested(kind: &TypeKind) -> bool {
     matches!(kind, T::Array(_) | T::Map(..) | T::Multiset(_) | T::Row(_) | T::Null)
 }
 
+#[cfg(test)]
+mod round_trip_tests;
 #[cfg(test)]
 mod tests;

@@ -52,7 +52,7 @@ fn quotes_spaces_and_line_ends_are_parsed_as_in_flink() {
     assert_eq!(read_string_pairs(plain(), "a\"b,c \"d\"\n x, y \n"), "+I[a\"b, c \"d\"] +I[ x,  y ]");
     assert_eq!(read_string_pairs(plain(), "\"a\" ,b\n \"c\",d"), "+I[a, b] +I[ \"c\", d]");
     assert_eq!(read_string_pairs(plain(), "a,b\r\nc,d\re,f"), "+I[a, b] +I[c, d] +I[e, f]");
-    assert_eq!(read_string_pairs(plain(), ",\n"), "+I[, ]");
+
     assert!(
         read_string_pairs(plain(), "\"a\"x,b\n").starts_with("ERROR column `a`: expected the delimiter ','")
     );
@@ -83,7 +83,7 @@ fn escapes_comments_and_null_literals_are_parsed_as_in_flink() {
     assert_eq!(read_string_pairs(comments, "\n#c"), "");
 
     let empty = CsvOptions { null_literal: Some(Vec::new()), ..plain() };
-    assert_eq!(read_string_pairs(empty.clone(), "\"\",x\n,\"\"\n"), "+I[null, x] +I[null, null]");
+    assert_eq!(read_string_pairs(empty.clone(), "\"\",x\n,\"\"\n"), "+I[, x] +I[null, ]");
     assert_eq!(
         read_with(&columns(&[TypeKind::Int, TypeKind::Double]), empty, ",\n1,2\n"),
         "+I[null, null] +I[1, 2.0]"
@@ -103,7 +103,7 @@ fn wrong_field_counts_are_handled_as_in_flink() {
     assert_eq!(read(&types, "1,x,\n2,y"), "+I[1, x] +I[2, y]");
     assert_eq!(read(&types, "1,x,z\n"), "ERROR too many fields: expected at most 2");
     assert_eq!(read(&types, "1,x,,\n"), "ERROR too many fields: expected at most 2");
-    assert_eq!(read(&types[1..], "x\n\n  \ny"), "+I[x] +I[] +I[  ] +I[y]");
+    assert_eq!(read(&types[1..], "x\n\n  \ny"), "+I[x] +I[null] +I[  ] +I[y]");
 }
 
 #[test]
@@ -131,7 +131,8 @@ fn numbers_and_times_are_parsed_or_rejected() {
     for (kind, bad) in [
         (T::Int, "1.0"),
         (T::Int, "2147483648"),
-        (T::Int, ""),
+        (T::Double, "1e400"),
+        (T::Float, "1e39"),
         (T::TinyInt, "128"),
         (T::SmallInt, "40000"),
         (T::BigInt, "9223372036854775808"),
@@ -172,21 +173,38 @@ fn numbers_and_times_are_parsed_or_rejected() {
         "+I[1.01] +I[100.00] +I[-0.01]"
     );
     assert_eq!(
-        read(&[T::Double, T::Float], "1.5,1.1\nNaN,Infinity\n1e400,1d\n"),
-        "+I[1.5, 1.1] +I[NaN, Infinity] +I[Infinity, 1.0]"
+        read(&[T::Double, T::Float], "1.5,1.1\nNaN,Infinity\n-Infinity,1d\n"),
+        "+I[1.5, 1.1] +I[NaN, Infinity] +I[-Infinity, 1.0]"
     );
 
     assert_eq!(read(&[T::Varbinary(9)], "Zm9v\n"), "+I[[102, 111, 111]]");
     let arrays = [T::Array(Box::new(T::Int.into())), T::Array(Box::new(DataType::string()))];
-    assert_eq!(read(&arrays, "1;2;3,a;b\n,\n4,p\n"), "+I[[1, 2, 3], [a, b]] +I[[], []] +I[[4], [p]]");
+    assert_eq!(read(&arrays, "1;2;3,a;b\n\"\",\n4,p\n"), "+I[[1, 2, 3], [a, b]] +I[[], null] +I[[4], [p]]");
     let row = T::Row(vec![Field::new("a", T::Int.into()), Field::new("b", DataType::string())]);
     assert_eq!(
-        read(&[row, T::Int], "1;x,2\n3;,4\n,5\n6;y;z,7\n"),
-        "+I[+I[1, x], 2] +I[+I[3, ], 4] +I[null, 5] +I[+I[6, y], 7]"
+        read(&[row.clone(), T::Int], "1;x,2\n3;,4\n,5\n"),
+        "+I[+I[1, x], 2] +I[+I[3, ], 4] +I[null, 5]"
     );
+    assert!(read(&[row], "6;y;z\n").starts_with("ERROR column `a`: '6;y;z' is not a ROW"));
 }
 
-/// Input that Flink silently misreads causes one warning per kind, with its location.
+#[test]
+fn empty_field_is_null_unless_it_is_quoted_or_its_column_is_not_null() {
+    let text = ",\"\"\n".repeat(50);
+    let read = |columns: &[Field], options| read_with(columns, options, &text);
+    assert_eq!(read(&string_columns(2), CsvOptions::default()), ["+I[null, ]"; 50].join(" "));
+    assert_eq!(
+        read(&columns(&[TypeKind::Int, TypeKind::Date]), CsvOptions::default()),
+        ["+I[null, null]"; 50].join(" ")
+    );
+
+    let marked = CsvOptions { null_literal: Some(b"\\N".to_vec()), ..CsvOptions::default() };
+    assert_eq!(read(&string_columns(2), marked), ["+I[, ]"; 50].join(" "));
+    let required = ["a", "b"].map(|name| Field::new(name, DataType::string().not_null()));
+    assert_eq!(read(&required, CsvOptions::default()), ["+I[, ]"; 50].join(" "));
+}
+
+/// Ignored input causes one warning per kind, with its location.
 #[test]
 fn each_kind_of_parse_warning_is_recorded_once() {
     use crate::codec::ParseWarning;
@@ -203,13 +221,13 @@ fn each_kind_of_parse_warning_is_recorded_once() {
     let plain = CsvOptions::default;
     assert_eq!(parse_warnings(plain(), &[0, 1], "true,1\nFALSE,2\n"), []);
 
-    let header = parse_warnings(plain(), &[], "is it,how much\ntrue,1\n");
+    let ignore = CsvOptions { ignore_parse_errors: true, ..plain() };
+    let header = parse_warnings(ignore.clone(), &[], "is it,how much\ntrue,1\n");
     assert!(
         matches!(&header[..], [(ParseWarning::Header, 0, reason)] if reason.contains("'csv.ignore-first-line'")),
         "{header:?}"
     );
 
-    let ignore = CsvOptions { ignore_parse_errors: true, ..plain() };
     let ignored = parse_warnings(ignore, &[1], "true;1\ntrue,x\n");
     assert!(
         matches!(&ignored[..], [(ParseWarning::Ignored, 0, reason)] if reason.contains("separated by ';'")),
@@ -266,20 +284,20 @@ fn strings_are_quoted_where_jackson_quotes() {
     let write = |options| write_with(&string_columns(10), options, values);
     let plain = CsvOptions::default;
 
-    let usual = "\"p q\",,,aaaaaaaaaaaaaaaaaaaaaaaa,\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"a\"\"b\",\"a,b\",\"a+b\",a-b,é€\n";
+    let usual = "\"p q\",\"\",,aaaaaaaaaaaaaaaaaaaaaaaa,\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"a\"\"b\",\"a,b\",\"a+b\",a-b,é€\n";
     assert_eq!(write(plain()), usual);
     assert_eq!(write(CsvOptions { escape: Some(b'\\'), ..plain() }), usual);
     assert_eq!(
-        write(CsvOptions { quote: None, ..plain() }),
-        "p q,,,aaaaaaaaaaaaaaaaaaaaaaaa,aaaaaaaaaaaaaaaaaaaaaaaaa,a\"b,a,b,a+b,a-b,é€\n"
+        write(CsvOptions { quote: None, escape: Some(b'\\'), ..plain() }),
+        "p q,,,aaaaaaaaaaaaaaaaaaaaaaaa,aaaaaaaaaaaaaaaaaaaaaaaaa,a\"b,a\\,b,a+b,a-b,é€\n"
     );
     assert_eq!(
         write(CsvOptions { null_literal: Some(b"n a".to_vec()), ..plain() }),
-        usual.replacen(",,,", ",,n a,", 1)
+        usual.replacen(",,", ",n a,", 1)
     );
     assert_eq!(
         write(CsvOptions { delimiter: b'|', ..plain() }),
-        "\"p q\"|||\"aaaaaaaaaaaaaaaaaaaaaaaa\"|\"aaaaaaaaaaaaaaaaaaaaaaaaa\"|\"a\"\"b\"|\"a,b\"|\"a+b\"|\"a-b\"|é€\n"
+        "\"p q\"|\"\"||\"aaaaaaaaaaaaaaaaaaaaaaaa\"|\"aaaaaaaaaaaaaaaaaaaaaaaaa\"|\"a\"\"b\"|\"a,b\"|\"a+b\"|\"a-b\"|é€\n"
     );
 
     let escaped = CsvOptions { escape: Some(b'\\'), ..plain() };

@@ -7,7 +7,7 @@ use streamkeeper_types::text::time::{TimestampFormat, parse_lenient_date};
 
 use super::CsvOptions;
 use crate::column::Column;
-use crate::value_types::{drops_nanoseconds, is_lossless};
+use crate::value_types::is_lossless;
 
 /// Parses a field in the configured notation and appends it. Returns false if it does not match the column's
 /// type. `plain` is a scratch buffer for the normalized number.
@@ -18,7 +18,7 @@ pub(super) fn push_localized(
     options: &CsvOptions,
     plain: &mut Vec<u8>,
 ) -> bool {
-    let may_truncate = !options.exact || options.cuts_times || drops_nanoseconds(column, value);
+    let may_truncate = !options.exact || options.cuts_times;
     let value = match (&*column, options.notation_of(name)) {
         (Column::Date(_) | Column::Timestamp { .. }, Notation { dates: Some(order), .. }) => {
             return column.push_localized_time(value, order, may_truncate);
@@ -39,13 +39,22 @@ pub(super) fn push_localized(
     (!options.exact || is_lossless(column, value, may_truncate)) && push_value(column, value, options)
 }
 
-/// Whether a field is NULL because of `csv.null-literal` or `csv.missing-values`.
-pub(super) fn is_null(column: &Column, value: &[u8], options: &CsvOptions) -> bool {
+/// Whether a field is NULL because it is empty, or because of `csv.null-literal` or `csv.missing-values`. `raw`
+/// is the field with its quotes.
+pub(super) fn is_null(
+    column: &Column,
+    is_nullable: bool,
+    value: &[u8],
+    raw: &[u8],
+    options: &CsvOptions,
+) -> bool {
+    let is_null_text = options.null_text(is_nullable) == Some(value);
+    let is_quoted = || options.quote.is_some_and(|quote| raw.contains(&quote));
     match column {
-        // In an ARRAY or ROW column, the null literal means a NULL element, not a NULL array or row.
-        Column::List { .. } | Column::Row { .. } => false,
-        Column::Text(_) | Column::Binary(_) => options.null_literal.as_deref() == Some(value),
-        _ => options.null_literal.as_deref() == Some(value) || options.is_missing_value(value),
+        // In quotes, the text is an empty array, or a single NULL element.
+        Column::List { .. } | Column::Row { .. } => is_null_text && !is_quoted(),
+        Column::Text(_) | Column::Binary(_) => is_null_text && !(value.is_empty() && is_quoted()),
+        _ => is_null_text || options.is_missing_value(value),
     }
 }
 
@@ -82,7 +91,6 @@ pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions
             true
         }
         Column::Row { fields, .. } => {
-            // As in Flink, extra elements are ignored, and missing ones are an error or NULL.
             let mut elements = elements(value, options);
             let ok = fields.iter_mut().all(|field| match elements.next() {
                 Some(element) => push_element(field, element, options),
@@ -92,7 +100,7 @@ pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions
                 }
             });
             column.close_row();
-            ok
+            ok && elements.next().is_none()
         }
         // Do not trim a decimal: unlike other numbers, it allows no surrounding whitespace.
         Column::Decimal { .. } => column.push_number(value),
@@ -112,7 +120,9 @@ fn elements<'a>(value: &'a [u8], options: &'a CsvOptions) -> impl Iterator<Item 
 }
 
 fn push_element(column: &mut Column, element: &[u8], options: &CsvOptions) -> bool {
-    if options.null_literal.as_deref() == Some(element) {
+    // An element has no quotes of its own, so an empty one is NULL by default only if it cannot be a value.
+    let is_text = matches!(column, Column::Text(_) | Column::Binary(_));
+    if options.null_text(!is_text) == Some(element) {
         column.push_null();
         return true;
     }

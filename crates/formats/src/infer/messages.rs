@@ -8,6 +8,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::{InferredFormat, Sample, UserOptions, changes, csv, json};
+use crate::codec::SCHEMA_INFERENCE;
 use crate::format::Format;
 use crate::options::Options;
 
@@ -37,7 +38,7 @@ pub fn infer_messages(
             registered.map_err(|error| ConnectorError::invalid(error.to_string()))?;
         for name in unsupported {
             options.warn(
-                WarningKind::Unreviewed,
+                WarningKind::Chosen(SCHEMA_INFERENCE),
                 format_args!("the field `{name}` has no SQL type, so it is omitted"),
             );
         }
@@ -58,7 +59,7 @@ pub fn infer_messages(
     };
 
     let inferred = inferred.map_err(ConnectorError::invalid)?;
-    inferred.warnings.iter().for_each(|warning| options.warn(WarningKind::Unreviewed, warning));
+    inferred.warnings.iter().for_each(|warning| options.warn(WarningKind::Chosen(SCHEMA_INFERENCE), warning));
     let prefixed =
         inferred.options.into_iter().map(|(name, value)| (format!("{}{name}", options.prefix()), value));
     Ok(MessageSchema { columns: inferred.columns, options: prefixed.collect() })

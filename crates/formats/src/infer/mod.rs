@@ -6,7 +6,7 @@
 //! - `changes`: JSON change events; `messages`: the keys and values of topics
 //!
 //! Invariant: the result is an ordinary `filesystem` table. A later record that does not match its columns is
-//! an error or a warning, never a silently different value.
+//! an error, never a different value.
 
 mod blanks;
 mod changes;
@@ -30,6 +30,7 @@ use streamkeeper_types::schema::Field;
 pub use self::messages::{MessageSchema, infer_messages};
 use self::scan::ScanSource;
 pub use self::scan::scan_size;
+use crate::codec::SCHEMA_INFERENCE;
 use crate::csv::{CsvOptions, TAIL_BYTES};
 use crate::file::content::Content;
 use crate::file::files::{self, InputFile};
@@ -186,7 +187,7 @@ pub fn infer_table_with_warnings(
     })?;
 
     for warning in &inferred.warnings {
-        warnings.add(WarningKind::Unreviewed, format!("'{path}': {warning}"));
+        warnings.add(WarningKind::Chosen(SCHEMA_INFERENCE), format!("'{path}': {warning}"));
     }
     let partitions = inferred.add_partitions(&files, &location);
     if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {

@@ -83,10 +83,7 @@ impl MergedSchema {
             .duplicate_columns
             .iter()
             .map(|name| format!("several columns are named `{name}`; only the first is read"));
-        let times = self.columns.iter().filter(|column| matches!(column.data_type.kind, TypeKind::Time(4..)));
-        let times =
-            times.map(|column| format!("column `{}` is truncated to milliseconds, as TIME is", column.name));
-        skipped.chain(duplicated).chain(times).collect()
+        skipped.chain(duplicated).collect()
     }
 }
 

@@ -259,11 +259,6 @@ fn ambiguous_input_is_read_with_a_warning() {
         ("k,n\na,100\nb,150\nTotal,260\n", "[a, 100][b, 150][Total, 260]", "is not the sum"),
         ("Sales,\nk,n\na,1\n", "[a, 1]", "above the table are skipped, such as 'Sales,'"),
         ("n,t\n1,\"a \\\"b\\\" C:\\data\"\n", "[1, a \"b\" C:\\data]", "quotes are escaped"),
-        (
-            "k,t\na,9999-12-31 23:59:59.9999999\n",
-            "[a, 9999-12-31T23:59:59.999999]",
-            "truncated to microseconds",
-        ),
     ] {
         let (found, messages) = read_with_inferred_table(text);
         assert!(found == rows && messages.contains(warning), "{text}: {found}: {messages}");
@@ -279,6 +274,7 @@ fn unambiguous_input_is_read_without_a_warning() {
         ("id\ttitle\n1\t\"Blue\n2\t12\"\n", "[1, \"Blue][2, 12\"]"),
         ("id\ttitle\n1\t\"two\nlines\"\n", "[1, twolines]"),
         ("k,t\na,0001-01-01 00:00:01.0000000\n", "[a, 0001-01-01T00:00:01]"),
+        ("k,t\na,9999-12-31 23:59:59.9999999\n", "[a, 9999-12-31 23:59:59.9999999]"),
     ] {
         assert_eq!(read_with_inferred_table(text), (rows.to_owned(), String::new()), "{text}");
     }
@@ -313,6 +309,13 @@ fn user_options_override_inference() {
         inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]),
         ("a BIGINT, b BIGINT".into(), 0)
     );
+
+    for ambiguous in ["a;b\nx;1,234\n", "a;b\nx;1.234\n", "a\tb\nx\t1,234\n"] {
+        let error = describe(&[("a.csv", ambiguous)]);
+        assert!(error.contains("may have a decimal or a thousands separator"), "{error}");
+    }
+    let chosen = |separator| inferred_with("a;b\nx;1,234\n", &[("csv.decimal-separator", separator)]).0;
+    assert_eq!([chosen(","), chosen(".")], ["a STRING, b DOUBLE", "a STRING, b BIGINT"]);
 
     let marked = "a,b\n2,NA\nNA,x\n";
     assert_eq!(inferred_with(marked, &[("csv.null-literal", "NA")]), ("a BIGINT, b STRING".into(), 0));

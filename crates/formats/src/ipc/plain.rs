@@ -4,20 +4,18 @@
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BinaryArray, GenericByteArray, ListArray, StringArray, StructArray,
-    new_empty_array,
+    Array, ArrayRef, ArrowNativeTypeOp, AsArray, BinaryArray, GenericByteArray, ListArray, StringArray,
+    StructArray, new_empty_array,
 };
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow::compute::{cast, take};
 use arrow::datatypes::{ByteArrayType, DataType as ArrowType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 /// Converts an array to the Arrow representation of a SQL type, if there is one.
 ///
 /// # Errors
-/// When the array is too large for that representation.
+/// When that representation cannot hold the array or one of its values.
 pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     Ok(match array.data_type() {
         ArrowType::Dictionary(..) => {
@@ -89,14 +87,13 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
                 TimeUnit::Nanosecond => 1_000_000,
             };
             if values.iter().flatten().any(|value| value % per_milli != 0) {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    "durations are truncated to milliseconds, the highest precision of INTERVAL",
-                );
+                let reason = "a duration has digits beyond milliseconds, which INTERVAL cannot hold; round the \
+                              column in the program that writes it";
+                return Err(ArrowError::CastError(reason.to_owned()));
             }
             Arc::new(match unit {
-                TimeUnit::Second => values.unary::<_, Int64Type>(|value| value.saturating_mul(1_000)),
-                _ => values.unary(|value| value.div_euclid(per_milli)),
+                TimeUnit::Second => values.try_unary::<_, Int64Type, _>(|value| value.mul_checked(1_000))?,
+                _ => values.unary(|value| value / per_milli),
             })
         }
         _ => array.clone(),

@@ -100,3 +100,8 @@ pub(super) fn partial_record_hint(line: &[u8], is_truncated: bool) -> &'static s
 
 const MULTI_LINE_HINT: &str = "; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or \
  convert the file with `jq -c . FILE`";
+
+/// The reason for which text after a line's last record is malformed.
+pub(super) fn trailing_text_reason(text: &[u8]) -> String {
+    format!("`{}` after a record is not JSON", shorten(text))
+}

@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::parser::Parser;
 use super::template::{Matcher, Template, TemplateDecoder, after_line_end, padded_document};
 use super::{JsonOptions, advice};
-use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
+use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::column::Column;
 use crate::simd::with_simd;
 use crate::unmatched::FieldNames;
@@ -273,15 +273,16 @@ impl Parser<'_> {
                     *self.skipped += 1;
                     continue;
                 }
-                // Skip trailing text after a record, as Flink does, and count it as skipped input.
+
                 Some(_) if *line_position == JsonLinePosition::Within && !rest.contains(&b'{') => {
                     if end == BufferEnd::Open {
                         return Ok(JsonLineItem::Incomplete);
                     }
-                    let rest = shorten(rest);
-                    self.warn(ParseWarning::Rest, || {
-                        format!("`{rest}` after a record is ignored, as in Flink")
-                    });
+                    let reason = advice::trailing_text_reason(rest);
+                    if !self.options.ignore_parse_errors {
+                        return Err(reason);
+                    }
+                    self.warn(ParseWarning::Rest, || reason + "; it is skipped");
                     *self.skipped += 1;
                     return Ok(JsonLineItem::End);
                 }

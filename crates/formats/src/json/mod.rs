@@ -79,7 +79,7 @@ pub struct JsonOptions {
     /// The types were inferred: a value that cannot be stored losslessly is malformed.
     pub(crate) exact: bool,
     /// Whether the query reads all columns, as `SELECT *` does. If so, a top-level field without a column is
-    /// lost data, which an inferred table warns about.
+    /// lost data, which an inferred table rejects.
     pub(crate) reads_all_columns: bool,
     /// Despite `exact`, a time may be truncated to its column's precision.
     pub cuts_times: bool,
@@ -176,7 +176,7 @@ impl JsonOptions {
         TimestampSyntax { separators, may_truncate: self.cuts_times || !self.exact }
     }
 
-    /// Whether a field without a column causes a warning, in an object at this depth. A record has depth 1.
+    /// Whether a field without a column is reported, in an object at this depth. A record has depth 1.
     #[inline]
     fn reports_unknown_fields(&self, depth: usize) -> bool {
         self.exact && (depth > 1 || self.reads_all_columns)

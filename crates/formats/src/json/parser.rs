@@ -5,7 +5,7 @@ use streamkeeper_types::text::number::{parse_f64, write_f64};
 
 use super::JsonOptions;
 use super::fast::{FastPath, MAX_SKIPPED_DEPTH};
-use crate::codec::{ParseWarning, ParseWarnings, SCAN_ADVICE, shorten};
+use crate::codec::{ParseWarning, ParseWarnings, shorten, unknown_column_reason};
 
 /// Maximum nesting depth of objects and arrays, including the record itself. Flink has the same limit.
 const MAX_DEPTH: usize = 1000;
@@ -42,19 +42,22 @@ impl Parser<'_> {
         self.parse_warnings.add(warning, at, at, reason);
     }
 
-    /// Warns once if a field is not among the inferred `names`.
+    /// Rejects a field that is not among the inferred `names`, or warns once if parse errors are ignored.
     #[cold]
-    pub(super) fn report_unknown_field(&mut self, key: &Text, names: &[String]) {
+    pub(super) fn report_unknown_field(&mut self, key: &Text, names: &[String]) -> Result<(), String> {
         let name = self.text(key);
         if self.parse_warnings.seen_kinds.contains(&ParseWarning::UnknownColumn)
             || names.iter().any(|column| column.as_bytes() == name)
         {
-            return;
+            return Ok(());
         }
-        let name = shorten(name);
-        self.warn(ParseWarning::UnknownColumn, || {
-            format!("field `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}")
-        });
+
+        let reason = format!("field {}", unknown_column_reason(&shorten(name)));
+        if !self.options.ignore_parse_errors {
+            return Err(reason);
+        }
+        self.warn(ParseWarning::UnknownColumn, || reason);
+        Ok(())
     }
 
     /// Skips white space, and returns the next byte without consuming it.

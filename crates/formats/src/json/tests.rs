@@ -193,8 +193,8 @@ fn line_may_hold_one_record_several_or_an_array() {
         assert_eq!(found, expected.len(), "{text}");
     }
 
-    // Flink skips trailing text that is not a record.
-    assert_eq!(read(&int, "{\"a\":1}}\n{\"a\":2} // two"), "+I[1] +I[2]");
+    let ignore = JsonOptions { ignore_parse_errors: true, ..JsonOptions::default() };
+    assert_eq!(read_with(&int, ignore, "{\"a\":1}}\n{\"a\":2} // two"), "+I[1] +I[2]");
 
     // A split has all records of the lines that begin in it.
     let text = b"{\"a\":1}{\"a\":2}\n{\"a\":3}\n";
@@ -351,10 +351,7 @@ fn malformed_lines_are_errors_or_skipped() {
     assert_eq!(read(&columns, "{\"a\":\"maybe\"}"), "ERROR column `a`: \"maybe\" is not a BOOLEAN");
     assert_eq!(read(&columns, "{\"b\":123}"), "ERROR column `b`: 123 is not a DECIMAL(3, 1)");
 
-    let mut decoder = JsonDecoder::new(JsonOptions::default(), &columns, &[0, 1]);
-    decoder.decode(b"{\"b\":12} x\n{\"a\":1}", true, usize::MAX, 9).unwrap();
-    let parse_warnings: Vec<_> = decoder.take_doubts().into_iter().map(|(_, about)| about.reason).collect();
-    assert_eq!(parse_warnings, ["`x` after a record is ignored, as in Flink"]);
+    assert_eq!(read(&columns, "{\"b\":12} x\n{\"a\":1}"), "ERROR `x` after a record is not JSON");
 
     let mut decoder = JsonDecoder::new(ignore, &two, &[1, 0, 1]);
     decoder.decode(text.as_bytes(), true, usize::MAX, 99).unwrap();

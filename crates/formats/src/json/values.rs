@@ -14,7 +14,7 @@ use super::layout::{Layout, SlotId};
 use super::parser::{Parser, Text};
 use crate::codec::ParseWarning;
 use crate::column::Column;
-use crate::value_types::{drops_nanoseconds, is_lossless, nanoseconds_warning};
+use crate::value_types::is_lossless;
 
 impl Parser<'_> {
     /// Parses an object into row `row` of `columns`, matching its fields by `names`.
@@ -29,6 +29,7 @@ impl Parser<'_> {
         let mut has_more = self.enter_container(b'{', depth)?;
         let mut cursor = ObjectCursor { previous_slot: SlotId::START, missing_count: columns.len() };
         let reports_unknown = self.options.reports_unknown_fields(depth);
+        let rejects_unknown = reports_unknown && !self.options.ignore_parse_errors;
         let mut may_skip_rest = depth == 1 && !reports_unknown;
         // Predict that the next field belongs to the next column, because fields mostly come in column order.
         let mut next = 0;
@@ -61,10 +62,15 @@ impl Parser<'_> {
                 }
                 StopPosition::Value(column) => column,
                 StopPosition::Name => {
-                    let (key, column) =
-                        self.read_column_name(names, next, layout.as_deref_mut(), &mut cursor)?;
+                    let (key, column) = self.read_column_name(
+                        names,
+                        next,
+                        layout.as_deref_mut(),
+                        &mut cursor,
+                        rejects_unknown,
+                    )?;
                     if reports_unknown && column.is_none() {
-                        self.report_unknown_field(&key, names);
+                        self.report_unknown_field(&key, names)?;
                     }
                     column.filter(|index| *index < active_columns)
                 }
@@ -102,13 +108,14 @@ impl Parser<'_> {
     }
 
     /// Reads a field's name, looks it up in `names` starting with the expected index `next`, and records it
-    /// in the layout.
+    /// in the layout. With `rejects_unknown`, an unknown name is not recorded, because the fast path would skip it.
     pub(super) fn read_column_name(
         &mut self,
         names: &[String],
         next: usize,
         layout: Option<&mut Layout>,
         cursor: &mut ObjectCursor,
+        rejects_unknown: bool,
     ) -> Result<(Text, Option<usize>), String> {
         let start = self.at;
         let key = self.read_name()?;
@@ -120,6 +127,7 @@ impl Parser<'_> {
             _ => names.iter().position(|column| column.as_bytes() == name),
         };
         let column = match layout {
+            _ if rejects_unknown && find().is_none() => None,
             Some(layout) => layout.learn(&mut cursor.previous_slot, &self.bytes[start..self.at], find),
             None => find(),
         };
@@ -153,7 +161,7 @@ impl Parser<'_> {
             return Ok(());
         }
 
-        let Err(error) = self.push_value(column, name, layout, depth) else { return Ok(()) };
+        let Err(error) = self.push_value(column, layout, depth) else { return Ok(()) };
         if !self.options.ignore_parse_errors {
             return Err(format!("column `{name}`: {error}"));
         }
@@ -171,7 +179,6 @@ impl Parser<'_> {
     fn push_value(
         &mut self,
         column: &mut Column,
-        name: &str,
         mut layout: Option<&mut Layout>,
         depth: usize,
     ) -> Result<(), String> {
@@ -202,7 +209,7 @@ impl Parser<'_> {
                 self.write_compact(&mut c.values, depth)?;
                 c.close();
             }
-            _ => return self.push_scalar(column, name, first, depth),
+            _ => return self.push_scalar(column, first, depth),
         }
         Ok(())
     }
@@ -259,13 +266,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn push_scalar(
-        &mut self,
-        column: &mut Column,
-        name: &str,
-        first: Option<u8>,
-        depth: usize,
-    ) -> Result<(), String> {
+    fn push_scalar(&mut self, column: &mut Column, first: Option<u8>, depth: usize) -> Result<(), String> {
         let start = self.at;
         let (text, is_number) = match first {
             Some(b'"') => (self.read_string()?, false),
@@ -285,8 +286,7 @@ impl Parser<'_> {
 
         let quoted = first == Some(b'"');
         let is_time = matches!(column, Column::Date(_) | Column::Timestamp { .. });
-        let truncates = self.options.exact && !self.options.cuts_times && drops_nanoseconds(column, text);
-        let may_truncate = truncates || self.options.cuts_times || !self.options.exact;
+        let may_truncate = self.options.cuts_times || !self.options.exact;
         let is_checked = self.options.exact && !(is_time && self.options.accepts_any_time_notation);
         let ok = match column {
             _ if is_checked && !is_lossless(column, text, may_truncate) => false,
@@ -324,9 +324,7 @@ impl Parser<'_> {
         if !ok {
             return Err(advice::type_mismatch_message(column, value, self.options));
         }
-        if truncates {
-            self.warn(ParseWarning::Precision, || nanoseconds_warning(name, value));
-        }
+
         Ok(())
     }
 }

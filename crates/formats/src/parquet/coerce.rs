@@ -13,12 +13,11 @@ use arrow::datatypes::{
     UInt16Type, UInt32Type, UInt64Type,
 };
 use arrow::error::ArrowError;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::local::LocalClock;
 use super::types::sql_type;
+use crate::codec::SUBMILLISECOND_TIME_REASON;
 use crate::widening::DOUBLE_DIGITS;
 
 /// Converts `array` to the type `to`.
@@ -120,11 +119,11 @@ pub(super) fn coerce(
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
             let ticks = reinterpret(array, &ArrowType::Int64)?;
             let per_milli = units_per_second(*unit) / 1_000;
-            if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    "TIME values are truncated to milliseconds, the highest precision of that type",
-                );
+            let is_inexact = |value: i64| value % per_milli != 0;
+            if matches!(to.kind, TypeKind::Time(4..))
+                && ticks.as_primitive::<Int64Type>().iter().flatten().any(is_inexact)
+            {
+                return Err(ArrowError::CastError(SUBMILLISECOND_TIME_REASON.to_owned()));
             }
             let millis = |value: i64| i32::try_from(value / per_milli).ok();
             convert_values::<Int64Type, Time32MillisecondType>(&ticks, to, millis)

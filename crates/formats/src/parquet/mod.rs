@@ -34,6 +34,7 @@ mod write;
 
 use arrow::datatypes::TimeUnit;
 use parquet::basic::Compression;
+use streamkeeper_text::nearest;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
@@ -126,16 +127,25 @@ impl ParquetOptions {
             keeps_nanos: options.get("timestamp.time.unit").is_none(),
             ..defaults
         };
-        // Accept the remaining settings of Hadoop's writer, which affect only a file's layout. Encryption is
-        // the exception.
+        // Accept the remaining settings of Hadoop's writer, which affect only a file's layout. Encryption and
+        // misspelled options are the exceptions.
         for (name, _) in options.rest() {
             if name.starts_with("crypto.") || name.starts_with("encryption.") {
                 options.refuse(&format!("parquet.{name}"), "encryption is not implemented")?;
+            }
+            let declared = OPTIONS.iter().map(|option| option.name);
+            if let Some(similar) =
+                nearest(&name, declared, MAX_TYPO_DISTANCE).filter(|similar| *similar != name)
+            {
+                options.refuse(&format!("parquet.{name}"), &format!("did you mean 'parquet.{similar}'?"))?;
             }
         }
         Ok(parsed)
     }
 }
+
+/// An unknown option within this edit distance of a supported one is a misspelling.
+const MAX_TYPO_DISTANCE: usize = 2;
 
 fn positive_size_option(options: &Options<'_>, name: &str, default: usize) -> Result<usize, ConnectorError> {
     let size = options.memory_size(name, default as u64)?;

@@ -13,9 +13,7 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use parquet::arrow::{ProjectionMask, parquet_to_arrow_field_levels};
 use parquet::errors::ParquetError;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
@@ -241,8 +239,7 @@ impl ParquetRows {
         Ok(())
     }
 
-    /// Rejects INT96 values that would overflow in their time unit. Warns about values that the unit
-    /// truncates.
+    /// Rejects INT96 values that would overflow in their time unit, or that an inferred type would truncate.
     fn check_int96(&self, group: usize) -> OperatorResult<()> {
         let is_inferred = self.scan.options.reports_truncation;
         for &(leaf, unit) in &self.projection.int96_units {
@@ -261,13 +258,11 @@ impl ParquetRows {
                 )));
             }
             if range.is_truncated_by(unit) {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "column `{name}`: INT96 timestamps are truncated to the precision of the inferred type \
-                     (nanoseconds only cover the years 1678 to 2261)"
-                    ),
-                );
+                return Err(OperatorError::fatal(format!(
+                    "{}, column `{name}`: a timestamp has more digits than the inferred type holds; declare \
+                     it as TIMESTAMP(6) to truncate them",
+                    self.file.path().display()
+                )));
             }
         }
         Ok(())

@@ -151,7 +151,8 @@ pub(crate) fn sql_type(arrow: &ArrowType) -> Option<TypeKind> {
         ArrowType::Utf8 => TypeKind::Varchar(MAX_LENGTH),
         ArrowType::Binary | ArrowType::FixedSizeBinary(_) => TypeKind::Varbinary(MAX_LENGTH),
         ArrowType::Date32 => TypeKind::Date,
-        ArrowType::Time32(_) | ArrowType::Time64(_) => TypeKind::Time(3),
+        ArrowType::Time32(_) => TypeKind::Time(3),
+        ArrowType::Time64(_) => TypeKind::Time(6),
         ArrowType::Timestamp(unit, None) => TypeKind::Timestamp(digits(unit)),
         ArrowType::Timestamp(unit, Some(_)) => TypeKind::TimestampLtz(digits(unit)),
         ArrowType::Decimal128(precision, scale) => {

@@ -306,30 +306,32 @@ impl Reader<'_> {
 }
 
 impl Scalar {
-    /// Whether `raw` is a valid value of this field. Other values are skipped like unknown fields.
+    /// Whether `raw` has this field's wire type. Other values are skipped like unknown fields.
     fn is_valid_value(&self, raw: &RawField) -> bool {
-        let is_known = match &self.encoding {
-            ScalarEncoding::Enum { names, is_closed: true } => {
-                names.iter().any(|(number, _)| *number == raw.number as i32)
-            }
-            _ => true,
-        };
-        raw.wire_type == self.wire_type && is_known
+        raw.wire_type == self.wire_type
     }
 
     fn push(&self, number: u64, bytes: &[u8], column: &mut Column) -> Result<(), String> {
         let whole = match (&self.encoding, &mut *column) {
-            (ScalarEncoding::Text { requires_utf8 }, Column::Text(texts)) => {
-                match std::str::from_utf8(bytes) {
-                    Ok(_) => texts.push(bytes),
-                    Err(_) if *requires_utf8 => return Err("it is not UTF-8".into()),
-                    Err(_) => texts.push(String::from_utf8_lossy(bytes).as_bytes()),
+            (ScalarEncoding::Text, Column::Text(texts)) => {
+                if std::str::from_utf8(bytes).is_err() {
+                    return Err("it is not UTF-8; a proto2 string can be declared as BYTES".into());
                 }
+                texts.push(bytes);
                 return Ok(());
             }
             (ScalarEncoding::Enum { names, .. }, Column::Text(texts)) => {
-                let name = names.iter().find(|(known, _)| *known == number as i32);
-                texts.push(name.map_or("UNRECOGNIZED", |(_, name)| name).as_bytes());
+                let number = number as i32;
+                let Some((_, name)) = names.iter().find(|(known, _)| *known == number) else {
+                    return Err(format!(
+                        "{number} is not in its enum; update the definition, or declare an INT"
+                    ));
+                };
+                texts.push(name.as_bytes());
+                return Ok(());
+            }
+            (ScalarEncoding::UnsignedLong, Column::Decimal { values, .. }) => {
+                values.values.push(number.into());
                 return Ok(());
             }
             (
@@ -346,11 +348,17 @@ impl Scalar {
                 return Ok(());
             }
             (ScalarEncoding::Long, _) => number as i64,
-            (ScalarEncoding::Unsigned, Column::BigInt(_)) => (number as u32).into(),
+            (ScalarEncoding::UnsignedLong, _) => i64::try_from(number)
+                .map_err(|_| format!("{number} does not fit a BIGINT; declare a DECIMAL(20, 0)"))?,
+            (ScalarEncoding::Unsigned, _) => (number as u32).into(),
             (ScalarEncoding::ZigZag, _) => (number >> 1) as i64 ^ -((number & 1) as i64),
-            // As in Java, an unsigned number is reinterpreted as a signed INT.
+
             _ => (number as i32).into(),
         };
-        if column.push_integer(whole) { Ok(()) } else { Err(format!("{whole} does not fit its column")) }
+        if column.push_integer(whole) {
+            Ok(())
+        } else {
+            Err(format!("{whole} does not fit its column; declare a BIGINT"))
+        }
     }
 }

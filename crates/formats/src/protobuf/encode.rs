@@ -2,9 +2,7 @@
 //! omitted for fields without presence.
 
 use arrow::array::{Array, RecordBatch};
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::Field;
 
@@ -12,11 +10,14 @@ use super::ProtobufOptions;
 use super::plan::{ColumnPlan, Item, MessagePlan, Scalar, ScalarEncoding, Shape};
 use super::wire::{write_length_delimited, write_tag, write_value, zigzag};
 use crate::cells::{Column, TypedArray};
-use crate::codec::Encoder;
+use crate::codec::{Encoder, shorten};
+
+const NULL_ELEMENT_REASON: &str = "arrays and maps cannot hold NULL; replace it in the query, or for strings set \
+     'protobuf.write-null-string-literal'";
 
 pub(crate) struct ProtobufEncoder {
     plan: MessagePlan,
-    null_text: String,
+    null_text: Option<String>,
 }
 
 impl ProtobufEncoder {
@@ -37,7 +38,7 @@ impl Encoder for ProtobufEncoder {
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
             self.write_message(&self.plan, &columns, row, out)
-                .map_err(|why| OperatorError::fatal(format!("format 'protobuf': {why}")))?;
+                .map_err(|why| OperatorError::fatal(format!("format 'protobuf': {why}")).of_bad_row())?;
             ends.push(out.len());
             out.push(b'\n');
         }
@@ -53,33 +54,59 @@ impl ProtobufEncoder {
         row: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        // Returns the indices in `plan.members` of the non-NULL columns, starting at column `first`.
-        let members_with_value = |first: usize| {
-            let non_null_columns =
-                plan.columns.iter().zip(columns).skip(first).filter(|(_, column)| !column.is_null(row));
-            non_null_columns.map(|(column_plan, _)| column_plan.member)
+        let has_value = |member: usize| {
+            plan.columns
+                .iter()
+                .zip(columns)
+                .any(|(column_plan, column)| column_plan.member == member && !column.is_null(row))
         };
-
         let mut members = plan.members.iter().enumerate();
-        if let Some((_, member)) = members
-            .find(|(at, member)| member.is_required && !members_with_value(0).any(|member| member == *at))
-        {
+        if let Some((_, member)) = members.find(|(at, member)| member.is_required && !has_value(*at)) {
             return Err(format!("the required field `{}` has no value", member.name));
         }
 
         for at in plan.column_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
             let column_plan = &plan.columns[at];
             let member = &plan.members[plan.columns[at].member];
-            // Within a `oneof`, the last non-NULL column wins.
             if member.oneof_index.is_none()
-                || !members_with_value(at + 1)
-                    .any(|later| plan.members[later].oneof_index == member.oneof_index)
+                || self.oneof_column(plan, member.oneof_index, columns, row)? == Some(at)
             {
                 self.write_field(column_plan, member.number, &columns[at].cells, row, out)
                     .map_err(|why| format!("field `{}`: {why}", member.name))?;
             }
         }
         Ok(())
+    }
+
+    /// The column that a `oneof` takes its value from. A reader returns defaults for the absent members, so a
+    /// default yields to any other value.
+    fn oneof_column(
+        &self,
+        plan: &MessagePlan,
+        oneof_index: Option<i32>,
+        columns: &[Column<'_>],
+        row: usize,
+    ) -> Result<Option<usize>, String> {
+        let mut last_default = None;
+        let mut other_value = None;
+        for (at, (column_plan, column)) in plan.columns.iter().zip(columns).enumerate() {
+            let member = &plan.members[column_plan.member];
+            if member.oneof_index != oneof_index || column.is_null(row) {
+                continue;
+            }
+
+            let is_default = matches!(&column_plan.shape, Shape::One(Item::Scalar(scalar))
+                if self.wire_value(scalar, &column.cells, Some(row)) == Ok((scalar.default.0, &scalar.default.1)));
+            if is_default {
+                last_default = Some(at);
+            } else if other_value.replace(at).is_some() {
+                return Err(format!(
+                    "field `{}`: another field of its oneof has a value too; set one of them to NULL",
+                    member.name
+                ));
+            }
+        }
+        Ok(other_value.or(last_default))
     }
 
     fn write_field(
@@ -118,7 +145,6 @@ impl ProtobufEncoder {
                 }
             }
             (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => {
-                // A NULL key is written as the default value of its type.
                 EntryRange::of(map, row).all.try_for_each(|at| {
                     write_length_delimited(number, out, |out| {
                         self.write_item(key, 1, keys, non_null_index(map.keys(), at), out)?;
@@ -130,7 +156,7 @@ impl ProtobufEncoder {
         }
     }
 
-    /// Writes one value as a field. Protobuf has no NULL in arrays and maps, so it becomes the default.
+    /// Writes one value as a field. `at` is `None` for a NULL in an array or map.
     fn write_item(
         &self,
         item: &Item,
@@ -145,7 +171,7 @@ impl ProtobufEncoder {
                 self.wire_value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
             }
             (Item::Message(plan), TypedArray::Row(_, fields)) => write_length_delimited(number, out, |out| {
-                at.map_or(Ok(()), |at| self.write_message(plan, fields, at, out))
+                self.write_message(plan, fields, at.ok_or(NULL_ELEMENT_REASON)?, out)
             }),
             _ => Err(unsupported_type()),
         }
@@ -159,12 +185,21 @@ impl ProtobufEncoder {
         at: Option<usize>,
     ) -> Result<(u64, &'a [u8]), String> {
         let Some(at) = at else {
-            let is_text = matches!(scalar.encoding, ScalarEncoding::Text { .. });
-            return Ok((scalar.default.0, if is_text { self.null_text.as_bytes() } else { &[] }));
+            return match (&scalar.encoding, &self.null_text) {
+                (ScalarEncoding::Text, Some(text)) => Ok((0, text.as_bytes())),
+                _ => Err(NULL_ELEMENT_REASON.into()),
+            };
         };
         let whole: i64 = match (cells, &scalar.encoding) {
             (TypedArray::Text(c), ScalarEncoding::Enum { names, .. }) => {
-                return Ok((enum_number(names, names.iter().find(|(_, name)| name == c.value(at))), &[]));
+                let text = c.value(at);
+                let found = names.iter().find(|(_, name)| name == text);
+                found.ok_or_else(|| format!("'{}' is not in its enum", shorten(text.as_bytes())))?.0.into()
+            }
+            (TypedArray::Decimal(c, _), _) => {
+                let number =
+                    u64::try_from(c.value(at)).map_err(|_| format!("{} is out of range", c.value(at)))?;
+                return Ok((number, &[]));
             }
             (TypedArray::Text(c), _) => return Ok((0, c.value(at).as_bytes())),
             (TypedArray::Binary(c), _) => return Ok((0, c.value(at))),
@@ -173,41 +208,23 @@ impl ProtobufEncoder {
             (TypedArray::Boolean(c), _) => c.value(at).into(),
             (TypedArray::TinyInt(c), _) => c.value(at).into(),
             (TypedArray::SmallInt(c), _) => c.value(at).into(),
-            (TypedArray::Int(c), ScalarEncoding::Unsigned) => (c.value(at) as u32).into(),
+
             (TypedArray::Int(c), _) => c.value(at).into(),
             (TypedArray::BigInt(c), _) => c.value(at),
             _ => return Err(unsupported_type()),
         };
-        let number = match &scalar.encoding {
-            ScalarEncoding::Enum { names, .. } => {
-                enum_number(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
+        let fits = match &scalar.encoding {
+            ScalarEncoding::ZigZag => return Ok((zigzag(whole), &[])),
+            ScalarEncoding::Enum { names, is_closed: true } => {
+                names.iter().any(|(number, _)| i64::from(*number) == whole)
             }
-            ScalarEncoding::ZigZag => zigzag(whole),
-            ScalarEncoding::Int if i32::try_from(whole).is_err() => {
-                return Err(format!("{whole} is out of range"));
-            }
-            ScalarEncoding::Unsigned if u32::try_from(whole).is_err() => {
-                return Err(format!("{whole} is out of range"));
-            }
-            _ => whole as u64,
+            ScalarEncoding::Int | ScalarEncoding::Enum { .. } => i32::try_from(whole).is_ok(),
+            ScalarEncoding::Unsigned => u32::try_from(whole).is_ok(),
+            ScalarEncoding::UnsignedLong => whole >= 0,
+            _ => true,
         };
-        Ok((number, &[]))
+        if fits { Ok((whole as u64, &[])) } else { Err(format!("{whole} is out of range")) }
     }
-}
-
-/// The number of the enum value `found`. Without one, warns and falls back to the enum's first value.
-fn enum_number(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
-    let first = || {
-        names.first().inspect(|(_, name)| {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "format 'protobuf': a value that is not in its enum is written as {name}, as in Flink"
-                ),
-            );
-        })
-    };
-    found.or_else(first).map_or(0, |(number, _)| i64::from(*number) as u64)
 }
 
 fn unsupported_type() -> String {

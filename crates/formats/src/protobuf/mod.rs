@@ -35,7 +35,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     text("schema", "none", "alternatively, the content of a `.proto` file"),
     flag("read-default-values", "false", "reads a missing field as its default value instead of NULL"),
     flag("ignore-parse-errors", "false", "skips messages that cannot be parsed"),
-    text("write-null-string-literal", "empty", "the string written for a NULL string in an array or map"),
+    text("write-null-string-literal", "none", "the string written for a NULL string in an array or map"),
 ];
 
 /// Flink's `protobuf.*` options.
@@ -44,7 +44,7 @@ pub struct ProtobufOptions {
     message: MessageDescriptor,
     reads_defaults: bool,
     pub(crate) ignores_parse_errors: bool,
-    null_text: String,
+    null_text: Option<String>,
 }
 
 impl ProtobufOptions {
@@ -59,7 +59,7 @@ impl ProtobufOptions {
             message: schema::load_message_descriptor(&options)?,
             reads_defaults: options.bool("read-default-values", false)?,
             ignores_parse_errors: options.bool("ignore-parse-errors", false)?,
-            null_text: options.get("write-null-string-literal").unwrap_or_default().to_owned(),
+            null_text: options.get("write-null-string-literal").map(str::to_owned),
         })
     }
 

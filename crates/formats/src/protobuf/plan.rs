@@ -68,17 +68,16 @@ pub(super) enum ScalarEncoding {
     Int,
     /// An unsigned 32-bit integer.
     Unsigned,
-    /// A 64-bit integer.
+    /// A signed 64-bit integer.
     Long,
+    /// An unsigned 64-bit integer.
+    UnsignedLong,
     ZigZag,
     Float,
     Double,
-    /// A string. In proto2 it need not be UTF-8.
-    Text {
-        requires_utf8: bool,
-    },
+    Text,
     Bytes,
-    /// An enum. In proto2, an unknown number is treated as an absent field.
+    /// An enum. In proto2 it is closed: other numbers are invalid.
     Enum {
         names: Vec<(i32, String)>,
         is_closed: bool,
@@ -178,6 +177,11 @@ fn plan_item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, Stri
         matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt);
     let int = (matches!(kind, TypeKind::Int | TypeKind::BigInt), "INT");
     let long = (*kind == TypeKind::BigInt, "BIGINT");
+    let unsigned_long = (
+        long.0 || matches!(kind, TypeKind::Decimal { precision: 20.., scale: 0 }),
+        "BIGINT or DECIMAL(20, 0)",
+    );
+    let is_binary = matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_));
     let requires_utf8 = field.parent_file().syntax() == Syntax::Proto3;
 
     let (encoding, wire_type, (fits, expected)) = match field.kind() {
@@ -192,16 +196,17 @@ fn plan_item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, Stri
         Kind::Fixed32 => (ScalarEncoding::Unsigned, FIXED32, int),
         Kind::Sint32 => (ScalarEncoding::ZigZag, VARINT, (*kind == TypeKind::Int, "INT")),
         Kind::Sint64 => (ScalarEncoding::ZigZag, VARINT, long),
-        Kind::Int64 | Kind::Uint64 => (ScalarEncoding::Long, VARINT, long),
-        Kind::Fixed64 | Kind::Sfixed64 => (ScalarEncoding::Long, FIXED64, long),
+        Kind::Uint64 => (ScalarEncoding::UnsignedLong, VARINT, unsigned_long),
+        Kind::Fixed64 => (ScalarEncoding::UnsignedLong, FIXED64, unsigned_long),
+        Kind::Int64 => (ScalarEncoding::Long, VARINT, long),
+        Kind::Sfixed64 => (ScalarEncoding::Long, FIXED64, long),
         Kind::Float => (ScalarEncoding::Float, FIXED32, (*kind == TypeKind::Float, "FLOAT")),
         Kind::Double => (ScalarEncoding::Double, FIXED64, (*kind == TypeKind::Double, "DOUBLE")),
-        Kind::String => (ScalarEncoding::Text { requires_utf8 }, LENGTH_DELIMITED, (is_text, "STRING")),
-        Kind::Bytes => (
-            ScalarEncoding::Bytes,
-            LENGTH_DELIMITED,
-            (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"),
-        ),
+        Kind::String if is_binary && !requires_utf8 => {
+            (ScalarEncoding::Bytes, LENGTH_DELIMITED, (true, "BYTES"))
+        }
+        Kind::String => (ScalarEncoding::Text, LENGTH_DELIMITED, (is_text, "STRING")),
+        Kind::Bytes => (ScalarEncoding::Bytes, LENGTH_DELIMITED, (is_binary, "BYTES")),
         Kind::Enum(descriptor) => {
             (enum_encoding(&descriptor), VARINT, (is_text || is_integer, "STRING or INT"))
         }

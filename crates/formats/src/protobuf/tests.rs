@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::*;
 use crate::codec::{Decoder, Encoder};
-use crate::json::{JsonEncoder, JsonOptions};
+use crate::json::{JsonDecoder, JsonEncoder, JsonOptions};
 
 const SCHEMA: &str = r#"
     syntax = "proto3"; package shop; option java_package = "com.acme"; // {{{
@@ -80,6 +81,83 @@ fn proto3_defaults_apply_to_nested_proto2_messages() {
     let mut encoder = JsonEncoder::new(JsonOptions::default(), &columns);
     encoder.encode(&decoder.finish().expect("rows"), &mut text).expect("JSON");
     assert_eq!(String::from_utf8_lossy(&text), "{\"range\":{\"start\":0}}\n");
+}
+
+/// The format of a message whose only field `v` has this type, and its column.
+fn single_field(syntax: &str, field: &str, data_type: DataType) -> (ProtobufOptions, [Field; 1]) {
+    let schema = format!("syntax = \"{syntax}\"; enum E {{ A = 0; }} message M {{ {field} v = 1; }}");
+    let options = options(&[("schema", &schema)]).expect("the schema is valid");
+    let columns = [Field::new("v", data_type)];
+    options.check(&columns).expect("the column fits");
+    (options, columns)
+}
+
+#[test]
+fn value_that_its_column_cannot_hold_is_rejected_and_round_trips_in_a_wider_one() {
+    let unsigned_long = TypeKind::Decimal { precision: 20, scale: 0 };
+    let text = || DataType::string().kind;
+    let cases: [(&str, &str, &[u8], TypeKind, TypeKind); 5] = [
+        ("proto3", "uint32", b"\x08\xff\xff\xff\xff\x0f", TypeKind::Int, TypeKind::BigInt),
+        (
+            "proto3",
+            "uint64",
+            b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+            TypeKind::BigInt,
+            unsigned_long.clone(),
+        ),
+        ("proto3", "fixed64", b"\x09\0\0\0\0\0\0\0\x80", TypeKind::BigInt, unsigned_long),
+        ("proto3", "E", b"\x08\x07", text(), TypeKind::Int),
+        ("proto2", "optional string", b"\x0a\x01\xff", text(), TypeKind::Varbinary(9)),
+    ];
+    for (syntax, field, message, narrow, wide) in cases {
+        let (options, columns) = single_field(syntax, field, narrow.into());
+        let error =
+            ProtobufDecoder::new(&options, &columns, &[0]).decode(message, true, 0, 1).expect_err(field);
+        assert!(error.reason.contains("declare"), "{}", error.reason);
+
+        let (options, columns) = single_field(syntax, field, wide.into());
+        let mut decoder = ProtobufDecoder::new(&options, &columns, &[0]);
+        decoder.decode(message, true, 0, 1).expect(field);
+        let mut written = Vec::new();
+        ProtobufEncoder::new(&options, &columns)
+            .encode(&decoder.finish().expect("rows"), &mut written)
+            .expect(field);
+        assert_eq!(written, [message, b"\n"].concat(), "{field}");
+    }
+}
+
+fn encode_json(options: &ProtobufOptions, columns: &[Field], record: &str) -> OperatorResult<Vec<u8>> {
+    let mut decoder = JsonDecoder::new(JsonOptions::default(), columns, &Vec::from_iter(0..columns.len()));
+    decoder.decode(record.as_bytes(), true, usize::MAX, 1).expect("the record is valid");
+    let mut written = Vec::new();
+    ProtobufEncoder::new(options, columns).encode(&decoder.finish()?, &mut written)?;
+    Ok(written)
+}
+
+#[test]
+fn value_that_its_field_cannot_hold_is_a_bad_row() {
+    let int = || DataType::from(TypeKind::Int);
+    for (syntax, field, data_type, value) in [
+        ("proto3", "uint32", int(), "-1"),
+        ("proto3", "uint64", TypeKind::BigInt.into(), "-1"),
+        ("proto3", "E", DataType::string(), "\"B\""),
+        ("proto2", "optional E", int(), "7"),
+        ("proto3", "repeated int32", TypeKind::Array(int().into()).into(), "[1, null]"),
+    ] {
+        let (options, columns) = single_field(syntax, field, data_type);
+        assert!(
+            encode_json(&options, &columns, &format!("{{\"v\": {value}}}")).expect_err(field).is_bad_row()
+        );
+    }
+}
+
+#[test]
+fn oneof_takes_its_only_value_that_is_not_a_default() {
+    let columns = [Field::new("name", DataType::string()), Field::new("code", TypeKind::Int.into())];
+    let encode = |record| encode_json(&order_options(), &columns, record);
+    assert_eq!(encode(r#"{"name": "x", "code": 0}"#).expect("one value"), b"\x2a\x01x\n");
+    assert_eq!(encode(r#"{"code": 0}"#).expect("one value"), b"\x30\x00\n");
+    assert!(encode(r#"{"name": "x", "code": 1}"#).expect_err("two values").is_bad_row());
 }
 
 #[test]

@@ -20,7 +20,6 @@ use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::unmatched::FieldNames;
-use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
 /// Decodes records of a fixed list of columns.
 pub(crate) struct CsvDecoder {
@@ -284,7 +283,7 @@ impl CsvDecoder {
         if self.options.by_name {
             return self.find_header(bytes, eof);
         }
-        Ok(self.inspect_plain_first_line(bytes, eof))
+        self.inspect_plain_first_line(bytes, eof)
     }
 
     /// Finds the header, and returns where the rows begin.
@@ -293,9 +292,13 @@ impl CsvDecoder {
             header::HeaderSearch::Header(names, next) => {
                 if self.options.exact
                     && self.columns.iter().all(Option::is_some)
-                    && let Some(warning) = hints::unknown_column_warning(&names, &self.fields)
+                    && let Some(reason) = hints::find_unknown_column(&names, &self.fields)
                 {
-                    self.parse_warnings.add(ParseWarning::UnknownColumn, 0, 0, || warning);
+                    if !self.options.ignore_parse_errors {
+                        let end = memchr::memchr2(b'\n', b'\r', bytes).unwrap_or(bytes.len());
+                        return Err(RecordError { offset: 0, end, reason });
+                    }
+                    self.parse_warnings.add(ParseWarning::UnknownColumn, 0, 0, || reason);
                 }
                 self.reorder_columns(names);
                 self.coverage = Coverage::AllRows;
@@ -313,34 +316,55 @@ impl CsvDecoder {
         }
     }
 
-    /// Skips the first line under `csv.ignore-first-line`; otherwise warns if it looks like a header.
-    fn inspect_plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Option<usize> {
+    /// Skips the first line under `csv.ignore-first-line`; otherwise checks that it is no header.
+    fn inspect_plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         let mut start = 0;
         while self.options.allow_comments && start < bytes.len() {
             match self.scan_line_start(bytes, start, eof) {
                 LineStart::Record(_) => break,
                 LineStart::Skipped(next) => start = next,
-                LineStart::Incomplete => return None,
+                LineStart::Incomplete => return Ok(None),
             }
         }
         if self.options.ignore_first_line {
-            let next = self.skip_record(bytes, start, eof)?;
+            let Some(next) = self.skip_record(bytes, start, eof) else { return Ok(None) };
             self.file_position = CsvFilePosition::Later;
-            return Some(next);
+            return Ok(Some(next));
         }
+
         let line = &bytes[start..];
         let line = match memchr::memchr2(b'\n', b'\r', line) {
             Some(end) => &line[..end],
             None if eof => line,
-            None => return None,
+            None => return Ok(None),
         };
         self.file_position = CsvFilePosition::FirstRecord;
-        if is_header(&self.options, &self.fields, line) {
-            self.parse_warnings.add(ParseWarning::Header, start, start + line.len(), || {
-                format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER_HINT)
+        if !self.options.has_no_header && is_header(&self.options, &self.fields, line) {
+            self.report_header(bytes, start, start + line.len())?;
+        }
+        Ok(Some(0))
+    }
+
+    /// Rejects a header that would be read as a row, or warns if parse errors are ignored.
+    #[cold]
+    fn report_header(&mut self, bytes: &[u8], start: usize, end: usize) -> Result<(), RecordError> {
+        let reason = format!("the line looks like a header; {}", hints::SKIP_HEADER_HINT);
+        if self.options.ignore_parse_errors {
+            self.parse_warnings.add(ParseWarning::Header, start, end, || reason + ". It is read as a row");
+            return Ok(());
+        }
+
+        // A line that cannot be parsed gets the parser's error, which also names the column.
+        let is_row = self.decode_record(&bytes[..end], start, true).is_ok();
+        self.undo_record();
+        if is_row {
+            return Err(RecordError {
+                offset: start,
+                end,
+                reason: reason + ", and 'false' reads it as a row",
             });
         }
-        Some(0)
+        Ok(())
     }
 
     /// Skips a record without validating it, and returns the offset after it.
@@ -476,14 +500,12 @@ impl CsvDecoder {
             value = value.trim_ascii();
         }
 
-        if is_null(column, value, options) {
+        if is_null(column, fields[index].data_type.nullable, value, &bytes[at..end], options) {
             column.push_null();
         } else if push_localized(column, name, value, options, normalized)
             || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
         {
-            if options.exact && !options.cuts_times && drops_nanoseconds(column, value) {
-                parse_warnings.add(ParseWarning::Precision, start, end, || nanoseconds_warning(name, value));
-            }
+            // The value has been appended.
         } else if options.exact && is_missing_marker(value) {
             parse_warnings.add(ParseWarning::MissingValue, start, end, || {
                 format!(

@@ -111,7 +111,8 @@ impl CsvDecoder {
         let Some(column) = &mut self.columns[index] else { return Some(end) };
         let starts = [at as u32, u32::try_from(end + 1).ok()?];
         let field = Fields { bytes, starts: &starts, stride: 1, quote: None };
-        (self.canonical.push(Baseline, column, field) == 1).then_some(end)
+        let is_nullable = self.fields[index].data_type.nullable;
+        (self.canonical.push(Baseline, column, is_nullable, field) == 1).then_some(end)
     }
 
     /// The number of bytes at the end of the input that may belong to a footer.
@@ -150,6 +151,7 @@ impl CsvDecoder {
         let Run { stride, quote, .. } = *run;
         self.runs.malformed_field_rows.clear();
         for index in 0..self.width {
+            let is_nullable = self.fields[index].data_type.nullable;
             let mut row = 0;
             while row < row_count
                 && let Some(column) = &mut self.columns[index]
@@ -160,8 +162,12 @@ impl CsvDecoder {
                     stride,
                     quote,
                 };
-                row +=
-                    with_simd!(self.runs.instruction_set, |simd| self.canonical.push(simd, column, fields));
+                row += with_simd!(self.runs.instruction_set, |simd| self.canonical.push(
+                    simd,
+                    column,
+                    is_nullable,
+                    fields
+                ));
                 if row < row_count && !self.convert_field(bytes, &starts[row * stride..], index, row) {
                     row_count = row;
                 }

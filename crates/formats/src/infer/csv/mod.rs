@@ -388,7 +388,10 @@ pub(super) fn infer(
         }
     }
 
-    Ok(report::inferred_format(&table, user_options))
+    match &table.spelling.undecided_separator {
+        Some(reason) => Err(reason.clone()),
+        None => Ok(report::inferred_format(&table, user_options)),
+    }
 }
 
 /// The column names of files without a header: `column0`, `column1`, ….

@@ -69,6 +69,8 @@ pub(super) struct InferredNotation {
     pub(super) notation: Notation,
     /// Human-readable remarks about ambiguous values, each with the option that it suggests.
     remarks: Vec<(ResolvingOption, String)>,
+    /// Why the numbers cannot be read until the user chooses the decimal separator.
+    pub(super) undecided_separator: Option<String>,
     /// The columns with an unambiguous decimal separator, and that separator.
     known_decimal_separators: Vec<(String, u8)>,
 }
@@ -94,6 +96,7 @@ impl InferredNotation {
         }
         if user_options.decimal.is_some() {
             self.drop_remarks(ResolvingOption::DecimalSeparator);
+            self.undecided_separator = None;
         }
     }
 
@@ -254,6 +257,14 @@ fn infer_decimal_separator(
             if is_comma { '.' } else { ',' }
         );
         inferred.remarks.push((ResolvingOption::DecimalSeparator, remark));
+        // A wrong guess is off by a factor of 1,000. Only the standard reading needs no evidence.
+        if is_comma || delimiter == Some(b';') {
+            inferred.undecided_separator = Some(format!(
+                "{example} in `{}` may have a decimal or a thousands separator; choose with /*+ \
+                 OPTIONS('csv.decimal-separator' = ',') */ or '.'",
+                names[*at]
+            ));
+        }
     }
 
     let has_comma = |column: &ColumnNotations| is_ambiguous(column) && column.example.contains(&b',');

@@ -27,9 +27,7 @@ use super::object_writer::{ObjectWriter, PaddedText};
 use super::origin::{ChangelogMetadataColumn, keys};
 use super::parser::Parser;
 use super::template::{TemplateDecoder, padded_document};
-use crate::codec::{
-    Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, RowEvent, projected_schema, shorten,
-};
+use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, RowEvent, projected_schema};
 use crate::column::Column;
 use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
@@ -276,8 +274,11 @@ impl ChangeDecoder {
                 [] => return Ok(()),
                 [b'{', ..] => {}
                 rest => {
-                    let reason = || format!("`{}` after a record is ignored, as in Flink", shorten(rest));
-                    self.parse_warnings.add(ParseWarning::Rest, at, end, reason);
+                    let reason = super::advice::trailing_text_reason(rest);
+                    if !self.options.json.ignore_parse_errors {
+                        return Err(RecordError { offset: at, end, reason });
+                    }
+                    self.parse_warnings.add(ParseWarning::Rest, at, end, || reason + "; it is skipped");
                     self.skipped += 1;
                     return Ok(());
                 }
@@ -506,7 +507,9 @@ impl Parser<'_> {
                         continue;
                     }
                     StopPosition::Value(column) => column,
-                    StopPosition::Name => self.read_column_name(names, 0, Some(layout), &mut cursor)?.1,
+                    StopPosition::Name => {
+                        self.read_column_name(names, 0, Some(layout), &mut cursor, false)?.1
+                    }
                 };
                 match found.filter(|index| columns[*index].len() == row) {
                     Some(index) => {
