@@ -142,7 +142,7 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
     let (overrides, vendor) = login.map(|login| (login.settings, login.vendor)).unwrap_or_default();
     let settings = settings.with_overrides(name, overrides);
     for (setting, why) in settings.ineffective_settings(name) {
-        warn!(Unreviewed, "s3.{setting} has no effect for bucket `{name}`: {why}");
+        warn!(NoEffect, "s3.{setting} has no effect for bucket `{name}`: {why}");
     }
     s3_client_builder(name, &settings, vendor, &environment).and_then(build_s3_client)
 }

@@ -189,7 +189,7 @@ fn umask(properties: &HashMap<String, String>) -> u32 {
     let Some(text) = properties.get(UMASK_KEY) else { return 0o022 };
     u32::from_str_radix(text, 8).unwrap_or_else(|_| {
         warn!(
-            Unreviewed,
+            NoEffect,
             "using 077 for the Hadoop property {UMASK_KEY}, because `{text}` is not an octal number"
         );
         0o077
@@ -207,7 +207,7 @@ fn positive_number<T: TryFrom<u64>>(properties: &HashMap<String, String>, key: &
 
     let converted = number.and_then(|number| T::try_from(number).ok());
     if converted.is_none() {
-        warn!(Unreviewed, "ignoring the Hadoop property {key}, because `{text}` is not a valid number");
+        warn!(NoEffect, "ignoring the Hadoop property {key}, because `{text}` is not a valid number");
     }
     converted
 }

@@ -125,7 +125,7 @@ impl Client {
 
     pub(crate) fn exclude(&self, node: &DatanodeInfo, cause: &io::Error) {
         if !self.is_excluded(node) {
-            warn!(Unreviewed, "excluding {node} of hdfs://{}: {cause}", self.authority());
+            warn!(Retry, "excluding {node} of hdfs://{}: {cause}", self.authority());
         }
         self.failed_nodes().insert(node, Instant::now(), self.config.exclusion_time);
     }

@@ -220,6 +220,6 @@ pub(crate) async fn renew_leases(client: Arc<Client>) {
     }
     match client.namenode.call("renewLease", RenewLeaseRequest { client_name: client.name.clone() }).await {
         Ok(()) => *renewed_at = Instant::now(),
-        Err(error) => warn!(Unreviewed, "cannot renew the leases in hdfs://{}: {error}", client.authority()),
+        Err(error) => warn!(Retry, "cannot renew the leases in hdfs://{}: {error}", client.authority()),
     }
 }

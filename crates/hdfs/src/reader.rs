@@ -157,7 +157,7 @@ impl FileReader {
             };
             // A missing or corrupt replica says nothing about the node's other blocks.
             if error.kind() == ErrorKind::InvalidData {
-                warn!(Unreviewed, "cannot read {} from {node}: {error}", located.block);
+                warn!(Retry, "cannot read {} from {node}: {error}", located.block);
             } else {
                 self.client.exclude(node, &error);
             }

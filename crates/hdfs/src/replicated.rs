@@ -68,10 +68,7 @@ impl Recovery<'_> {
                 && let Err(error) = self.add_replacement(&mut placement).await
             {
                 let count = placement.targets.len();
-                warn!(
-                    Unreviewed,
-                    "continuing {} with {count} of {} replicas: {error}", file.path, file.width
-                );
+                warn!(Retry, "continuing {} with {count} of {} replicas: {error}", file.path, file.width);
             }
 
             let generation_stamp = renewed.block.generation_stamp;

@@ -160,10 +160,7 @@ impl GroupWriter {
 
         if !self.losses.is_empty() {
             let causes = self.losses.join("; ");
-            warn!(
-                Unreviewed,
-                "{} lacks erasure-coded blocks until HDFS reconstructs them: {causes}", file.path
-            );
+            warn!(Retry, "{} lacks erasure-coded blocks until HDFS reconstructs them: {causes}", file.path);
         }
         Ok(self.group)
     }

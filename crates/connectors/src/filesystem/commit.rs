@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::sink::{Committable, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 
 use super::contents::StaleFiles;
@@ -135,11 +134,6 @@ impl PendingFile {
                 return Err(OperatorError::missing(format!("{names}: directory {directory} is missing")));
             }
             None if self.last => {}
-            _ if !self.marked => warn!(
-                Unreviewed,
-                "{names}: assuming that it was removed after it was committed; the checkpoint is \
-                 from a version without commit markers"
-            ),
             Some(_) => {
                 return Err(OperatorError::fatal(format!(
                     "{names}: rows of the completed checkpoint {checkpoint} were lost before they \

@@ -183,6 +183,7 @@ mod tests {
             roll_interval_ms: i64::MAX,
             uid: "sink".to_owned(),
             overwrites: false,
+            static_partition: None,
             avro_codec: None,
         }
     }

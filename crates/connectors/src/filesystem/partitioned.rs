@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{RecordBatch, UInt32Array, make_comparator};
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array, make_comparator};
 use arrow::compute::{SortOptions, take_record_batch};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, SinkWriter};
@@ -39,10 +39,19 @@ pub(crate) struct Partitions {
     pub(crate) names: Vec<String>,
     /// The indices of the partition columns in a batch.
     pub(crate) columns: Vec<usize>,
-    /// The partition name for NULL and for the empty string.
+    /// The partition name for NULL.
     pub(crate) default: String,
     /// The partition commit policy, if one is configured.
     pub(crate) commit_policy: Option<PartitionCommitPolicy>,
+}
+
+impl Partitions {
+    /// The relative directory of a partition. `values` has a single-row array for each partition column.
+    pub(super) fn directory_of(&self, values: &[ArrayRef]) -> OperatorResult<PathBuf> {
+        let texts = values.iter().map(cell_texts).collect::<OperatorResult<Vec<_>>>()?;
+        let texts = texts.iter().flatten().map(|text| text.as_deref().unwrap_or(&self.default));
+        Ok(partition_directory(self.names.iter().map(String::as_str).zip(texts)))
+    }
 }
 
 pub(super) struct PartitionedWriter {
@@ -164,8 +173,7 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
 
         let texts = run_starts.columns().iter().map(cell_texts).collect::<OperatorResult<Vec<_>>>()?;
         let cells = (0..runs.len()).flat_map(|run| texts.iter().map(move |column| &column[run]));
-        let cells: Vec<&str> =
-            cells.map(|cell| cell.as_deref().filter(|text| !text.is_empty()).unwrap_or(&default)).collect();
+        let cells: Vec<&str> = cells.map(|cell| cell.as_deref().unwrap_or(&default)).collect();
 
         let mut rows: HashMap<&[&str], Vec<u32>> = HashMap::new();
         for (run, values) in runs.into_iter().zip(cells.chunks(columns.len())) {
@@ -179,8 +187,9 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
             let named_values = || names.iter().map(String::as_str).zip(values.iter().copied());
             let directory = partition_directory(named_values());
             if let Some(commit_tracker) = &mut self.commit_tracker {
-                let values =
-                    named_values().map(|(name, value)| (name, Some(value).filter(|value| *value != default)));
+                let values = named_values().map(|(name, value)| {
+                    (name, Some(value).filter(|value| !value.is_empty() && *value != default))
+                });
                 commit_tracker.add(&directory, &values.collect::<Vec<_>>())?;
             }
             let is_whole = rows.len() == data.num_rows();
@@ -242,7 +251,7 @@ mod tests {
     use std::fs::File;
     use std::path::Path;
 
-    use arrow::array::{ArrayRef, AsArray, Int64Array};
+    use arrow::array::{AsArray, Int64Array};
     use arrow::datatypes::Int64Type;
     use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
     use streamkeeper_dataflow::base::time::ManualClock;

@@ -13,7 +13,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::PendingUpload;
 
 use super::commit::{PendingFile, create_marker};
-use super::contents::StaleFiles;
+use super::contents::{DirectoryContents, StaleFiles};
 use super::sync::sync_all;
 use super::uploads::PendingObject;
 
@@ -21,6 +21,13 @@ use super::uploads::PendingObject;
 pub(super) enum ClosedFile {
     File { path: PathBuf, is_synced: bool },
     Upload(PendingUpload),
+}
+
+/// The directory that an `INSERT OVERWRITE` must empty, even if it writes no file whose commit would do so.
+pub(super) struct Overwrite {
+    pub(super) contents: DirectoryContents,
+    /// The name prefix of the files of all the sink's subtasks.
+    pub(super) own_prefix: String,
 }
 
 /// The files that a subtask has closed since the last checkpoint.
@@ -36,6 +43,8 @@ pub(super) struct PendingFiles {
     has_finished: bool,
     /// The files that the next commit deletes.
     pub(super) stale_files: Option<StaleFiles>,
+    /// Set in the first subtask of an `INSERT OVERWRITE`, until its last commit.
+    pub(super) overwrite: Option<Overwrite>,
 }
 
 impl PendingFiles {
@@ -50,6 +59,7 @@ impl PendingFiles {
             file_count: 0,
             has_finished: false,
             stale_files: None,
+            overwrite: None,
         }
     }
 
@@ -73,10 +83,6 @@ impl PendingFiles {
         self.has_finished = true;
     }
 
-    pub(super) fn has_finished(&self) -> bool {
-        self.has_finished
-    }
-
     /// Syncs the local files, their directory entries and the commit markers. All must be as durable as the
     /// checkpoint that refers to them.
     fn sync(&self) -> OperatorResult<()> {
@@ -96,6 +102,12 @@ impl PendingFiles {
 
     /// Makes all files durable, and hands them over to a checkpoint.
     pub(super) fn take_committables(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        if let Some(overwrite) = self.overwrite.take_if(|_| self.has_finished)
+            && self.file_count == 0
+        {
+            self.stale_files = Some(overwrite.contents.stale_files()?.except(&overwrite.own_prefix));
+        }
+
         self.sync()?;
         let writer = &self.writer;
         let last = self.has_finished;

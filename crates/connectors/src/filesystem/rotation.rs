@@ -1,4 +1,4 @@
-//! Handles a monitored log that is rotated: `app.log` becomes `app.log.1`, and a new `app.log` begins.
+//! Handles a monitored log that is rotated: `app.log` becomes `app.log.1` or `app-2026-01-01.log`, and a new `app.log` begins.
 //!
 //! Invariant: a table that matches a log never reads its rotated files by their own names, which would repeat their
 //! lines. It reads only the lines that it had not reached before the rotation.
@@ -22,10 +22,51 @@ static ROTATED_NAME: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"^(.+\.[A-Za-z]+)[._-][0-9][0-9._-]*(\.(gz|bz2|xz|zst))?$").expect("the pattern is valid")
 });
 
-/// The log of which `path` is a rotated file, judging by its name.
+/// A file name with a number or a date before its extension.
+static NUMBERED_NAME: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"^(.+?)([._-][0-9][0-9T._-]*)(\.[A-Za-z]+?)(\.(gz|bz2|xz|zst))?$")
+        .expect("the pattern is valid")
+});
+
+/// The length of the shortest date in a name, such as `-20260101`.
+const MIN_DATE_LENGTH: usize = 9;
+
+/// The log of which `path` is certainly a rotated file, judging by its name.
 fn log_of(path: &Path) -> Option<PathBuf> {
-    let captures = ROTATED_NAME.captures(path.file_name()?.to_str()?)?;
-    Some(path.with_file_name(&captures[1]))
+    let name = path.file_name()?.to_str()?;
+    if let Some(captures) = ROTATED_NAME.captures(name) {
+        return Some(path.with_file_name(&captures[1]));
+    }
+
+    // `worker-1.log` is another log, and `orders-20260101.csv` may be another export.
+    let captures = NUMBERED_NAME.captures(name)?;
+    let number = &captures[2];
+    let is_rotated = &captures[3] == ".log" && (number.starts_with('.') || number.len() >= MIN_DATE_LENGTH);
+    is_rotated.then(|| path.with_file_name(format!("{}.log", &captures[1])))
+}
+
+/// Whether `path` has a name that a rotation of `log` can produce. Only its contents can confirm that.
+fn may_be_rotation_of(path: &Path, log: &Path) -> bool {
+    let captures = path.file_name().and_then(|name| NUMBERED_NAME.captures(name.to_str()?));
+    log_of(path).as_deref() == Some(log)
+        || captures.is_some_and(|captures| path.with_file_name([&captures[1], &captures[3]].concat()) == log)
+}
+
+/// Rejects a table whose `listed` files include the file to which a log was rotated.
+pub(super) fn check_unlisted(log: &Path, rotated: &Path, listed: &[InputFile]) -> OperatorResult<()> {
+    if listed.iter().any(|file| file.path == rotated) {
+        return Err(repeated_lines_error(log, rotated));
+    }
+    Ok(())
+}
+
+fn repeated_lines_error(log: &Path, rotated: &Path) -> OperatorError {
+    OperatorError::fatal(format!(
+        "cannot monitor both {} and its rotated file {}, because each rotation would repeat their lines: let \
+         'path' or 'source.path.regex-pattern' match only the current logs",
+        log.display(),
+        rotated.display()
+    ))
 }
 
 /// Rejects a table that matches both a log and its rotated files.
@@ -47,12 +88,7 @@ impl RotationGuard {
             let listed =
                 listed.get_or_insert_with(|| previous.iter().chain(&self.previous).collect::<HashSet<_>>());
             if listed.contains(&hash(&log)) {
-                return Err(OperatorError::fatal(format!(
-                    "cannot monitor both {} and its rotated file {}, because each rotation would repeat their lines: \
-                     let 'path' or 'source.path.regex-pattern' match only the current logs",
-                    log.display(),
-                    path.display()
-                )));
+                return Err(repeated_lines_error(&log, path));
             }
         }
         Ok(())
@@ -73,10 +109,14 @@ pub(super) fn rotated_rest(log: &Path, tail: &Tail) -> io::Result<Option<FileRan
     let mut latest = None;
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
-        if log_of(&path).as_deref() != Some(log) {
+        if !may_be_rotation_of(&path, log) {
             continue;
         }
-        let metadata = std::fs::metadata(&path)?;
+        let metadata = match std::fs::metadata(&path) {
+            // The rotation has renamed or compressed an older file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            metadata => metadata?,
+        };
         if metadata.len() >= position && version.matches_file(&path, None)? {
             latest = latest.max(Some((metadata.modified()?, metadata.len(), path)));
         }
@@ -97,10 +137,18 @@ mod tests {
 
     #[test]
     fn rotated_names_lead_to_their_log() {
-        for name in ["a.log.1", "a.log.2.gz", "a.log-20260101", "a.log.2026-01-01"] {
+        for name in [
+            "a.log.1",
+            "a.log.2.gz",
+            "a.log-20260101",
+            "a.log.2026-01-01",
+            "a-2026-01-01.log",
+            "a.1.log",
+            "a-2026-01-01T10-00-00.000.log.gz",
+        ] {
             assert_eq!(log_of(Path::new(name)), Some("a.log".into()), "{name}");
         }
-        for name in ["a.log", "a.log.gz", "part-0-1", "events.1", "a-2026-01-01.log"] {
+        for name in ["a.log", "a.log.gz", "part-0-1", "events.1", "a-1.log", "a-2026-01-01.csv"] {
             assert_eq!(log_of(Path::new(name)), None, "{name}");
         }
     }

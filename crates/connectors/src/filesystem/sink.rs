@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
@@ -23,7 +23,7 @@ use super::commit::{FileCommitter, short_lineage};
 use super::contents::{DirectoryContents, StaleFiles};
 use super::partition_commit::PartitionCommitTracker;
 use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
-use super::pending::PendingFiles;
+use super::pending::{Overwrite, PendingFiles};
 use super::uploads::TableCommitter;
 use super::writer::{FileWriter, WriterOptions};
 
@@ -44,6 +44,8 @@ pub(crate) struct FileSink {
     pub(crate) uid: String,
     /// Whether a commit removes the other files of the directories that the sink writes to.
     pub(crate) overwrites: bool,
+    /// The values of the partition columns, if the INSERT sets all of them.
+    pub(crate) static_partition: Option<Vec<ArrayRef>>,
 }
 
 /// A single-subtask sink for a resnapshot. If the job starts without a checkpoint, the sink's first commit
@@ -75,6 +77,15 @@ fn uid_hash(uid: &str) -> String {
 }
 
 impl FileSink {
+    /// The directory that an `INSERT OVERWRITE` replaces, unless that depends on its rows.
+    fn overwritten_directory(&self) -> OperatorResult<Option<PathBuf>> {
+        Ok(match (&self.partitions, &self.static_partition) {
+            (None, _) => Some(self.directory.clone()),
+            (Some(partitions), Some(values)) => Some(self.directory.join(partitions.directory_of(values)?)),
+            (Some(_), None) => None,
+        })
+    }
+
     fn open_writer(
         &self,
         context: &OperatorContext,
@@ -93,6 +104,12 @@ impl FileSink {
         let name = format!("{sink_name}-{}", context.subtask);
         let mut pending = PendingFiles::new(name, incarnation, self.overwrites);
         pending.stale_files = stale_files;
+        if self.overwrites && context.subtask == 0 {
+            pending.overwrite = self.overwritten_directory()?.map(|directory| Overwrite {
+                contents: DirectoryContents { directory, partition_columns: 0 },
+                own_prefix: format!("part-{sink_name}-"),
+            });
+        }
         let options = Arc::new(WriterOptions {
             bad_rows: context.bad_rows(),
             format: self.format.clone(),
@@ -107,16 +124,7 @@ impl FileSink {
         let directory = self.directory.clone();
         let Some(partitions) = self.partitions.clone() else {
             let file = FileWriter::open(options, directory)?;
-            let overwrite = (self.overwrites && context.subtask == 0).then(|| Overwrite {
-                contents: DirectoryContents { directory: self.directory.clone(), partition_columns: 0 },
-                own_prefix: format!("part-{sink_name}-"),
-            });
-            return Ok(Box::new(UnpartitionedWriter {
-                file,
-                pending,
-                overwrite,
-                clock: context.clock.clone(),
-            }));
+            return Ok(Box::new(UnpartitionedWriter { file, pending, clock: context.clock.clone() }));
         };
         let commit_tracker = partitions
             .commit_policy
@@ -141,19 +149,11 @@ impl Sink<RecordBatch> for FileSink {
     }
 }
 
-/// The table that an `INSERT OVERWRITE` must empty, even if it writes no file whose commit would do so.
-struct Overwrite {
-    contents: DirectoryContents,
-    /// The name prefix of the files of all the sink's subtasks.
-    own_prefix: String,
-}
-
 /// The writer of a table without partitions.
 struct UnpartitionedWriter {
     file: FileWriter,
     pending: PendingFiles,
-    /// Set in the first subtask of an `INSERT OVERWRITE`, until its last commit.
-    overwrite: Option<Overwrite>,
+
     clock: Arc<dyn Clock>,
 }
 
@@ -164,11 +164,6 @@ impl SinkWriter<RecordBatch> for UnpartitionedWriter {
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.file.close(&mut self.pending)?;
-        if let Some(overwrite) = self.overwrite.take_if(|_| self.pending.has_finished())
-            && self.pending.count() == 0
-        {
-            self.pending.stale_files = Some(overwrite.contents.stale_files()?.except(&overwrite.own_prefix));
-        }
         self.pending.take_committables(checkpoint)
     }
 

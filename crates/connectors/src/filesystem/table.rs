@@ -512,6 +512,7 @@ fn configure_sink(
         roll_interval_ms: i64::try_from(interval.as_millis()).unwrap_or(i64::MAX),
         uid: request.uid.clone(),
         overwrites: request.overwrites,
+        static_partition: request.static_partition.clone(),
     };
     Ok((sink, description))
 }

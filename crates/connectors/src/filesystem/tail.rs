@@ -88,16 +88,29 @@ impl Tail {
             is_transcoded: false,
         };
 
-        let previous_length = self.length.replace(length);
-        let Some(position) = self.position else {
-            let changed = previous_length.is_some_and(|previous| previous != length);
-            return Ok(if changed { Change::NotResumable } else { Change::None });
+        // The reader checks the version again, because the file can be replaced before the range is opened.
+        let resumed = |position, end| FileRange {
+            position: Some(position),
+            version: self.version.clone(),
+            ..range(position, end)
         };
-        if previous_length == Some(length) {
+
+        let Some(position) = self.position else {
+            return Ok(match self.length.replace(length) {
+                // The file was found between its creation and its first write.
+                Some(0) if length > 0 => Change::Grown(range(0, None)),
+                Some(previous) if previous != length => Change::NotResumable,
+                _ => Change::None,
+            });
+        };
+        if self.length == Some(length) {
             let has_partial_line = length > position && quiet_ms >= PARTIAL_LINE_TIMEOUT_MS;
             // The explicit end makes the reader include the unterminated line.
-            let rest = FileRange { position: Some(position), ..range(position, Some(length)) };
-            return Ok(if has_partial_line { Change::FinalLine(rest) } else { Change::None });
+            return Ok(if has_partial_line {
+                Change::FinalLine(resumed(position, Some(length)))
+            } else {
+                Change::None
+            });
         }
 
         let tag = if is_remote(path) { disk::about(path)?.tag } else { None };
@@ -105,13 +118,15 @@ impl Tail {
             Some(version) => length >= position && version.matches_file(path, tag.as_deref())?,
             None => length >= position,
         };
+        // Record the length only now, so that a failed check is repeated.
+        self.length = Some(length);
         Ok(match is_same {
             false => Change::Replaced(range(0, None)),
             true if length == position => Change::None,
             // An unterminated line was already emitted as complete, so skip its remainder and resume after
             // the next line end.
             true if self.took_rest => Change::Grown(range(position, None)),
-            true => Change::Grown(FileRange { position: Some(position), ..range(position, None) }),
+            true => Change::Grown(resumed(position, None)),
         })
     }
 }

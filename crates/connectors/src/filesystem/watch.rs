@@ -15,10 +15,9 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split};
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_formats::file::files::InputFile;
 use streamkeeper_formats::file::zip;
 use streamkeeper_types::ConnectorError;
@@ -26,7 +25,7 @@ use streamkeeper_types::ConnectorError;
 use super::digest::{CHECKSUM_BUDGET_BYTES, FileDigest};
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
-use super::rotation::{RotationGuard, rotated_rest};
+use super::rotation::{RotationGuard, check_unlisted, rotated_rest};
 use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, MAX_TAILS, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
@@ -121,7 +120,7 @@ impl WatchingReader {
             Ok(files) => files,
             // The failure may be transient, so retry at the next interval.
             Err(error) => {
-                warn!(Unreviewed, "cannot list new files: {error}");
+                warn!(Retry, "cannot list new files: {error}");
                 return Ok(());
             }
         };
@@ -202,7 +201,7 @@ impl MonitoredShare {
                 self.queued_ms.push_back(self.share.record(name, now_ms));
                 self.open.insert(name, seen);
             } else if !self.open.contains_key(&name) {
-                let ranges = self.check_tailed_file(name, file, now_ms);
+                let ranges = self.check_tailed_file(name, file, files, now_ms)?;
                 if ranges.is_empty() {
                     continue;
                 }
@@ -220,13 +219,14 @@ impl MonitoredShare {
         Ok(())
     }
 
-    /// Checks a finished file for changes, and returns the ranges to read.
+    /// Checks a finished file for changes, and returns the ranges to read. `listed` are all of the table's files.
     fn check_tailed_file(
         &mut self,
         name: FileNameHash,
         file: &InputFile,
+        listed: &[InputFile],
         now_ms: Timestamp,
-    ) -> Vec<FileRange> {
+    ) -> OperatorResult<Vec<FileRange>> {
         let path = &file.path;
         let Some((tail, since_ms)) = self.tails.get_mut(&name) else {
             // The read position is unknown, so only track whether the file changes.
@@ -235,12 +235,15 @@ impl MonitoredShare {
             if self.tails.len() < MAX_TAILS {
                 self.tails.insert(name, (tail, now_ms));
             }
-            return Vec::new();
+            return Ok(Vec::new());
         };
         // After a rotation, the writer appends to the old log until it opens the new one.
-        if file.length == 0 && matches!(rotated_rest(path, tail), Ok(Some(_))) {
+        if file.length == 0
+            && let Ok(Some(rest)) = rotated_rest(path, tail)
+        {
+            check_unlisted(path, &rest.path, listed)?;
             tail.length = None;
-            return Vec::new();
+            return Ok(Vec::new());
         }
 
         let has_partial_line =
@@ -253,60 +256,44 @@ impl MonitoredShare {
             }
             tail.check(path, length, now_ms.saturating_sub(*since_ms))
         });
-        if matches!(change, Ok(Change::Replaced(_))) && self.known.insert(replaced_hash(name)) {
-            self.share.record(replaced_hash(name), now_ms);
-        }
-        if let Ok(Change::Replaced(range)) = &change {
-            match rotated_rest(path, tail) {
-                Ok(Some(rest)) if rest.end == Some(rest.start) => return vec![range.clone()],
-                Ok(Some(rest)) => return vec![rest, range.clone()],
-                Ok(None) => {}
-                Err(error) => notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!("cannot look for the rotated {}: {error}", path.display()),
-                ),
-            }
-        }
-
-        let range = match change {
-            Ok(Change::None) => None,
-            Ok(Change::Grown(range) | Change::FinalLine(range)) => Some(range),
-            Ok(Change::Replaced(range)) if has_partial_line => {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "{} was replaced while its last line was unterminated: that line was not read, \
-                     and the new file is read from its first line",
-                        path.display()
-                    ),
-                );
-                Some(range)
-            }
-            Ok(Change::Replaced(range)) => {
-                warn!(
-                    Unreviewed,
-                    "{} was replaced since it was read, and is read again from its first line",
-                    path.display()
-                );
-                Some(range)
-            }
+        let new_file = match change {
+            Ok(Change::None) => return Ok(Vec::new()),
+            Ok(Change::Grown(range) | Change::FinalLine(range)) => return Ok(vec![range]),
+            Ok(Change::Replaced(range)) => range,
             Ok(Change::NotResumable) => {
-                notice::warn(
-                    WarningKind::Unreviewed,
-                    format_args!(
-                        "{} has changed since it was read, and is not read again: write new data into new files",
-                        path.display()
-                    ),
-                );
-                None
+                return Err(OperatorError::fatal(format!(
+                    "{} has changed since it was read, and cannot be read in part. Move it away, write the new \
+                     rows into a new file, and resume the job",
+                    path.display()
+                )));
             }
-            // Only log the error, because the file may have just been deleted.
+            // The file may have just been deleted.
             Err(error) => {
-                warn!(Unreviewed, "cannot check {} for changes: {error}", path.display());
-                None
+                warn!(Retry, "cannot check {} for changes: {error}", path.display());
+                return Ok(Vec::new());
             }
         };
-        Vec::from_iter(range)
+
+        let rest = rotated_rest(path, tail).map_err(|error| {
+            OperatorError::io(format!("cannot look for the rotated {}", path.display()), &error)
+        })?;
+        match &rest {
+            Some(rest) => check_unlisted(path, &rest.path, listed)?,
+            None if has_partial_line => {
+                return Err(OperatorError::fatal(format!(
+                    "{} was replaced before its unterminated last line was read. End each file with a newline. \
+                     To continue without that line, rename the new file, and resume the job",
+                    path.display()
+                )));
+            }
+            None => tracing::info!("{} was replaced; reading the new file", path.display()),
+        }
+
+        if self.known.insert(replaced_hash(name)) {
+            self.share.record(replaced_hash(name), now_ms);
+        }
+        let unread_rest = rest.filter(|rest| rest.end != Some(rest.start));
+        Ok(unread_rest.into_iter().chain([new_file]).collect())
     }
 
     /// Starts tailing a file that was read to its end.
@@ -461,256 +448,4 @@ impl SourceReader<RecordBatch> for WatchingReader {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use streamkeeper_dataflow::api::source::{Assignment, Source, SplitEnumerator};
-    use streamkeeper_formats::csv::CsvOptions;
-
-    use super::super::tests::{read_available, source};
-    use super::*;
-
-    #[test]
-    fn new_files_are_read_once_across_a_rescale() {
-        let directory = tempfile::tempdir().unwrap();
-        let add = |name: &str| {
-            std::fs::write(directory.path().join(name), format!("x,{name}\n")).unwrap();
-        };
-
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-        let table = Arc::new(table);
-        assert!(!table.is_bounded());
-        let reader =
-            |subtask, readers| table.reader(&OperatorContext::detached("watched", subtask, readers)).unwrap();
-
-        ["a", "b", "c", "d"].into_iter().for_each(add);
-        let mut splits = table.enumerator(2, None).unwrap();
-        let mut readers = [reader(0, 2), reader(1, 2)];
-        let mut read_all = |splits: &mut dyn SplitEnumerator, now_ms| {
-            let rows = readers
-                .iter_mut()
-                .enumerate()
-                .flat_map(|(i, reader)| read_available(&mut **reader, splits, i, now_ms));
-            let mut rows: Vec<String> = rows.collect();
-            rows.sort_unstable();
-            rows
-        };
-        assert_eq!(read_all(&mut *splits, 0), ["a", "b", "c", "d"]);
-
-        add("e");
-        assert_eq!(read_all(&mut *splits, 999), Vec::<String>::new(), "the next discovery is not due yet");
-        assert_eq!(read_all(&mut *splits, 1_000), ["e"]);
-
-        // Rescale from two readers to one. Unassigned splits are in the enumerator's state.
-        let held: Vec<Split> = readers.iter_mut().flat_map(|reader| reader.snapshot().unwrap()).collect();
-        add("f");
-        let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
-        splits.add_splits_back(held.clone());
-        assert_eq!(read_available(&mut *reader(0, 1), &mut *splits, 0, 0), ["f"]);
-
-        // With more readers than shares, some readers finish immediately.
-        let mut splits =
-            table.enumerator(3, Some(&table.enumerator(1, None).unwrap().snapshot().unwrap())).unwrap();
-        splits.next_split(0);
-        assert_eq!(splits.next_split(1), Assignment::NoMoreSplits);
-    }
-
-    #[test]
-    fn lines_appended_to_an_open_changelog_file_precede_the_next_file() {
-        let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-        table.selection.is_changelog = true;
-        let mut splits = table.enumerator(1, None).unwrap();
-        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert!(read_available(&mut *reader, &mut *splits, 0, 0).is_empty());
-
-        write("a", "x,1\n");
-        assert!(matches!(reader.poll(1_000).unwrap(), Poll::Batch { .. }));
-        write("a", "x,1\nx,2\n");
-        write("b", "x,3\n");
-
-        let rows = [2_000, 3_000].map(|now_ms| read_available(&mut *reader, &mut *splits, 0, now_ms));
-        assert_eq!(rows.concat(), ["2", "3"]);
-    }
-
-    #[test]
-    fn appended_lines_are_read_once_across_a_restore() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("log");
-        let write = |text: &str| std::fs::write(&path, text).unwrap();
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-
-        write("x,1\nx,2");
-        let mut splits = table.enumerator(1, None).unwrap();
-        let context = OperatorContext::detached("watched", 0, 1);
-        let mut reader = table.reader(&context).unwrap();
-        assert_eq!(
-            read_available(&mut *reader, &mut *splits, 0, 0),
-            ["1"],
-            "an unterminated line is held back"
-        );
-        assert!(read_available(&mut *reader, &mut *splits, 0, 1_000).is_empty());
-
-        write("x,1\nx,20\nx,3\n");
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 2_000), ["20", "3"]);
-
-        write("x,1\nx,20\nx,3\nx,4\nx,5");
-        let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
-        splits.add_splits_back(reader.snapshot().unwrap());
-        let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["4"]);
-        assert!(read_available(&mut *reader, &mut *splits, 0, 59_000).is_empty());
-        assert_eq!(
-            read_available(&mut *reader, &mut *splits, 0, 70_000),
-            ["5"],
-            "the unterminated line has timed out"
-        );
-
-        write("x,1\nx,20\nx,3\nx,4\nx,56\nx,7\n");
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
-
-        // The file is replaced.
-        write("y,8\n");
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
-        assert!(read_available(&mut *reader, &mut *splits, 0, 73_000).is_empty());
-    }
-
-    #[test]
-    fn rotated_log_is_read_to_its_end_and_not_again() {
-        let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
-        let mut table = source(&directory.path().join("*.log"), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-        write("app.log", "x,1\n");
-        let mut splits = table.enumerator(1, None).unwrap();
-        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1"]);
-
-        write("app.log.1", "x,1\nx,2\n");
-        write("app.log", "");
-        assert!(read_available(&mut *reader, &mut *splits, 0, 1_000).is_empty());
-
-        write("app.log.1", "x,1\nx,2\nx,3\n");
-        write("app.log", "x,4\n");
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 2_000), ["2", "3", "4"]);
-        assert!(read_available(&mut *reader, &mut *splits, 0, 3_000).is_empty());
-    }
-
-    #[test]
-    fn table_that_matches_a_rotated_log_fails_before_it_repeats_a_line() {
-        let directory = tempfile::tempdir().unwrap();
-        let log = directory.path().join("app.log");
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-        std::fs::write(&log, "x,1\n").unwrap();
-        let mut splits = table.enumerator(1, None).unwrap();
-        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1"]);
-
-        std::fs::rename(&log, directory.path().join("app.log.1")).unwrap();
-        let error = reader.poll(1_000).unwrap_err().to_string();
-        assert!(error.contains("match only the current logs"), "{error}");
-    }
-
-    #[test]
-    fn unterminated_last_line_of_an_old_file_is_read() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("old");
-        std::fs::write(&path, "x,1\nx,2").unwrap();
-        let before = std::time::SystemTime::now() - Duration::from_secs(90);
-        std::fs::File::options().append(true).open(&path).unwrap().set_modified(before).unwrap();
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.selection.interval = Some(Duration::from_secs(1));
-        let mut splits = table.enumerator(1, None).unwrap();
-        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["1", "2"]);
-        std::fs::write(&path, "x,1\nx,2\nx,3\n").unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 1_000), ["3"]);
-    }
-
-    #[test]
-    fn replaced_file_is_not_resumed_at_the_old_position() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("log");
-        let lines = |name: &str| (0..20_000).map(|i| format!("{name},{i}\n")).collect::<String>();
-        std::fs::write(&path, lines("x")).unwrap();
-        let mut table = source(directory.path(), CsvOptions::default());
-        table.split_bytes = u64::MAX;
-        let context = OperatorContext::detached("files", 0, 1);
-
-        let snapshot_after_first_batch = |table: &FileSource, splits: &mut dyn SplitEnumerator| {
-            let mut reader = table.reader(&context).unwrap();
-            loop {
-                while let Some(split) = reader.found() {
-                    reader.add_split(split).unwrap();
-                }
-                match reader.poll(0).unwrap() {
-                    Poll::Batch { .. } => return reader.snapshot().unwrap(),
-                    Poll::NeedSplit => match splits.next_split(0) {
-                        Assignment::Split(split) => reader.add_split(split).unwrap(),
-                        Assignment::NoMoreSplits => panic!("expected a split"),
-                    },
-                    _ => {}
-                }
-            }
-        };
-
-        let held = snapshot_after_first_batch(&table, &mut *table.enumerator(1, None).unwrap());
-        table.selection.interval = Some(Duration::from_secs(1));
-        let mut splits = table.enumerator(1, None).unwrap();
-        let watched = snapshot_after_first_batch(&table, &mut *splits);
-
-        std::fs::write(&path, lines("y")).unwrap();
-        splits.add_splits_back(watched);
-        let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0).len(), 20_000);
-
-        table.selection.interval = None;
-        let mut reader = table.reader(&context).unwrap();
-        held.into_iter().for_each(|split| reader.add_split(split).unwrap());
-        let error = reader.poll(0).unwrap_err().to_string();
-        assert!(error.contains("log is not the file that had been read up to "), "{error}");
-    }
-
-    #[test]
-    fn splits_checkpointed_by_earlier_builds_are_decoded() {
-        let share = b"share1\x00\x01\x02/d\x01ABCDEFGHIJKLMNOP\x01\x04/d/a\x00\x00\x01\xac\x02";
-        let split = Split { id: "files 1 of 1".into(), payload: share.to_vec(), watermark: 0 };
-        let share = FileShare::of(&split).unwrap().expect("the split is a share");
-        assert_eq!((share.of, share.known.as_slice()), (1, [*b"ABCDEFGHIJKLMNOP"].as_slice()));
-        let file_split = Split { payload: share.open[0].clone(), ..split };
-        let range = FileRange {
-            path: "/d/a".into(),
-            start: 0,
-            end: None,
-            position: Some(300),
-            version: None,
-            is_transcoded: false,
-        };
-        assert_eq!(decode_split(&file_split).unwrap(), range);
-        let payload = br#"{"path":"/d/a","start":0,"end":null,"position":300}"#.to_vec();
-        assert_eq!(decode_split(&Split { payload, ..file_split }).unwrap(), range);
-    }
-
-    #[test]
-    fn enabling_monitoring_resumes_without_rereading_files() {
-        let directory = tempfile::tempdir().unwrap();
-        let add = |name: &str| {
-            std::fs::write(directory.path().join(name), format!("x,{name}\n")).unwrap();
-        };
-        ["a", "b"].into_iter().for_each(add);
-        let mut table = source(directory.path(), CsvOptions::default());
-        let mut before = table.enumerator(1, None).unwrap();
-        // Only the first of the two files was read.
-        before.next_split(0);
-        table.selection.interval = Some(Duration::from_secs(1));
-        add("c");
-        let mut splits = table.enumerator(1, Some(&before.snapshot().unwrap())).unwrap();
-        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
-        assert_eq!(read_available(&mut *reader, &mut *splits, 0, 0), ["b", "c"]);
-    }
-}
+mod tests;

@@ -328,7 +328,7 @@ impl TemporaryCredentials {
             // Keep using the cached credentials, because the failure may be transient: a profile file may be
             // mid-write, or the endpoint down.
             (Err(error), Some(last)) => {
-                warn!(Unreviewed, "the credentials for S3 cannot be renewed: {error}");
+                warn!(Retry, "the credentials for S3 cannot be renewed: {error}");
                 CachedCredential { fetched_at: Instant::now(), ..last }
             }
             (Err(error), None) => return Err(error),

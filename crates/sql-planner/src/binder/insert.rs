@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sqlparser::ast::{Expr, Ident, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_sql_expr::expr::{ScalarExpr, cast, literal_null};
+use streamkeeper_sql_expr::expr::{ScalarExpr, cast, fold, literal_null};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Insert, PartitionValue};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -110,6 +110,15 @@ impl Binder<'_> {
             |at: &usize| targets.contains(at) || static_values.iter().any(|(position, _)| position == at);
         let unnamed = (0..table.physical.len()).filter(|at| !is_named(at)).collect();
 
+        let constant_of = |key: &usize| {
+            let (_, value) = static_values.iter().find(|(at, _)| at == key)?;
+            match fold(value, self.ctx) {
+                ScalarExpr::Literal { value, .. } => Some(value),
+                _ => None,
+            }
+        };
+        let partition_values = table.partition_keys.iter().map(constant_of).collect();
+
         let plan = to_sink(plan, &table, (&targets, &static_values), span)?;
         let on_conflict = insert.on_conflict;
         Ok(SinkPlan {
@@ -120,6 +129,7 @@ impl Binder<'_> {
             on_conflict,
             overwrites: insert.overwrite,
             static_partition: insert.partition.iter().filter_map(partition_text).collect(),
+            partition_values,
             unnamed,
             collect: None,
         })

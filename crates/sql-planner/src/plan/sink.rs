@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use arrow::array::ArrayRef;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::CollectSink;
 use streamkeeper_dataflow::api::results::Results;
@@ -27,6 +28,8 @@ pub struct SinkPlan {
     pub overwrites: bool,
     /// The columns that the `PARTITION` clause sets, with their values as text.
     pub static_partition: Vec<(String, String)>,
+    /// A single-row array for each partition column, if the `PARTITION` clause sets all of them to constants.
+    pub partition_values: Option<Vec<ArrayRef>>,
     /// Physical columns that the INSERT does not name.
     pub unnamed: Vec<usize>,
     /// The destination that receives the rows instead of the table's connector.

@@ -84,6 +84,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
         on_conflict: None,
         overwrites: false,
         static_partition: Vec::new(),
+        partition_values: None,
         unnamed: Vec::new(),
         collect,
     }
