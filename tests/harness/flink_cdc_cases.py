@@ -25,7 +25,9 @@ def tables(pattern: str, exclude: str = "") -> dict:
 
 def routes(*rules: tuple[str, ...]) -> dict:
     keys = ("source-table", "sink-table", "replace-symbol")
-    return tables(r"app\.*.s\.*") | {"route": [dict(zip(keys, rule, strict=False)) for rule in rules]}
+    # Merged tables need a declared key.
+    transform = [{"source-table": r"app\.*.s\.*", "primary-keys": "id"}]
+    return tables(r"app\.*.s\.*") | {"route": [dict(zip(keys, rule, strict=False)) for rule in rules], "transform": transform}
 
 
 def transforms(*rules: dict[str, str]) -> dict:

@@ -174,6 +174,7 @@ class Scenario:
             "sink": self.target.sink_options,
             "route": [{"source-table": f"{source}.t[0-9]+", "sink-table": f"{target}.<>", "replace-symbol": "<>"},
                       {"source-table": f"{source}.shard[0-9]+", "sink-table": f"{target}.{MERGED}"}],
+            "transform": [{"source-table": f"{source}.shard[0-9]+", "primary-keys": ", ".join(self.workload.shard_key)}],
             "pipeline": {"name": JOB_NAME, "parallelism": self.rng.randint(1, MAX_PARALLELISM), "schema.change.behavior": "evolve"},
         }
         (self.cluster.context.directory / "pipeline.yaml").write_text(yaml.safe_dump(pipeline))

@@ -107,6 +107,7 @@ class Workload:
         # The number of transactions depends on timing, so they must not consume the schema's random numbers.
         self.schema_rng = random.Random(f"schema {seed}")
         self.rng = random.Random(f"rows {seed}")
+        self.shard_key = random.Random(f"shard key {seed}").choice(KEYS)
         self.foreign_key_rng = random.Random(f"foreign keys {seed}")
         self.has_foreign_keys = self.foreign_key_rng.random() < foreign_key_share
         self.source = source
@@ -267,7 +268,7 @@ class Workload:
         if len(self.tables) >= MAX_TABLES:
             self.drop_table()
         model = (self.shards() or [self.draw_table()])[0]
-        self.create(Table(self.new_name("shard"), model.key, dict(model.columns), is_shard=True))
+        self.create(Table(self.new_name("shard"), self.shard_key, dict(model.columns), is_shard=True))
 
     def drop_table(self) -> Table:
         table = self.draw_plain_table()

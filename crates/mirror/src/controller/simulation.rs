@@ -179,6 +179,7 @@ fn target_gets_the_columns_and_values_of_its_shards_despite_crashes() {
             "source: {{type: mysql, hostname: h, username: u, tables: app.\\.*}}\n\
              sink: {{type: mysql, hostname: t, username: u}}\n\
              route: [{{source-table: app.\\.*, sink-table: ods.t}}]\n\
+             transform: [{{source-table: app.\\.*, primary-keys: id}}]\n\
              pipeline: {{schema.change.behavior: {behavior}}}"
         );
         Definition::from_yaml(&text, "test", &|_| None).unwrap()

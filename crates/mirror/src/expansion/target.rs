@@ -61,6 +61,20 @@ impl<'a> Target<'a> {
                 first.table.id, other.table.id
             )));
         }
+        // A topic retains the changes of all rows with a key.
+        if let [first, second, ..] = &shards[..]
+            && definition.sink.kind != SinkKind::Kafka
+            && shards.iter().any(|shard| !shard.has_declared_key)
+        {
+            let key = first.key.join(", ");
+            return Err(Error::invalid(format!(
+                "cannot merge {} and {} into {id}: rows with the same key would replace each other. Add a transform \
+                 for these tables with `projection: \\*, __schema_name__ || '.' || __table_name__ AS shard` and \
+                 `primary-keys: shard, {key}`, or with `primary-keys: {key}` if no two tables share a key",
+                first.table.id, second.table.id
+            )));
+        }
+
         let mut properties = definition.sink.table_properties.clone();
         properties.extend(first.properties.clone());
         let source = ["hostname", "port", "database-name"].map(|option| definition.source.option(option));
