@@ -134,6 +134,12 @@ impl PendingFile {
                 return Err(OperatorError::missing(format!("{names}: directory {directory} is missing")));
             }
             None if self.last => {}
+            _ if !self.marked => {
+                return Err(OperatorError::fatal(format!(
+                    "{names}, and the checkpoint is too old to show whether the file was committed. If it was, \
+                     create the latter as an empty file until the job has resumed"
+                )));
+            }
             Some(_) => {
                 return Err(OperatorError::fatal(format!(
                     "{names}: rows of the completed checkpoint {checkpoint} were lost before they \

@@ -98,7 +98,11 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
     // A checkpoint from a release without commit markers cannot distinguish a consumed file from a lost one.
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
-    committer.recover(LINEAGE, Some(1), &[old.to_string().into_bytes()]).unwrap();
+    let unmarked = [old.to_string().into_bytes()];
+    let unknown = committer.recover(LINEAGE, Some(1), &unmarked).unwrap_err();
+    assert!(unknown.to_string().contains("create the latter as an empty file"), "{unknown}");
+    std::fs::write(old["visible"].as_str().unwrap(), "").unwrap();
+    committer.recover(LINEAGE, Some(1), &unmarked).unwrap();
 
     let third = checkpoint(3);
     committer.commit(&third).unwrap();
