@@ -146,12 +146,12 @@ fn parse_errors_suggest_the_likely_cause() {
         (
             "empty-line.csv",
             b"1,a\n\n2,b\n",
-            "line 2: column `id`: '' is not a BIGINT: the line is empty ('csv.allow-comments' = 'true'",
+            "line 2: row length mismatch: 2 fields expected but was 1: the line is empty ('csv.allow-comments' = 'true'",
         ),
         (
-            "empty.csv",
-            b"1,a\n,b\n",
-            "line 2: column `id`: '' is not a BIGINT ('csv.null-literal' = '' reads it as NULL)",
+            "null.csv",
+            b"1,a\nNULL,b\n",
+            "line 2: column `id`: 'NULL' is not a BIGINT ('csv.null-literal' = 'NULL' reads it as NULL)",
         ),
         ("comment.csv", b"# ours\n1,a\n", "looks like a comment ('csv.allow-comments' = 'true'"),
         (
