@@ -19,10 +19,12 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
 
     private final SimpleVersionedSerializer<Object> serializer;
     private final Committer<Object> committer;
+    private final boolean isRecovery;
 
     @SuppressWarnings("unchecked")
-    Commits(Object sink, TaskContext context) throws IOException {
+    Commits(Object sink, TaskContext context, boolean isRecovery) throws IOException {
         super(context);
+        this.isRecovery = isRecovery;
         serializer = ((SupportsCommitter<Object>) sink).getCommittableSerializer();
         committer = ((SupportsCommitter<Object>) sink).createCommitter(this);
     }
@@ -48,10 +50,18 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
 
         // Fail only now, so that a restore which accepts the loss still commits the others.
         for (Request request : all) {
-            if (request.loss != null) {
-                throw request.loss;
+            if (request.failure != null && !mayBeCommitted(request.failure)) {
+                throw new OutputLostException(request.committable, request.failure);
             }
         }
+    }
+
+    /**
+     * Flink's Kafka connector is fenced when a restore repeats a successful commit on Kafka 4, exactly as after a
+     * timeout. Failing would reject every restore, so only the connector's own log message remains.
+     */
+    private boolean mayBeCommitted(Throwable failure) {
+        return isRecovery && failure.getClass().getSimpleName().equals("ProducerFencedException");
     }
 
     @Override
@@ -77,7 +87,7 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
         private Object committable;
         private int retries;
         private boolean wantsRetry;
-        private OutputLostException loss;
+        private Throwable failure;
 
         Request(Object committable) {
             this.committable = committable;
@@ -96,7 +106,7 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
         /** Unlike in Flink, the job fails, because it would continue without these rows. */
         @Override
         public void signalFailedWithKnownReason(Throwable reason) {
-            loss = new OutputLostException(committable, reason);
+            failure = reason;
         }
 
         @Override

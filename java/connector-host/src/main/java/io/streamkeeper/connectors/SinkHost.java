@@ -75,7 +75,7 @@ final class SinkHost implements Role {
         if (plan.runtime instanceof LakeTable) {
             return ((LakeTable) plan.runtime).createCommitter(isRecovery);
         }
-        return plan.runtime instanceof SupportsCommitter ? new Commits(copyOfSink(), context) : null;
+        return plan.runtime instanceof SupportsCommitter ? new Commits(copyOfSink(), context, isRecovery) : null;
     }
 
     @SuppressWarnings("unchecked")
