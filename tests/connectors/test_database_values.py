@@ -1,7 +1,7 @@
 """Every column type of PostgreSQL, MySQL and MariaDB, as every declared type, on every path.
 
-Each value is equal, or is a bad row that names its column, or is rounded with a warning that names its column. A table has
-one column per type, and each row has one value, so that one job tries all of them.
+Each value is equal, or is a bad row that names its column, or a source rounds it with a warning that names its column.
+A table has one column per type, and each row has one value, so that one job tries all of them.
 """
 
 import base64
@@ -219,13 +219,13 @@ def check_writes(binary, directory, database, zones, kinds):
         files = Files(directory)
         rows = [{"id": row, f"c{at}": to_json(value, kind)} for row, (at, value) in enumerate(table.cells)]
         script = files.policy + files.table("s", table.declared_as(kind), rows) + declare("t", table.declared_as(kind), database.jdbc(table.name))
-        warnings = runner.succeeds(script + "INSERT INTO t SELECT * FROM s").stderr
+        runner.succeeds(script + "INSERT INTO t SELECT * FROM s")
 
         results = table.fetch() | files.rejected(table, "s")
         for row, (at, value) in enumerate(table.cells):
             stored, found = types[at], results.get(row)
             outcome = "rejected" if found is REJECTED else compare(value, kind, found, stored, database.zone_of(stored))
-            report.add(f"{kind.name} {value!r} in {stored.name} is {found!r}", outcome, f"`c{at}` of type" in warnings)
+            report.add(f"{kind.name} {value!r} in {stored.name} is {found!r}", outcome, has_warning=False)
     report.check()
 
 
@@ -288,7 +288,7 @@ def test_array_of_boxes_is_not_split_at_commas(binary, postgres_values):
         runner.fails(declare("t", "c0 ARRAY<STRING>", postgres_values.cdc(table.name) | APPEND | start) + query, "column `c0`")
 
 
-def test_number_in_json_is_unchanged_or_has_a_warning(binary, database):
+def test_number_in_json_is_unchanged_or_a_bad_row(binary, directory, database):
     runner = runner_in(EAST, binary, database)
     numbers = [2**64 - 1, 2**64, -2**63, -2**63 - 1, 10**30 + 1, "0.10", "-1.5E+3", "0.30000000000000004", "0.30000000000000001",
                "9007199254740993.0", "1e-400", f'"\\"{10**30 + 1}"']
@@ -296,12 +296,14 @@ def test_number_in_json_is_unchanged_or_has_a_warning(binary, database):
     table = Table(database, [Type("json", "notation", [document]) for document in documents])
     inserts = (f"INSERT INTO t (id, c{at}) VALUES ({at}, '{document}');" for at, document in table.cells)
     columns = table.declared_as(Type("STRING", "text", []))
-    warnings = runner.succeeds(declare("t", columns, database.jdbc(table.name)) + statement_set(inserts)).stderr
+    runner.succeeds(Files(directory).policy + declare("t", columns, database.jdbc(table.name)) + statement_set(inserts))
+    original = Table(database, table.types)
+    original.fill()
 
-    stored = table.fetch()
+    stored, reference = table.fetch(), original.fetch()
     for at, document in table.cells:
-        is_changed = json.loads(stored[at], parse_float=Decimal) != json.loads(document, parse_float=Decimal)
-        assert (f"`c{at}` of type" in warnings) == is_changed, (document, stored[at])
+        is_changed = json.loads(reference[at], parse_float=Decimal) != json.loads(document, parse_float=Decimal)
+        assert stored.get(at) == (None if is_changed else reference[at]), document
 
 
 @pytest.mark.parametrize("zones", [Zones(HOST_ZONE, "UTC"), *(pytest.param(zones, marks=pytest.mark.nightly) for zones in ZONES)])
@@ -386,8 +388,7 @@ def test_load_time_changes_neither_other_columns_nor_defaults(binary, database):
     assert database.run(f"SELECT COUNT(DISTINCT paid) FROM {name} HAVING MAX(created) < MIN(created) + INTERVAL '10' MINUTE") == ["2"]
 
 
-def test_job_of_plan_version_3_retracts_the_values_that_it_has_read(binary, directory, cleanup, database):
-    """The overflowing decimal was NULL, and so must its retraction be after a restore."""
+def test_job_of_plan_version_3_replaces_no_value(binary, database, directory, cleanup):
     runner = runner_in(EAST, binary, database)
     name = next(NAMES)
     database.run(f"CREATE TABLE {name} (id int PRIMARY KEY, n decimal(12, 2)); CREATE TABLE {name}_count (id int PRIMARY KEY, n bigint)")
@@ -395,12 +396,10 @@ def test_job_of_plan_version_3_retracts_the_values_that_it_has_read(binary, dire
     script += declare("t", "id INT PRIMARY KEY NOT ENFORCED, n BIGINT", database.jdbc(f"{name}_count"))
     script = runner.preamble + KEYS.format(directory=directory) + script + "INSERT INTO t SELECT 0, COUNT(*) FROM s WHERE n IS NULL"
 
-    for setting, change, count in [(restore_statement(3), f"INSERT INTO {name} VALUES (1, 1000), (2, 1000)", "2"),
-                                   ("", f"UPDATE {name} SET n = 1 WHERE id = 1", "1")]:
-        database.run(change)
-        job = Job(binary, setting + script, directory)
-        cleanup.callback(job.kill)
-        job.start()
-        wait_for(lambda job=job, count=count: job.has_checkpoint() and database.run(f"SELECT n FROM {name}_count") == [count], "the count is right", job)
-        job.kill()
-    assert "column `n` of type DECIMAL(4, 2) cannot hold" in Path(job.log).read_text()
+    database.run(f"INSERT INTO {name} VALUES (1, 1000)")
+    job = Job(binary, restore_statement(3) + script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+    assert job.process.wait(120) != 0
+    assert "1" not in database.run(f"SELECT n FROM {name}_count")
+    assert "column `n` of type DECIMAL(4, 2): cannot convert the value 1000.00" in Path(job.log).read_text()

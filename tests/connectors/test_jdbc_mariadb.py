@@ -119,12 +119,12 @@ def test_filter_pushdown(runner):
     """The database sends what a query wants, and gives all of it."""
     ask = runner.database.ask
     ask("CREATE TABLE facts (id bigint PRIMARY KEY, n decimal(12, 4), d date, ts datetime(6), tz timestamp(3) NULL, name varchar(20), old varchar(9) CHARACTER SET latin1)")
-    ask("SET time_zone = '+00:00'; INSERT INTO facts SELECT seq, seq / 1000, DATE '2020-01-01' + INTERVAL seq DAY, TIMESTAMP '2020-01-01 00:00:00' + INTERVAL seq * 1000400 MICROSECOND, "
+    ask("SET time_zone = '+00:00'; INSERT INTO facts SELECT seq, seq / 100, DATE '2020-01-01' + INTERVAL seq DAY, TIMESTAMP '2020-01-01 00:00:00' + INTERVAL seq * 1000400 MICROSECOND, "
         "TIMESTAMP '2020-01-01 00:00:00' + INTERVAL seq HOUR, CONCAT('N', seq % 100), 'Zürich' FROM seq_1_to_3000")
     facts = runner.table("facts", "id BIGINT, n DECIMAL(10, 2), d DATE, ts TIMESTAMP(3), tz TIMESTAMP_LTZ(3), name STRING, old STRING")
     ask("SET GLOBAL log_output = 'TABLE'; SET GLOBAL general_log = ON", "mysql")
     for condition, count, told in [
-            ("id = 17", 1, "`id` = 17"), ("n = 1.00", 10, "`n` BETWEEN"), ("d < DATE '2020-01-08'", 6, "`d` <= DATE"), ("ts = TIMESTAMP '2020-01-01 00:00:03.001'", 1, "`ts` BETWEEN"),
+            ("id = 17", 1, "`id` = 17"), ("n = 1.00", 1, "`n` BETWEEN"), ("d < DATE '2020-01-08'", 6, "`d` <= DATE"), ("ts = TIMESTAMP '2020-01-01 00:00:03.001'", 1, "`ts` BETWEEN"),
             ("tz < TO_TIMESTAMP_LTZ(1577847600000, 3)", 2, "`tz` <= "), ("name = 'N7'", 30, "`name` = 'N7'"), ("name = 'n7'", 0, "`name` = 'n7'"), ("old = 'Zürich'", 3000, "WHERE TRUE")]:
         runner.rows(facts + f"SELECT COUNT(*) FROM facts WHERE {condition};", [str(count)] if count else [])
         queries = ask("SELECT argument FROM general_log WHERE user_host LIKE 'al%' AND argument LIKE 'SELECT%facts%' ORDER BY event_time DESC LIMIT 1", "mysql")

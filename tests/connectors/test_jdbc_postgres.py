@@ -225,13 +225,13 @@ def test_infinite_and_extreme_times(runner):
     ask("INSERT INTO ends VALUES (1, 'infinity', 'infinity', 'infinity', '24:00', '-$1,234.50'), (2, '-infinity', '-infinity', '-infinity', '00:00', '5'), "
         "(3, '0044-03-15 BC', '0044-03-15 BC', '0044-03-15 BC', '10:00', NULL), (4, '2024-02-29 10:00:00.123456+02', '12345-01-01', '12345-01-01', NULL, NULL)")
     columns = "id INT, tz TIMESTAMP_LTZ(3), ts TIMESTAMP(3), d DATE, t TIME, m DECIMAL(10, 2), PRIMARY KEY (id) NOT ENFORCED"
-    runner.rows(runner.table("ends", columns) + "SELECT * FROM ends;",
+    runner.rows(runner.table("ends", columns, scan__infinity__mode="LIMIT") + "SELECT * FROM ends;",
               ['1,"9999-12-31 23:59:59.999Z","9999-12-31 23:59:59.999",9999-12-31,23:59:59.999,-1234.5',
                '2,"0001-01-01 00:00:00Z","0001-01-01 00:00:00",0001-01-01,00:00:00,5',
                '3,"-0043-03-15 00:00:00Z","-0043-03-15 00:00:00",-0043-03-15,10:00:00,',
                '4,"2024-02-29 08:00:00.123Z","+12345-01-01 00:00:00","+12345-01-01",,'])
     runner.rows(runner.table("ends", columns, scan__infinity__mode="NULL") + "SELECT id, tz, ts, d FROM ends WHERE id < 3;", ["1,,,", "2,,,"])
-    runner.fails(runner.table("ends", columns, scan__infinity__mode="FAIL") + "SELECT id, d FROM ends WHERE id = 1;", "column `d`: 'infinity'", "the row is 1,infinity")
+    runner.fails(runner.table("ends", columns) + "SELECT id, d FROM ends WHERE id = 1;", "column `d`: 'infinity'", "the row is 1,infinity")
 
 
 def test_filter_and_limit_pushdown(runner):
@@ -240,7 +240,7 @@ def test_filter_and_limit_pushdown(runner):
     ask("CREATE TYPE mood AS ENUM ('sad', 'ok')")
     ask("CREATE TABLE facts (id bigint PRIMARY KEY, n numeric(12, 4), f double precision, ok boolean, d date, ts timestamp, tz timestamptz, name varchar(20), "
         "code char(5), u uuid, e mood, number text)")
-    ask("INSERT INTO facts SELECT n, n / 1000.0, n / 10.0, n % 2 = 0, date '2020-01-01' + n, timestamp '2020-01-01' + n * interval '1.0004 s', "
+    ask("INSERT INTO facts SELECT n, n / 100.0, n / 10.0, n % 2 = 0, date '2020-01-01' + n, timestamp '2020-01-01' + n * interval '1.0004 s', "
         "timestamptz '2020-01-01 00:00+00' + n * interval '1 h', 'n' || n % 100, n % 10, lpad(n::text, 32, '0')::uuid, "
         "CASE n % 2 WHEN 0 THEN 'ok' ELSE 'sad' END::mood, '0' || n FROM generate_series(1, 3000) AS n")
     ask("INSERT INTO facts (id, d, ts, f) VALUES (9000, 'infinity', 'infinity', 'NaN')")
@@ -248,10 +248,10 @@ def test_filter_and_limit_pushdown(runner):
     ask("CREATE VIEW watched AS SELECT *, nextval('sent') AS s FROM facts")
     columns = "id BIGINT, n DECIMAL(10, 2), f DOUBLE, ok BOOLEAN, d DATE, ts TIMESTAMP(3), tz TIMESTAMP_LTZ(3), name STRING, code STRING, u STRING, e STRING, " \
         "number INT, s BIGINT"
-    watched = runner.table("watched", columns)
+    watched = runner.table("watched", columns, scan__infinity__mode="LIMIT")
     last = 1
     for condition, count, most in [
-            ("id = 17", 1, 1), ("id < 5 AND id >= 2", 3, 4), ("17 = id", 1, 1), ("n = 1.00", 10, 21), ("n > 2.99", 6, 21), ("f = 0.5", 1, 1), ("f >= 299.9", 2, 3),
+            ("id = 17", 1, 1), ("id < 5 AND id >= 2", 3, 4), ("17 = id", 1, 1), ("n = 1.00", 1, 3), ("n > 29.99", 1, 3), ("f = 0.5", 1, 1), ("f >= 299.9", 2, 3),
             ("d = DATE '2020-01-08'", 1, 1), ("d > DATE '9999-12-30'", 1, 1), ("d = DATE '9999-12-31'", 1, 3001), ("ts = TIMESTAMP '2020-01-01 00:00:03.001'", 1, 1),
             ("ts <= TIMESTAMP '2020-01-01 00:00:03.001'", 3, 3), ("tz < TO_TIMESTAMP_LTZ(1577847600000, 3)", 2, 3), ("name = 'n7'", 30, 30), ("name > 'n98'", 30, 3001),
             ("code = '7    '", 300, 300), ("u = '00000000-0000-0000-0000-000000000017'", 1, 1), ("u = 'no uuid'", 0, 0), ("e = 'ok'", 1500, 1500), ("e = 'glad'", 0, 0),

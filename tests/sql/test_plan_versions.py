@@ -143,6 +143,21 @@ def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
     assert "could not match the retractions" in job.log.read_text()
 
 
+def test_an_empty_window_over_a_changelog_cannot_append_to_a_new_sink(job):
+    script = f"{source_tables()}{KEYED_SINK} CREATE TEMPORARY VIEW timed AS SELECT id, v, PROCTIME() AS arrival FROM o;"
+    assert runs(job, f"{script} INSERT INTO sink SELECT v, MAX(id), MIN(id) FROM o GROUP BY v"), job.log.read_text()
+
+    script += """
+        CREATE TEMPORARY TABLE counts (n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'counts', 'format' = 'csv');
+        EXECUTE STATEMENT SET BEGIN
+          INSERT INTO sink SELECT v, MAX(id), MIN(id) FROM o GROUP BY v;
+          INSERT INTO counts SELECT COUNT(v + id) FROM timed GROUP BY TUMBLE(arrival, INTERVAL '1' SECOND);
+        END"""
+    assert not runs(job, script)
+    assert "could not match the retractions of earlier rows" in job.log.read_text()
+    assert runs(job, script, "--allow-non-restored-state"), job.log.read_text()
+
+
 def test_normalized_and_materialized_rows_survive_compatible_changes(job):
     def sink_rows():
         changes = re.findall(r"([+-])[IUD]\[(\d+), (\d+), (\d+)\]", job.output.read_text())

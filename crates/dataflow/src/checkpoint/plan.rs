@@ -95,9 +95,9 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 #[derive(Debug, Default)]
 pub(crate) struct EmptyOperators {
     /// The operators that the planner added, and whose downstream sink or state already holds rows of the
-    /// changelog.
+    /// changelog. Also those whose incomplete results an append-only sink would store for good.
     pub(crate) harmful: Vec<String>,
-    /// The operators that the query itself requires, or that serve a new sink.
+    /// The other operators. Their sinks store no rows, or the user has let them [continue](crate::snapshot::start).
     pub(crate) tolerated: Vec<String>,
 }
 
@@ -115,7 +115,12 @@ impl EmptyOperators {
                 _ => feeds_restored_rows(graph, manifest, &restored, &consumer),
             };
             let description = graph.meanings[consumer.uid].what.clone();
-            if has_rows_downstream && info.changelog_consumers[consumer.uid] == ChangelogConsumer::Implicit {
+            let is_implicit = info.changelog_consumers[consumer.uid] == ChangelogConsumer::Implicit;
+            let mut appending_sinks =
+                info.results.iter().filter(|sink| sink.is_append_only && sink.is_external);
+            if (has_rows_downstream && is_implicit)
+                || appending_sinks.any(|sink| sink.operators.contains(consumer.uid))
+            {
                 found.harmful.push(description);
             } else {
                 found.tolerated.push(description);
