@@ -15,8 +15,7 @@ use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
-use super::slot_releases::steps::is_independent;
-use super::table_supervisor::steps::references;
+use super::slot_releases::steps::RetirementFacts;
 use crate::tables::{generation, job_of};
 
 impl JobManagerHandle {
@@ -54,16 +53,12 @@ impl JobManagerHandle {
         submitted_ms: u64,
     ) -> Result<bool> {
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
-        // A replacement can end just before it takes over, and is then resumed like any job of the table.
-        if object.as_ref().is_some_and(|object| references(&object.value, job)) {
-            return Ok(false);
-        }
-        if let Some(current) = object.and_then(|object| job_of(&object.value)) {
-            let is_independent = |current: JobSpec| is_independent(&current, generation, submitted_ms);
-            if !self.spec_of(current)?.is_some_and(is_independent) {
-                return Ok(false);
-            }
-        }
-        Ok(self.read_job_documents(job)?.is_none_or(|documents| documents.result.is_some()))
+        let table = object.map(|object| object.value);
+        let current_spec = match table.as_ref().and_then(job_of) {
+            Some(current) => self.spec_of(current)?,
+            None => None,
+        };
+        let facts = RetirementFacts { table, current_spec, documents: self.read_job_documents(job)? };
+        Ok(facts.is_retired(job, generation, submitted_ms))
     }
 }

@@ -2,14 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_coordination::jobs::{JobSpec, JobsView};
+use streamkeeper_coordination::catalog::CatalogObject;
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 
 use crate::jobmanager::documents::desired::last_upgrade;
+use crate::jobmanager::table_supervisor::steps::references;
 use crate::planner::ReplicationSlot;
-use crate::tables::generation;
+use crate::tables::{generation, job_of};
 
 /// An upgrade that has not been stored this long after its releases never will be.
 const REQUEST_TIMEOUT_MS: i64 = 120_000;
@@ -112,8 +114,32 @@ pub(crate) fn check_readers<'a>(
     }
 }
 
+/// What is stored about a table, and about one of its earlier jobs.
+pub(crate) struct RetirementFacts {
+    pub(crate) table: Option<CatalogObject>,
+    /// The spec of the table's current job.
+    pub(crate) current_spec: Option<JobSpec>,
+    /// The documents of the earlier job.
+    pub(crate) documents: Option<Job>,
+}
+
+impl RetirementFacts {
+    /// Whether the earlier `job` has ended, and its table no longer needs its slots.
+    pub(crate) fn is_retired(&self, job: JobId, generation: Option<&str>, submitted_ms: u64) -> bool {
+        let has_ended = self.documents.as_ref().is_none_or(|documents| documents.result.is_some());
+        let Some(table) = &self.table else { return has_ended };
+
+        // A replacement can end just before it takes over, and is then resumed like any job of the table.
+        if references(table, job) {
+            return false;
+        }
+        let is_independent = |current| is_independent(current, generation, submitted_ms);
+        has_ended && (job_of(table).is_none() || self.current_spec.as_ref().is_some_and(is_independent))
+    }
+}
+
 /// Whether a table's `current` job does without the slots of the job with this generation and submission time.
-pub(crate) fn is_independent(current: &JobSpec, generation: Option<&str>, submitted_ms: u64) -> bool {
+fn is_independent(current: &JobSpec, generation: Option<&str>, submitted_ms: u64) -> bool {
     // A later job that starts from a savepoint reads the slots that the savepoint records.
     let may_resume =
         current.configuration.contains_key(RECOVERY_PATH) && current.submitted_ms >= submitted_ms;

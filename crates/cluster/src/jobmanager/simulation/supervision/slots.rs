@@ -10,9 +10,8 @@ use super::session::{Session, compare_and_set};
 use super::versions::slots_of;
 use crate::jobmanager::slot_releases::ReleaseCondition;
 use crate::jobmanager::slot_releases::steps::{
-    SlotRelease, Step, check_condition, check_readers, is_independent,
+    RetirementFacts, SlotRelease, Step, check_condition, check_readers,
 };
-use crate::jobmanager::table_supervisor::steps::references;
 use crate::planner::ReplicationSlot;
 use crate::tables::{generation, job_of};
 
@@ -103,16 +102,12 @@ impl Session {
         generation: Option<&str>,
         submitted_ms: u64,
     ) -> Result<bool> {
-        let object = self.current_object(table).await?;
-        if object.as_ref().is_some_and(|object| references(&object.value, job)) {
-            return Ok(false);
-        }
-        if let Some(current) = object.and_then(|object| job_of(&object.value)) {
-            let is_independent = |current: JobSpec| is_independent(&current, generation, submitted_ms);
-            if !self.spec_of(current).await?.is_some_and(is_independent) {
-                return Ok(false);
-            }
-        }
-        Ok(self.read_job(job).await?.is_none_or(|documents| documents.result.is_some()))
+        let table = self.current_object(table).await?.map(|object| object.value);
+        let current_spec = match table.as_ref().and_then(job_of) {
+            Some(current) => self.spec_of(current).await?,
+            None => None,
+        };
+        let facts = RetirementFacts { table, current_spec, documents: self.read_job(job).await? };
+        Ok(facts.is_retired(job, generation, submitted_ms))
     }
 }
