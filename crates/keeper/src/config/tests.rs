@@ -48,7 +48,7 @@ fn defaults_match_zookeeper() {
 
     assert_eq!(config.tls.client_auth, ClientAuth::Need);
     let admin = config.admin.clone().unwrap();
-    assert_eq!(admin.listen, ListenAddress { host: Some("0.0.0.0".to_owned()), port: 8080 });
+    assert_eq!(admin.listen, ListenAddress { host: Some("127.0.0.1".to_owned()), port: 8080 });
     assert_eq!((&*admin.command_url, admin.rate_limit_interval), ("/commands", ms(300_000)));
     assert!(config.metrics.is_none());
 
