@@ -204,7 +204,7 @@ def test_slot_in_use_and_unreadable_tables(runner, directory):
         job.check()
     finally:
         job.kill()
-    read = log_table(runner.database, "taken_log", columns, "taken", scan__startup__mode="snapshot")
+    read = log_table(runner.database, "taken_log", columns, "taken", scan__startup__mode="snapshot", scan__infinity__mode="LIMIT")
     runner.rows(read + "SELECT * FROM taken_log;", ['1,10,"9999-12-31 23:59:59.999Z"'])
     ask("SELECT pg_drop_replication_slot('taken_log')")
     # The log has all rows, and this user sees none in the table.
