@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import socketserver
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -14,9 +15,11 @@ from pathlib import Path
 import pytest
 
 from harness.bad_rows import committed, files, policy
+from harness.checks import until
 from harness.jdbc import JdbcRunner, changes
 from harness.job import KEYS, Job, wait_for
 from harness.mariadb import MariaDb
+from processes import Cluster
 
 NAMES = (f"t{n}" for n in itertools.count())
 CHECKPOINTS = "SET 'execution.checkpointing.interval' = '200 ms';"
@@ -102,6 +105,46 @@ def test_each_row_is_written_once_through_crashes_and_rescales(runner, directory
     job = feed.start()
     wait_for(lambda: counts(runner, name)[1] == total and not unfinished_chunks(runner), "all rows are committed", job)
     assert counts(runner, name) == (total, total)
+
+
+@pytest.mark.nightly
+def test_each_row_is_written_once_through_a_frozen_writer_and_savepoints(runner, directory, cleanup):
+    cluster = Cluster(runner.binary, f"keeper:{runner.binary}", f"{directory}/cluster", job_managers=1, task_managers=3, slots=1)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    leader, _ = cluster.leading()
+
+    def command(*words):
+        address = f"127.0.0.1:{cluster.rest[leader]}"
+        return subprocess.run([runner.binary, *words, "-m", address], check=True, capture_output=True, text=True, timeout=120).stdout
+
+    def add_rows(while_frozen=None):
+        for number in range(60):
+            feed.add(itertools.islice(ids, 20))
+            if while_frozen and number == 20:
+                cluster.freeze(while_frozen)
+            time.sleep(0.02)
+
+    name = create(runner, "id bigint")
+    feed = Feed(runner, name, directory, cleanup, sink__buffer_flush__max_rows=7)
+    script = (feed.script + feed.insert).replace("CREATE TABLE", "CREATE TEMPORARY TABLE")
+    ids = itertools.count()
+    job = cluster.submit(script, "-p", "2")
+    for worker in cluster.workers:
+        cluster.wait_running(job)
+        add_rows(while_frozen=worker)
+        until("another TaskManager commits the rows", lambda: counts(runner, name)[1] == 20 * feed.file_count, 120)
+        cluster.thaw(worker)
+        add_rows()
+
+    savepoint = command("stop", job, "--savepoint-path", f"{directory}/savepoints").split()[-1]
+    add_rows()
+    cluster.submit(script, "-p", "1", "--from-savepoint", savepoint)
+    total = 20 * feed.file_count
+    until("all rows are committed", lambda: counts(runner, name)[1] == total)
+    assert counts(runner, name) == (total, total)
+    # A writer that is cancelled as soon as it thaws leaves its last chunks until the next restart.
+    runner.database.ask(f"DELETE FROM streamkeeper_pending_{runner.database.user}")
 
 
 class LossyProxy(socketserver.ThreadingTCPServer):
@@ -255,7 +298,7 @@ def test_different_keys_are_never_merged(runner, directory, max_rows):
     assert len(committed(directory)) == len(columns)
 
     # A delete removes only its own key, and a renamed key may arrive before the delete of the old one.
-    name = create(runner, f"k {columns[0][0]} PRIMARY KEY, n int")
+    name = create(runner, f"k {columns[0][0]} PRIMARY KEY, n int UNIQUE")
     table = runner.table(name, "k STRING PRIMARY KEY NOT ENFORCED, n INT", sink__buffer_flush__max_rows=max_rows)
     script = changes(runner, "k", "+X", "-x", "+Y", "+y", "-Y").replace("INTO people", f"INTO {name}")
     runner.stored(table + script, f"SELECT k, n FROM {name} ORDER BY n", ["X,1", "y,4"])

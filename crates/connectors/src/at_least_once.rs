@@ -6,10 +6,13 @@ use streamkeeper_diagnostics::WarningKind;
 
 /// Warns of possible duplicates if this writer was restarted: the previous attempt's last rows may be
 /// replayed.
+///
+/// A sink appends at least once only if its options ask for that, if its job has no checkpoints, so that only a
+/// configured strategy restarts it, or if the job has restored an earlier plan.
 pub(crate) fn warn_after_restart(context: &OperatorContext, remedy: &str) {
     if context.attempt > 0 && context.subtask == 0 {
         notice::warn(
-            WarningKind::Unreviewed,
+            WarningKind::Chosen("sink.delivery-guarantee, restart-strategy.type, or the restored plan"),
             format_args!(
                 "{} is at-least-once and has restarted: any rows that it wrote after the last checkpoint are \
              duplicated. To avoid that, {remedy}",

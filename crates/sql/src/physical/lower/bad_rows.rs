@@ -265,7 +265,8 @@ impl Lowering<'_> {
         // The prefix separates the uids and the state from those of an INSERT into the same table.
         let specification = format!("dead letters {}", table_text(table));
         let uid = self.uid(OperatorKind::Sink, &specification, &[]);
-        let request = SinkRequest { uid: uid.clone(), ..SinkRequest::default() };
+        let request =
+            SinkRequest { uid: uid.clone(), commit_interval: self.commit_interval, ..SinkRequest::default() };
         let created = match &table.jar {
             Some(jar) => {
                 let request = HostedSinkRequest {

@@ -1,15 +1,13 @@
 //! Inspects a sink's table or view at startup, and finds its related tables.
 
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::TypeKind;
 
 use super::super::dialect::Session;
 use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};
 use super::connection::SinkConnection;
 use super::registry::Registry;
-use super::relations::{CASCADE, Cascade, RELATED_TABLES, Relations, TableGraph, TableList};
+use super::relations::{CASCADE, Cascade, Relations, TableGraph, TableList};
 use super::{DELIVERY_GUARANTEE, JdbcSink};
 use crate::db::DatabaseError;
 
@@ -160,23 +158,7 @@ impl JdbcSink {
 
     fn check(&self, table: TargetTable) -> OperatorResult<CheckedTarget> {
         let dialect = self.database.dialect.target_dialect();
-        let checked = CheckedTarget::new(dialect, table, &self.target);
-        let checked = checked.map_err(|message| self.write_error(message))?;
-
-        let name = &self.target.name;
-        if self.related_tables.is_none()
-            && let Some(ForeignKey { parent, .. }) =
-                checked.table.foreign_keys.iter().find(|key| key.cascades())
-        {
-            notice::warn(
-                WarningKind::Unreviewed,
-                format_args!(
-                    "table {name}: if this job deletes rows of table {parent}, the cascade can remove newer rows. To \
-                 prevent that, list both tables in '{RELATED_TABLES}' of each"
-                ),
-            );
-        }
-        Ok(checked)
+        CheckedTarget::new(dialect, table, &self.target).map_err(|message| self.write_error(message))
     }
 
     fn find_relations(

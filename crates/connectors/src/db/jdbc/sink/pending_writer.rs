@@ -165,8 +165,14 @@ impl PendingWriter {
         let table = &self.committer.table;
         let stored = self.connection.write(|session| table.chunks_of(session, &id, ChunkState::Pending))?;
         if !chunks.is_subset(&stored.iter().map(|id| id.number).collect()) {
-            let message =
-                format!("table {} has lost uncommitted rows, for example in a failover", table.name);
+            // If a later attempt has aborted the earlier chunks, only its next restart would abort these.
+            for id in &stored {
+                self.connection.write(|session| session.execute(&table.delete_sql(id)))?;
+            }
+            let message = format!(
+                "table {} has lost uncommitted rows, in a failover of the database or of this task",
+                table.name
+            );
             let failure = DatabaseError { is_transient: true, ..DatabaseError::settings(message) };
             return Err(self.committer.database.operation_error("cannot write", failure));
         }
