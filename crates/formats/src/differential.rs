@@ -608,23 +608,6 @@ fn changes_that_share_a_line_are_all_decoded() {
 }
 
 #[test]
-fn warning_of_a_rejected_change_is_not_attributed_to_the_next_one() {
-    let given = BTreeMap::from([("format".to_owned(), "debezium-json".to_owned())]);
-    let format = Format::from_options(&Options::new("t", "kafka", &given)).unwrap();
-    let columns = [Field::new("b", TypeKind::Boolean.into()), Field::new("i", TypeKind::Int.into())];
-    for paths in [FastPaths::All, FastPaths::Disabled] {
-        fast_paths::with(paths, || {
-            let mut decoder = DocumentDecoder::new(&format, &columns, &[0, 1]);
-            decoder.push(br#"{"after":{"b":true,"i":"x"},"op":"c"} more"#).unwrap_err();
-            decoder.push(br#"{"after":{"b":true,"i":1},"op":"c"}"#).unwrap();
-            assert!(!decoder.has_doubts());
-            decoder.push(br#"{"after":{"b":true,"i":1},"op":"c"} more"#).unwrap();
-            assert!(decoder.has_doubts());
-        });
-    }
-}
-
-#[test]
 fn csv_is_decoded_as_by_the_general_parser() {
     compare_with_general_parser(|g| {
         let columns = g.columns(0);

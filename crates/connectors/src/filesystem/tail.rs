@@ -177,5 +177,8 @@ mod tests {
             [check(5), check(5), check(6), check(6)],
             [Change::None, Change::None, Change::NotResumable, Change::None]
         );
+
+        compressed.length = Some(0);
+        assert_eq!(grown(compressed.check(&path, 5, 0).unwrap()), (0, None));
     }
 }

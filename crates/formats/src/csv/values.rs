@@ -48,7 +48,8 @@ pub(super) fn is_null(
     raw: &[u8],
     options: &CsvOptions,
 ) -> bool {
-    let is_null_text = options.null_text(is_nullable) == Some(value);
+    // A literal such as `\N` can contain the escape character.
+    let is_null_text = options.null_text(is_nullable).is_some_and(|null| null == value || null == raw);
     let is_quoted = || options.quote.is_some_and(|quote| raw.contains(&quote));
     match column {
         // In quotes, the text is an empty array, or a single NULL element.

@@ -352,6 +352,7 @@ impl Parser<'_> {
         let rest = self.bytes[self.at..].trim_ascii_end();
         let Some((b'}', fields)) = rest.split_last() else { return false };
         let is_flat = fields.trim_ascii_start().starts_with(b"\"")
+            && !fields.ends_with(b"}")
             && self.fast_path.is_flat(self.at, self.at + fields.len()).unwrap_or_else(|| {
                 memchr::memchr2(b'{', b'\\', fields).is_none()
                     && memchr::memchr_iter(b'"', fields).count().is_multiple_of(2)

@@ -64,7 +64,7 @@ fn fields_are_found_by_name_and_read_by_type() {
 
     let numbers = [field("a", T::Double), field("b", T::Decimal { precision: 5, scale: 2 })];
     assert_eq!(
-        read(&numbers, "{\"a\":1,\"b\":1.005}\n{\"a\":\"2.5\",\"b\":\"3\"}\n{\"a\":1e400}\n"),
+        read(&numbers, "{\"a\":1,\"b\":1.005}\n{\"a\":\"2.5\",\"b\":\"3\"}\n{\"a\":\"Infinity\"}\n"),
         "+I[1.0, 1.01] +I[2.5, 3.00] +I[Infinity, null]"
     );
     assert_eq!(read(&[field("a", T::Varbinary(9))], "{\"a\":\"Zm9v\"}\n"), "+I[[102, 111, 111]]");

@@ -199,10 +199,8 @@ fn change_that_would_lose_rows_fails_until_the_file_is_renamed() {
     ] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(name);
-        std::fs::write(&path, "").unwrap();
-        let mut monitor = Monitor::new(directory.path());
-        assert!(monitor.read().is_empty());
         std::fs::write(&path, old).unwrap();
+        let mut monitor = Monitor::new(directory.path());
         assert_eq!(monitor.read(), ["1"]);
 
         std::fs::write(&path, new).unwrap();

@@ -252,13 +252,11 @@ impl ChangeDecoder {
 
         loop {
             let rows = self.kinds.len();
-            let warning_count = self.parse_warnings.pending.len();
             let record_end = match self.decode_record(bytes, at, end) {
                 Ok(record_end) => record_end,
                 Err(reason) => {
                     self.take_back(rows);
                     if !self.options.json.ignore_parse_errors {
-                        self.parse_warnings.discard_after(warning_count);
                         return Err(RecordError { offset: at, end, reason });
                     }
                     let reason = || reason + "; the record is skipped";
