@@ -55,10 +55,11 @@ def test_ids_indices_and_values(runner, opensearch):
     runner.succeeds(table(search.url, "kinds", columns, {"document-id.key-delimiter": "$", "connector": "opensearch"}) + f"INSERT INTO kinds VALUES {row};")
     same(search.documents("kinds"), {'kinds/a "ü"$2024-02-29$2024-02-29T10:00$1.50': {
         "s": 'a "ü"', "d": "2024-02-29", "at": "2024-02-29 10:00:00", "n": 1.5, "tags": ["x"], "place": {"x": 0.5, "ok": True}, "b": "AP8="}})
-    rows = "VALUES (1, 'eu', TO_TIMESTAMP_LTZ(82800, 0)), (2, CAST(NULL AS STRING), TO_TIMESTAMP_LTZ(0, 0)) ON CONFLICT DO DEDUPLICATE;"
+    rows = "VALUES (1, 'eu', TO_TIMESTAMP_LTZ(82800, 0)), (2, CAST(NULL AS STRING), TO_TIMESTAMP_LTZ(0, 0))"
     for index in ["by-{region}", "by-{at|yyyy.MM.dd}-day", "by-{now()|''now''}"]:
         runner.succeeds("SET 'table.local-time-zone' = 'Asia/Tokyo';"
-               + table(search.url, "t", "id INT, region STRING, at TIMESTAMP_LTZ(0), PRIMARY KEY (id) NOT ENFORCED", {"index": index}) + f"INSERT INTO t {rows}")
+               + table(search.url, "t", "id INT, region STRING, at TIMESTAMP_LTZ(0), PRIMARY KEY (id) NOT ENFORCED", {"index": index}) + f"INSERT INTO t {rows}"
+               + (";" if "now" in index else " ON CONFLICT DO DEDUPLICATE;"))
     same(sorted(search.documents("by-*")), ["by-1970.01.01-day/2", "by-1970.01.02-day/1", "by-eu/1", "by-now/1", "by-now/2", "by-null/2"])
     # An update moves its document to another index.
     moved = table(search.url, "moved", "k STRING, n BIGINT, PRIMARY KEY (k) NOT ENFORCED", {"index": "moved-{n}", "sink.bulk-flush.max-actions": "1"})
