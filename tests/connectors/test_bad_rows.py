@@ -733,7 +733,7 @@ def slow(n: int) -> int:
     mirror.checkpoint()
 
 
-@pytest.mark.parametrize("version", [2, None])
+@pytest.mark.parametrize("version", [3, None])
 def test_policy_is_added_and_removed_with_all_state(mirror, directory, version):
     mirror.start(restore_statement(version), "-p", "2")
     mirror.converge()

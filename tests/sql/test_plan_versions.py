@@ -64,9 +64,9 @@ def job(binary, directory):
 
 
 def test_an_old_job_resumes_only_if_it_loses_no_rows(job, directory):
-    script = lake_job(directory)
-    assert not runs(job, script, restore_option(2))
-    assert "can lose rows" in job.log.read_text() and "To repair it" in job.log.read_text()
+    lossy = ResumableJob(job.binary, job.directory, "lossy")
+    assert not runs(lossy, lake_job(directory), restore_option(2))
+    assert "can lose rows" in lossy.log.read_text() and "To repair it" in lossy.log.read_text()
 
     script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink {JOIN}"
     assert runs(job, script, restore_option(2)), job.log.read_text()
@@ -264,25 +264,27 @@ def test_a_cluster_job_keeps_its_decisions_when_it_moves_to_another_version(clus
 
 
 def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, directory):
-    script = "SET 'parallelism.default' = '2';" + lake_job(directory)
+    script = "SET 'parallelism.default' = '2'; SET 'table.exec.sink.upsert-materialize' = 'NONE';" + lake_job(directory)
 
     def plan(job):
         return cluster.wait_running(job)[0]["plan"]
 
-    job = cluster.submit(script, restore_option(2))
+    client("run", "--detached", "-f", "-", restore_option(2), stdin=script)
+    until("the alert", lambda: "To repair it" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")))
+
+    job = cluster.submit(script, restore_option(4))
     until("a checkpoint", lambda: (cluster.job(job) or {}).get("checkpoints", {}).get("retained"))
     upgraded = client("upgrade", job, "-f", "-", stdin=script.replace("100 ms", "90 ms"))
     assert upgraded.returncode == 0, upgraded.stderr
-    assert plan(job)["version"] == 2
+    assert plan(job)["version"] == 4
     info = client("info", job).stdout
-    assert "plan version 2, without: upsert keys" in info and "keeps the results of an earlier release" in info
+    assert "plan version 4, without: " in info and "keeps the results of an earlier release" in info
     assert "could not match the retractions" in client("upgrade", job, "-f", "-", *at_version(LATEST), stdin=script).stderr
-    until("the alert", lambda: "To repair it" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")))
 
     client("cancel", job)
     until("the cancellation", lambda: cluster.job(job)["can_rerun"])
     job = json.loads(client("rerun", job, "--json").stdout)["jobid"]
-    assert plan(job)["version"] == 2
+    assert plan(job)["version"] == 4
     client("cancel", job)
 
     assert plan(cluster.submit(script.replace("d.t", "d.repaired"))) == {"version": LATEST, "withheld_features": [], "warning": None}

@@ -19,9 +19,8 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::features::PlanFeatures;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
-use streamkeeper_sql_planner::plan::{Node, Plan};
+use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 
-use crate::analysis::tables::{skipping_option, tables};
 use crate::session_rows::SessionRows;
 
 /// The configuration options that the planner uses.
@@ -147,9 +146,13 @@ impl PlannerConfig {
 
     /// An option with which the user skips some of the changes that `plan` consumes.
     fn skipping_option(&self, plan: &Plan) -> Option<&'static str> {
-        let mut changelogs = tables(plan).into_iter().filter(|table| table.is_changelog());
-        changelogs
-            .find_map(skipping_option)
+        let of_scan = |plan: &Plan| match &plan.node {
+            Node::Scan { table, .. } if table.is_changelog() => skipping_option(table),
+            _ => None,
+        };
+        plan.nodes()
+            .into_iter()
+            .find_map(of_scan)
             .or(self.dead_letter_table.is_some().then_some("table.exec.dead-letter-table"))
             .or(self.allows_non_restored_state.then_some("--allow-non-restored-state"))
     }
@@ -176,6 +179,19 @@ impl PlannerConfig {
     pub(crate) fn retraction_analysis(&self) -> RetractionAnalysis {
         RetractionAnalysis { normalizes_sources: self.duplicate_cdc_events }
     }
+}
+
+/// An option with which a table starts in the middle of its input, or skips records.
+fn skipping_option(table: &Table) -> Option<&'static str> {
+    const COMPLETE_STARTS: [&str; 4] = ["initial", "snapshot", "earliest-offset", "group-offsets"];
+    table.options.iter().find_map(|(name, value)| {
+        match (name.as_str(), value.to_ascii_lowercase().as_str()) {
+            ("scan.startup.mode", mode) if !COMPLETE_STARTS.contains(&mode) => Some("scan.startup.mode"),
+            ("properties.auto.offset.reset", "latest") => Some("properties.auto.offset.reset"),
+            (name, "true") if name.ends_with(".ignore-parse-errors") => Some("ignore-parse-errors"),
+            _ => None,
+        }
+    })
 }
 
 /// A configuration key that provides the default of the sink option with the same name.

@@ -115,6 +115,8 @@ pub struct PlanInfo {
     pub missing_corrections: Vec<String>,
     /// Describes how the plan can lose rows because it lacks a feature. Each cause is one sentence.
     pub loss_causes: BTreeSet<String>,
+    /// Whether a sink needs a protection that the plan version predates. Such a job must not run.
+    pub has_unprotected_sink: bool,
     /// The stateful operators that read a changelog, by uid.
     pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
     /// An id of each sink table, which does not depend on the query.
@@ -160,9 +162,6 @@ pub struct CanonicalState {
     pub functions: Vec<String>,
 }
 
-/// The first plan version with materializers, undo logs and ordered reads of change files.
-const FIRST_LOSSLESS_VERSION: u32 = 3;
-
 /// The steps that give a job the newest plan.
 const RECOMPUTATION: &str = "stop the job, empty the sink, and run the job from the beginning of its input, \
     without a savepoint; for a materialized table, use ALTER MATERIALIZED TABLE … REFRESH";
@@ -178,11 +177,15 @@ impl PlanInfo {
         Some(format!("{first}{others}. To repair it, {RECOMPUTATION}"))
     }
 
-    /// Why the job must not run: its plan version predates the protection of keyed sinks, and its query needs it.
+    /// Why the job must not run, and the remedies.
     pub(crate) fn refusal(&self) -> Option<String> {
-        let version = self.record.version;
-        let loss = self.loss_warning().filter(|_| version < FIRST_LOSSLESS_VERSION)?;
-        Some(format!("the job cannot resume with the plan version of its state, {version}. {loss}"))
+        let loss = self.loss_warning().filter(|_| self.has_unprotected_sink)?;
+        Some(format!(
+            "the job cannot resume with the plan version of its state, {}. {loss}. To keep the state instead, try \
+             --set table.plan.version={LATEST_VERSION} --set table.optimizer.disabled-rules=all, which is rejected \
+             if the job needs a materializer",
+            self.record.version
+        ))
     }
 
     fn correction_warning(&self) -> Option<String> {

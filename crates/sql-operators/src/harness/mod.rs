@@ -17,6 +17,8 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use crate::account::{SqlOperator, TtlOptions};
+
 pub use self::text::show;
 use super::ROW_KIND;
 
@@ -253,6 +255,13 @@ fn context(
     let restored = RestoredState::share(segments, subtask, parallelism, needs_restore)?;
     let segments = Arc::new(segments.to_vec());
     Ok(OperatorContext { metrics: Arc::new(TaskMetrics::default()), restored, kept, segments, ..detached })
+}
+
+/// Lets an operator accept unmatched retractions, as in a job that starts in the middle of a changelog.
+pub fn with_partial_input<O: SqlOperator>(mut operator: O) -> O {
+    let skipping_option = Some("scan.startup.mode");
+    operator.set_ttl_options(TtlOptions { expires_entries: true, has_upstream_ttl: false, skipping_option });
+    operator
 }
 
 /// The rows of batches as text: `+I[1, a]`, NULL as `null`.

@@ -75,19 +75,6 @@ pub(crate) fn has_bounded_input(plan: &Plan, base_dir: &std::path::Path) -> Resu
     Ok(!has_clock_series(plan))
 }
 
-/// An option with which a table starts in the middle of its input, or skips records.
-pub(crate) fn skipping_option(table: &Table) -> Option<&'static str> {
-    const COMPLETE_STARTS: [&str; 4] = ["initial", "snapshot", "earliest-offset", "group-offsets"];
-    table.options.iter().find_map(|(name, value)| {
-        match (name.as_str(), value.to_ascii_lowercase().as_str()) {
-            ("scan.startup.mode", mode) if !COMPLETE_STARTS.contains(&mode) => Some("scan.startup.mode"),
-            ("properties.auto.offset.reset", "latest") => Some("properties.auto.offset.reset"),
-            (name, "true") if name.ends_with(".ignore-parse-errors") => Some("ignore-parse-errors"),
-            _ => None,
-        }
-    })
-}
-
 /// Whether the plan reads at least one table, and all of them are files with an inferred schema.
 pub(crate) fn reads_only_files(plan: &Plan) -> bool {
     let tables = tables(plan);

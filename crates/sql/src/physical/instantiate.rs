@@ -253,6 +253,7 @@ impl PhysicalPlan {
             info.missing_corrections.clone_from(&self.info.missing_corrections);
         }
         info.record.decisions.extend(self.info.record.decisions.clone());
+        info.has_unprotected_sink |= self.info.has_unprotected_sink;
         info.loss_causes.extend(self.info.loss_causes.clone());
         info.sinks.extend(self.info.sinks.clone());
         info.results.extend(self.info.results.clone());

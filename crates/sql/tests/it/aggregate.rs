@@ -8,7 +8,7 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::spec::{AggregateCall, GroupAggregateSpec};
 use streamkeeper_sql_operators::group_aggregate::GroupAggregate;
-use streamkeeper_sql_operators::harness::{Harness, batch};
+use streamkeeper_sql_operators::harness::{Harness, batch, with_partial_input};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::run_support::changed_entry_sizes;
@@ -41,7 +41,7 @@ fn spec(keys: &[usize], aggregates: Vec<AggregateCall>, changelog: bool) -> Grou
 
 fn run(spec: GroupAggregateSpec, lines: &[&str]) -> Vec<String> {
     let changelog = spec.input_changelog;
-    let mut op = Harness::open(GroupAggregate::new(spec)).unwrap();
+    let mut op = Harness::open(with_partial_input(GroupAggregate::new(spec))).unwrap();
     op.push(0, batch(&input(), changelog, lines).unwrap()).unwrap();
     op.take()
 }

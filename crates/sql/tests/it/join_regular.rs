@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use streamkeeper_sql_expr::spec::{JoinKind, JoinSpec, RegularJoinSpec};
-use streamkeeper_sql_operators::harness::{Harness, batch, rows};
+use streamkeeper_sql_operators::harness::{Harness, batch, rows, with_partial_input};
 use streamkeeper_sql_operators::join::RegularJoin;
 use streamkeeper_types::schema::Field;
 
@@ -36,7 +36,7 @@ fn spec(kind: JoinKind, condition: bool, changelog: [bool; 3]) -> RegularJoinSpe
 
 /// Pushes the changes one at a time: `0 +I|…` to the left input, `1 +I|…` to the right.
 fn run(spec: &RegularJoinSpec, changes: &[&str]) -> Vec<String> {
-    let mut join = Harness::open(RegularJoin::new(spec.clone())).unwrap();
+    let mut join = Harness::open(with_partial_input(RegularJoin::new(spec.clone()))).unwrap();
     let mut emitted = Vec::new();
     for change in changes {
         let (input, change) = change.split_once(' ').unwrap();
@@ -360,7 +360,7 @@ fn regular_join_changelog_matches_flink() {
     for ((kind, condition), section) in joins.into_iter().zip(sections) {
         let (query, section) = section.split_once('\n').unwrap();
         let spec = spec(kind, condition, [true, true, true]);
-        let mut join = Harness::open(RegularJoin::new(spec.clone())).unwrap();
+        let mut join = Harness::open(with_partial_input(RegularJoin::new(spec.clone()))).unwrap();
         let lines = section.lines().collect::<Vec<_>>();
         let mut next = 0;
         while next < lines.len() {

@@ -9,7 +9,7 @@ use streamkeeper_test_rounds::Random;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::*;
-use crate::harness::{Harness, batch};
+use crate::harness::{Harness, batch, with_partial_input};
 
 /// The reference columns of each match input, as indices into the columns `id`, `a` and `b`.
 const REFERENCES: [&[usize]; 3] = [&[1], &[1, 2], &[]];
@@ -154,7 +154,7 @@ fn row_is_emitted_once_it_has_all_matches_and_updated_in_place() {
 #[test]
 fn unmatched_retraction_is_forwarded_only_with_a_ttl() {
     for (ttl, expected) in [(0, &[][..]), (60, &["-D[7, 1, x, null, null, null]"])] {
-        let mut task = Harness::open(new_join(Duration::from_secs(ttl))).unwrap();
+        let mut task = Harness::open(with_partial_input(new_join(Duration::from_secs(ttl)))).unwrap();
         push(&mut task, 0, &["-D|7|1|x"]);
         assert_eq!(task.take(), expected);
     }

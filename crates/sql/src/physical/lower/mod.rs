@@ -442,6 +442,12 @@ impl<'a> Lowering<'a> {
         self.plan.info.loss_causes.insert(cause);
     }
 
+    /// As [`Self::report_lossy_plan`], for a sink. If its plan version is the cause, the job does not start.
+    fn report_lossy_sink(&mut self, cause: String) {
+        self.plan.info.has_unprotected_sink |= !self.config.features.includes(PlanChange::UpsertKeys);
+        self.report_lossy_plan(cause);
+    }
+
     /// Like [`descriptor`], but with the job's time zone, warnings and default ZooKeeper quorum.
     fn descriptor(&self, table: &Table) -> TableDescriptor {
         let warnings = self.config.warnings.clone();

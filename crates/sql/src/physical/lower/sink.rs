@@ -81,7 +81,7 @@ impl Lowering<'_> {
                     format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"),
                 );
             } else {
-                self.report_lossy_plan(cause);
+                self.report_lossy_sink(cause);
             }
         }
 
@@ -94,7 +94,7 @@ impl Lowering<'_> {
         if !exposed_operators.is_empty() || (delivery.may_retain_rows && delivery.kind != SinkKind::Changelog)
         {
             let operator = exposed_operators.first().map_or("the sink", String::as_str);
-            self.report_lossy_plan(format!(
+            self.report_lossy_sink(format!(
                 "Sink '{name}' can retain deleted rows: a metadata column, a lookup or a non-deterministic function \
                  makes retractions miss their rows in {operator}"
             ));

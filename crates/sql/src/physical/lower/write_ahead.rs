@@ -112,7 +112,7 @@ impl Lowering<'_> {
         }
 
         for name in std::mem::take(&mut self.unlogged_sinks) {
-            self.report_lossy_plan(format!(
+            self.report_lossy_sink(format!(
                 "Sink '{name}' can retain stale rows after a failure: it is written before checkpoints \
                  complete, and a replay may not repeat those changes"
             ));

@@ -66,8 +66,9 @@ fn remove_old_rows(scripts: &Scripts, name: &str) {
         let path = file.unwrap().path();
         let mut text = String::new();
         for (number, event) in std::fs::read_to_string(&path).unwrap().lines().enumerate() {
-            if event.starts_with(r#"{"op":"d""#) {
-                text += event.split(r#","n""#).next().unwrap();
+            if let Some((key, _)) = event.split_once(r#","n""#).filter(|_| event.starts_with(r#"{"op":"d""#))
+            {
+                text += key;
                 text += r#"},"after":null}"#;
             } else if number % 2 == 0 {
                 text += &event.replace(r#""op":"u""#, r#""op":"c""#);
