@@ -328,11 +328,19 @@ def said(job: Job) -> str:
         return log.read()
 
 
-def test_labels_with_an_emoji_or_a_question_mark_are_read(runner):
-    runner.database.ask("""CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'why?'), s set('a', 'b🎈'));
-        INSERT INTO moods VALUES (1, 1, 3), (2, 2, 1)""")
-    moods = runner.database.log("moods", "v STRING, s STRING", APPEND | {"scan.startup.mode": "snapshot"})
-    assert sorted(rows_of(runner, moods + "SELECT * FROM log;")) == [["why?", "a"], ["🎈", "a,b🎈"]]
+def test_label_with_an_emoji_is_read_or_rejected(runner):
+    runner.database.ask("""CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'why?'), s set('a', 'b🎈'), q set('a', 'why?'));
+        INSERT INTO moods VALUES (1, 1, 3, 3), (2, 2, 1, 1)""")
+
+    def query(column):
+        return runner.database.log("moods", f"{column} STRING", APPEND | {"scan.startup.mode": "snapshot"}) + "SELECT * FROM log;"
+
+    assert sorted(rows_of(runner, query("q"))) == [["a"], ["a,why?"]]
+    for column, expected in [("v", [["why?"], ["🎈"]]), ("s", [["a"], ["a,b🎈"]])]:
+        if runner.database.is_mariadb:
+            assert sorted(rows_of(runner, query(column))) == expected
+        else:
+            runner.fails(query(column), "Change the column to VARCHAR")
 
 
 def test_values_that_would_be_replaced_are_bad_rows(runner):

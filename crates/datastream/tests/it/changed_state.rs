@@ -272,14 +272,17 @@ fn dropping_a_field_needs_permission_in_both_formats() {
 fn job_with_a_renamed_optional_field_starts_only_with_an_alias_or_permission() {
     types! {
         struct Before {
+            id: u32,
             note: Option<String>,
         }
 
         struct Renamed {
+            id: u32,
             remark: Option<String>,
         }
 
         struct Aliased {
+            id: u32,
             #[serde(alias = "note")]
             remark: Option<String>,
         }
@@ -287,17 +290,18 @@ fn job_with_a_renamed_optional_field_starts_only_with_an_alias_or_permission() {
     let directory = tempfile::tempdir().expect("a directory");
     let directory = directory.path();
     let (_, savepoint) =
-        run_job(directory, &[], "state", Before { note: Some("n".into()) }).expect("the job starts");
+        run_job(directory, &[], "state", Before { id: 1, note: Some("n".into()) }).expect("the job starts");
     let arguments = ["--from-checkpoint", &savepoint.display().to_string(), "--allow-non-restored-state"];
 
-    let error =
-        run_job(directory, &arguments[..2], "state", Renamed { remark: None }).expect_err("a field is lost");
+    let error = run_job(directory, &arguments[..2], "state", Renamed { id: 1, remark: None })
+        .expect_err("a field is lost");
     assert!(error.to_string().contains(r#"#[serde(alias = "note")]"#), "{error}");
-    let aliased =
-        run_job(directory, &arguments[..2], "state", Aliased { remark: None }).expect("the job starts");
-    assert_eq!(aliased.0, Some(Aliased { remark: Some("n".into()) }));
-    let allowed = run_job(directory, &arguments, "state", Renamed { remark: None }).expect("the job starts");
-    assert_eq!(allowed.0, Some(Renamed { remark: None }));
+    let aliased = run_job(directory, &arguments[..2], "state", Aliased { id: 1, remark: None })
+        .expect("the job starts");
+    assert_eq!(aliased.0, Some(Aliased { id: 1, remark: Some("n".into()) }));
+    let allowed =
+        run_job(directory, &arguments, "state", Renamed { id: 1, remark: None }).expect("the job starts");
+    assert_eq!(allowed.0, Some(Renamed { id: 1, remark: None }));
 }
 
 #[test]
