@@ -110,6 +110,8 @@ def test_hosts_generate_a_secret_that_local_commands_find(binary, directory, cle
     assert "500500" in cluster.run("b", "sql", *where["c"], "-e", query)
     assert re.search("(?m)^ok +znodes", cluster.run("a", "doctor", "--security", *where["a"]))
 
+    assert len(re.findall("(?m)^ok +reach", told := cluster.run("a", "doctor", *where["a"]))) == 3, told
+
     # Host d runs no process of the cluster.
     assert "user admin" in cluster.run("d", "list", *where["a"])
     for login in [[], ["addauth digest any:password"]]:

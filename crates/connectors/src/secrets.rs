@@ -21,6 +21,7 @@ const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
 const PUBLIC_OPTIONS: &[(&[&str], &str)] = &[
     (&[], "connector schema.inferred scan.watermark.* parquet.*"),
     (&["faker"], "fields.*"),
+    (&["paimon"], "catalog-impl consumer-id io-impl scan.snapshot-id tag.automatic-creation"),
     (
         &["kafka", "upsert-kafka"],
         "properties.acks properties.allow.auto.create.topics properties.auto.* properties.batch.size \
