@@ -223,7 +223,7 @@ impl Session {
             Some(transaction) => transaction.has_failed = true,
             None => {
                 if let Err(cause) = self.roll_back() {
-                    warn!(Unreviewed, "cannot restore the search path after a rollback: {}", cause.message);
+                    warn!(NoEffect, "cannot restore the search path after a rollback: {}", cause.message);
                 }
             }
         }

@@ -11,7 +11,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::TypeKind;
 
 use super::*;
-use crate::harness::Harness;
+use crate::harness::{Harness, with_partial_input};
 use crate::packed_rows::tests::{Random, random_column, random_type};
 
 /// Input rows are drawn from a pool of this size, so some are duplicates.
@@ -205,7 +205,7 @@ fn check_against_model(seed: u64, budget: usize, path: Path) -> usize {
     let memory = Arc::new(StateMemory::new(budget, std::env::temp_dir()));
     let open = |segments: &[_]| {
         let operator = Rank::new(spec.clone()).with_mini_batch(is_mini_batch);
-        Harness::restore_within(memory.clone(), operator, segments, 0, 1).unwrap()
+        Harness::restore_within(memory.clone(), with_partial_input(operator), segments, 0, 1).unwrap()
     };
     let mut operator = open(&[]);
     let mut inserted = vec![0];
