@@ -3,6 +3,7 @@
 The rows are exact, or the job fails with an error that names the cause.
 """
 
+import os
 import random
 import signal
 
@@ -174,6 +175,23 @@ def test_an_untraceable_commit_needs_a_decision(lake, fault, decision):
         lake.expire("target")
     job.check_fails("'restore.unknown-commit' = 'skip'")
     job.decision = decision
+    job.check_exact()
+
+
+@pytest.mark.nightly
+def test_an_untraceable_commit_without_its_files_needs_a_decision(lake):
+    job = CopyJob(lake, {"write.metadata.previous-versions-max": "1"})
+    job.append("source")
+    job.crash("after-commit:1")
+    committed = [task.file.file_path.removeprefix("file://") for task in lake.load("target").scan().plan_files()]
+    for _ in range(2):
+        job.append("target")
+        lake.rewrite("target")
+        lake.expire("target")
+    for path in committed:
+        os.remove(path)
+    job.check_fails("is missing. If it was compacted")
+    job.decision = "skip"
     job.check_exact()
 
 

@@ -111,6 +111,15 @@ def test_state_that_would_be_lost_stops_the_start(binary: str, directory: str) -
         check(done.returncode == 1 and all(part in done.stderr for part in parts), f"{savepoint}: {done.stderr}")
 
 
+@pytest.mark.nightly
+@pytest.mark.needs("kafka")
+def test_topic_that_lacks_a_partition_of_the_savepoint_stops_the_start(runner: KafkaRunner) -> None:
+    runner.broker.create("returns", partitions=1)
+    script = f"{runner.table('returns', 'id BIGINT', **UNBOUNDED)} SELECT * FROM `returns`;"
+    done = SqlRunner(runner.binary).run(script, "--from-savepoint", str(FIXTURES / "2.3-exactly-once"), ALLOW)
+    check(done.returncode == 1 and "topic 'returns' has no partition 1" in done.stderr, done.stderr)
+
+
 def test_explain_shows_what_is_restored(binary: str) -> None:
     script = offline_table("orders") + offline_table("added") + "CREATE TABLE o (id BIGINT) WITH ('connector' = 'blackhole');"
     script += "EXPLAIN INSERT INTO o SELECT * FROM orders UNION ALL SELECT * FROM added;"

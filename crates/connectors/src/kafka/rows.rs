@@ -10,7 +10,6 @@ use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, RowNumbers, SourcePo
 use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
 use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::unmatched::UnmatchedColumns;
@@ -360,7 +359,7 @@ impl KafkaBatchBuilder {
         let key_warnings = self.key.iter_mut().flat_map(DocumentDecoder::take_doubts);
         for (warning, reason) in self.value.take_doubts().into_iter().chain(key_warnings) {
             if self.projection.reported_warnings.is_new(warning) {
-                relay_warning!("{partition}, offset {offset}: {reason}");
+                warning.log(format_args!("{partition}, offset {offset}: {reason}"));
             }
         }
     }

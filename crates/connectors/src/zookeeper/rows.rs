@@ -16,7 +16,6 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::format::Format;
@@ -168,8 +167,8 @@ fn push_document(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResu
     };
     let rows = documents.push(document).map_err(|error| error.failure(malformed))?;
     // The decoder reports each kind of warning only once.
-    for (_, reason) in documents.take_doubts() {
-        relay_warning!("{}: {reason}", znode.path);
+    for (warning, reason) in documents.take_doubts() {
+        warning.log(format_args!("{}: {reason}", znode.path));
     }
     match rows {
         0 => Ok(false),
