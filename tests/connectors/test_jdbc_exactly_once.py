@@ -235,6 +235,22 @@ def test_row_that_only_the_commit_rejects_is_a_bad_row(runner, directory, cleanu
         assert ["small" in letter["error_message"] for letter in committed(directory)] == [True]
 
 
+@pytest.mark.nightly
+def test_rejected_row_follows_its_checkpoint_into_a_new_job(runner, directory, cleanup):
+    name = create(runner, "id bigint, CONSTRAINT small CHECK (id < 10)")
+    feed = Feed(runner, name, directory, cleanup)
+    feed.add([1, 77])
+    job = feed.start()
+    assert job.process.wait(60) == 1
+
+    runner.database.ask(f"ALTER TABLE {name} DROP CONSTRAINT small")
+    checkpoint = max(Path(directory).glob("checkpoints/*/chk-*/_metadata"), key=lambda path: path.stat().st_mtime).parent
+    process = subprocess.Popen([*job.command, "--from-savepoint", checkpoint])
+    cleanup.callback(process.wait)
+    cleanup.callback(process.kill)
+    until("the row is written", lambda: counts(runner, name) == (2, 2) and not unfinished_chunks(runner))
+
+
 def test_rejected_row_fails_bounded_input_or_becomes_a_dead_letter(runner, directory):
     name = create(runner, "id bigint CHECK (id <> 2)")
     script = f"{CHECKPOINTS} {runner.table(name, 'id BIGINT')} {numbers(3, 1000)}"
@@ -265,7 +281,7 @@ def test_missing_privilege_is_refused_before_any_row(runner):
     assert counts(runner, name) == (0, 0)
     runner.stored(script(sink__delivery_guarantee="at-least-once"), f"SELECT id FROM {name}", ["1"])
 
-    runner.database.ask(re.search(r"CREATE TABLE .*chunk\)\)( ENGINE = InnoDB)?", error)[0])
+    runner.database.ask(re.search(r"`(CREATE TABLE .*)`, or set", error)[1])
     runner.database.ask(f"GRANT SELECT, INSERT, UPDATE, DELETE ON streamkeeper_pending_{name} TO {user}")
     runner.stored(script(), f"SELECT id FROM {name}", ["1", "1"])
 

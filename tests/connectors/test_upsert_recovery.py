@@ -36,7 +36,7 @@ class Pipeline:
             CREATE TABLE orders (id INT, customer INT) WITH ('connector' = 'filesystem', 'format' = 'debezium-json',
               'path' = '{self.directory}/orders', 'source.monitor-interval' = '50 ms');
             {self.runner.table("counts", "customer INT PRIMARY KEY NOT ENFORCED, n BIGINT" + column)}
-            {self.runner.table("progress", "id INT")}
+            {self.runner.table("progress", "id INT", sink__delivery_guarantee="at-least-once")}
             EXECUTE STATEMENT SET BEGIN
               INSERT INTO counts SELECT customer, COUNT(*){value} FROM orders GROUP BY customer;
               INSERT INTO progress SELECT id FROM TO_CHANGELOG(input => TABLE orders);

@@ -198,12 +198,13 @@ class LaggingTables:
             self.deliver(table, len(self.history.states) - 1)
 
     def difference(self) -> dict[str, list[str]]:
-        """Ignores duplicates, because a table without a key gets its rows at least once."""
         rows = [(table, *row.values()) for table in TABLES for row in self.rows(table, len(self.history.states) - 1).values()]
         rows += [(len(TABLES), key, parent, None) for key, parent in enumerate(self.event_parents)]
         expected = {",".join(str(-1 if value is None else value) for value in row) for row in rows}
 
         selects = [f"SELECT {table}, id, COALESCE(parent, -1), COALESCE(code, -1) FROM {name}_copy" for table, name in enumerate(self.names)]
         selects.append(f"SELECT {len(TABLES)}, id, COALESCE(parent, -1), -1 FROM {self.events}_copy")
-        actual = set(self.target.ask(" UNION ALL ".join(selects)))
+        found = self.target.ask(" UNION ALL ".join(selects))
+        actual = set(found)
+        assert len(found) == len(actual), "rows are duplicated"
         return {} if actual == expected else {"missing": sorted(expected - actual), "unexpected": sorted(actual - expected)}

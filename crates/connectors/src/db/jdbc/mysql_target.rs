@@ -248,11 +248,9 @@ impl TargetDialect for MySqlTarget {
         )
     }
 
-    fn long_text_type(&self) -> &'static str {
-        "longtext CHARACTER SET ascii"
-    }
-
-    fn transactional_table_options(&self) -> &'static str {
-        " ENGINE = InnoDB"
+    fn create_blob_table_sql(&self, table: &str, elements: &str, text_column: &str) -> String {
+        format!(
+            "CREATE TABLE {table} ({elements}, {text_column} longtext CHARACTER SET ascii) ENGINE = InnoDB"
+        )
     }
 }

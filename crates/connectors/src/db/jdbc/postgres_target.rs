@@ -207,11 +207,10 @@ impl TargetDialect for PostgresTarget {
         ("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '30s'", "COMMIT")
     }
 
-    fn long_text_type(&self) -> &'static str {
-        "text"
-    }
-
-    fn transactional_table_options(&self) -> &'static str {
-        ""
+    fn create_blob_table_sql(&self, table: &str, elements: &str, text_column: &str) -> String {
+        // The server need not try to compress the text again.
+        format!(
+            "CREATE TABLE {table} ({elements}, {text_column} text); ALTER TABLE {table} ALTER {text_column} SET STORAGE EXTERNAL"
+        )
     }
 }

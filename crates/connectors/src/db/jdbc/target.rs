@@ -52,11 +52,8 @@ pub(super) trait TargetDialect: Sync {
     /// Otherwise the locks of a frozen process would block its successor.
     fn expiring_transaction_sql(&self) -> (&'static str, &'static str);
 
-    /// The type for strings of any length.
-    fn long_text_type(&self) -> &'static str;
-
-    /// The end of a CREATE TABLE statement that gives the table transactions.
-    fn transactional_table_options(&self) -> &'static str;
+    /// The script that creates a transactional table with these columns, and a column for long, compressed text.
+    fn create_blob_table_sql(&self, table: &str, elements: &str, text_column: &str) -> String;
 }
 
 /// A table, partition or view through which a sink can write rows on either side of a foreign key.

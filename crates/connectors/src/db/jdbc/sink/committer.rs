@@ -2,6 +2,8 @@
 //!
 //! A row that the table rejects only now stays in the pending table, and the [writer](super::pending_writer)
 //! reports it as a bad row. So it blocks neither the other rows nor a restore.
+//!
+//! Invariant: until such a row is written or reported, the latest checkpoint has the committable of its chunk.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,7 +112,7 @@ impl JdbcCommitter {
         self.database.operation_error("cannot write", DatabaseError::settings(message))
     }
 
-    fn commit_batch(&self, batch: &PendingBatch, writer: WriterState) -> OperatorResult<()> {
+    fn commit_batch(&self, batch: &PendingBatch, successor: Successor) -> OperatorResult<()> {
         let connection = self.connect(&batch.lineage);
         let table = PendingTable { name: batch.table.clone(), ..self.table.clone() };
         let chunks_in = |state| connection.write(|session| table.chunks_of(session, &batch.batch, state));
@@ -144,12 +146,15 @@ impl JdbcCommitter {
         for id in &batch.reported {
             connection.write(|session| session.execute(&table.delete_sql(id)))?;
         }
-        match (batch.ended_subtask, writer) {
-            (Some((subtask, parallelism)), WriterState::Continues) => {
-                self.fail_at_rejected_rows(&connection, &table, &batch.lineage, subtask, parallelism)
+        let (subtask, parallelism) = match (successor, batch.ended_subtask) {
+            (Successor::SameWriter, None) | (Successor::NextAttempt, _) => return Ok(()),
+            (Successor::OtherJob, _) => {
+                return connection.write(|session| table.release_rejected_chunks(session, &batch.batch));
             }
-            _ => Ok(()),
-        }
+            (Successor::SameWriter, Some(ended_subtask)) => ended_subtask,
+            (Successor::None, _) => (0, 1),
+        };
+        self.fail_at_rejected_rows(&connection, &table, &batch.lineage, subtask, parallelism)
     }
 
     fn fail_at_rejected_rows(
@@ -171,11 +176,11 @@ impl JdbcCommitter {
         Ok(())
     }
 
-    fn commit_all(&self, committables: &[Committable], writer: WriterState) -> OperatorResult<()> {
+    fn commit_all(&self, committables: &[Committable], successor: Successor) -> OperatorResult<()> {
         committables.iter().try_for_each(|committable| {
             let batch = serde_json::from_slice(committable)
                 .map_err(|error| OperatorError::fatal(format_args!("corrupt JDBC committable: {error}")))?;
-            self.commit_batch(&batch, writer)
+            self.commit_batch(&batch, successor)
         })
     }
 
@@ -184,20 +189,25 @@ impl JdbcCommitter {
     }
 }
 
-/// Whether a new writer follows a commit. It then reports the rejected rows, even if its input has ended.
+/// The writer that reports the rows which a commit rejects.
 #[derive(Clone, Copy)]
-enum WriterState {
-    Continues,
-    Restarts,
+enum Successor {
+    /// It reports nothing once its input has ended.
+    SameWriter,
+    NextAttempt,
+    /// A job that restores a savepoint has another lineage.
+    OtherJob,
+    /// The job has finished or stopped, so the commit fails.
+    None,
 }
 
 impl Committer for JdbcCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit_all(committables, WriterState::Continues)
+        self.commit_all(committables, Successor::SameWriter)
     }
 
     fn commit_restored(&self, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit_all(committables, WriterState::Restarts)
+        self.commit_all(committables, Successor::OtherJob)
     }
 
     fn recover(
@@ -208,9 +218,9 @@ impl Committer for JdbcCommitter {
     ) -> OperatorResult<()> {
         // This is the last commit of a finished job, and no attempt precedes attempt 0.
         if attempt == Some(0) {
-            return self.commit(committables);
+            return self.commit_all(committables, Successor::None);
         }
-        self.commit_restored(committables)?;
+        self.commit_all(committables, Successor::NextAttempt)?;
         self.abort(lineage, Some(&self.uid), attempt)
     }
 

@@ -133,13 +133,9 @@ impl PendingTable {
     }
 
     pub(super) fn create_sql(&self) -> String {
-        format!(
-            "CREATE TABLE {} (batch char(32), chunk int, job char(32), sink char(32), target char(32), attempt int, \
-             subtask int, state varchar(8), written_ms bigint, data {}, PRIMARY KEY (batch, chunk)){}",
-            self.name,
-            self.dialect.long_text_type(),
-            self.dialect.transactional_table_options()
-        )
+        let elements = "batch char(32), chunk int, PRIMARY KEY (batch, chunk), job char(32), sink char(32), \
+                        target char(32), attempt int, subtask int, state varchar(8), written_ms bigint";
+        self.dialect.create_blob_table_sql(&self.name, elements, "data")
     }
 
     /// Creates the table unless it exists, and checks the privileges on it.
@@ -227,8 +223,20 @@ impl PendingTable {
     ) -> Result<Vec<ChunkId>, DatabaseError> {
         let [job, target] = [lineage, table].map(hash_literal);
         let condition =
-            format!("job = {job} AND target = {target} AND MOD(subtask, {parallelism}) = {subtask}");
+            format!("job IN ({job}, '') AND target = {target} AND MOD(subtask, {parallelism}) = {subtask}");
         self.find(session, ChunkState::Rejected, &condition)
+    }
+
+    /// Lets any job that writes their table take over the rejected chunks of a batch.
+    pub(super) fn release_rejected_chunks(
+        &self,
+        session: &mut dyn Session,
+        batch: &str,
+    ) -> Result<(), DatabaseError> {
+        let rejected = self.chunks_of(session, batch, ChunkState::Rejected)?;
+        let release_sql =
+            |id: &ChunkId| format!("UPDATE {} SET job = '' WHERE {}", self.name, id.condition());
+        rejected.iter().try_for_each(|id| session.execute(&release_sql(id)))
     }
 
     pub(super) fn delete_sql(&self, id: &ChunkId) -> String {

@@ -15,7 +15,8 @@ use super::super::dialect::JdbcWriteTarget;
 use super::committer::{JdbcCommitter, PendingBatch};
 use super::connection::SinkConnection;
 use super::pending_table::{ChunkId, ChunkOwner, ChunkState, RejectedRow};
-use super::rejection::{ChangeBatch, Rejections, is_statement_error};
+use super::rejection::{ChangeBatch, Rejections, is_statement_error, violates_foreign_key};
+use super::relations::{LAG_TIMEOUT, ON_TIMEOUT};
 use crate::db::DatabaseError;
 
 /// The size of a chunk before its last row. It fits MySQL's default `max_allowed_packet`.
@@ -50,6 +51,13 @@ impl OpenBatch {
     }
 }
 
+/// How long a row waits for related tables, and what it then becomes.
+#[derive(Clone, Copy)]
+pub(super) struct LagPolicy {
+    pub(super) timeout: Duration,
+    pub(super) is_timeout_bad_row: bool,
+}
+
 pub(super) struct PendingWriter {
     committer: Arc<JdbcCommitter>,
     connection: SinkConnection,
@@ -62,6 +70,8 @@ pub(super) struct PendingWriter {
     seen_rejections: Option<u64>,
     /// The rejected chunks whose rows are dead letters, until a commit has deleted them.
     reported: BTreeSet<ChunkId>,
+    /// Since when rejected rows have waited for their parent rows.
+    waiting_since: Option<Instant>,
 }
 
 impl PendingWriter {
@@ -104,6 +114,7 @@ impl PendingWriter {
             batch: OpenBatch::new(),
             seen_rejections: None,
             reported: BTreeSet::new(),
+            waiting_since: None,
         })
     }
 
@@ -190,35 +201,63 @@ impl PendingWriter {
 
     /// Whether a commit or an earlier run may have left rejected rows.
     pub(super) fn may_have_rejected_rows(&self) -> bool {
-        self.seen_rejections != Some(self.committer.rejected_chunk_count())
+        self.is_waiting() || self.seen_rejections != Some(self.committer.rejected_chunk_count())
     }
 
-    /// Writes the rows that commits have rejected again, and reports those that still fail as bad rows.
-    pub(super) fn report_rejected_rows(&mut self) -> OperatorResult<()> {
+    /// Whether rejected rows wait for their parent rows.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting_since.is_some()
+    }
+
+    /// Writes the rows that commits have rejected again, and reports those that still fail as bad rows. With `lag`,
+    /// a row waits for its parent, which a related table may have deleted only for a time.
+    pub(super) fn report_rejected_rows(&mut self, lag: Option<LagPolicy>) -> OperatorResult<()> {
         if !self.may_have_rejected_rows() {
             return Ok(());
         }
         self.seen_rejections = Some(self.committer.rejected_chunk_count());
+        let waiting_since = self.waiting_since.take().unwrap_or_else(Instant::now);
 
         let Self { committer, connection, owner, bad_rows, .. } = self;
         let table = &committer.table;
         let rejected = connection.write(|session| {
             table.rejected_chunks(session, &owner.lineage, &self.target.name, owner.subtask, self.parallelism)
         })?;
-        for id in rejected.iter().filter(|id| !self.reported.contains(id)) {
-            for RejectedRow { mut line, failure } in JdbcCommitter::retry_rejected(connection, table, id)? {
+        self.reported.retain(|id| rejected.contains(id));
+        for id in rejected {
+            if self.reported.contains(&id) {
+                continue;
+            }
+
+            let rows = JdbcCommitter::retry_rejected(connection, table, &id)?;
+            match lag.zip(rows.iter().find(|row| violates_foreign_key(&row.failure))) {
+                Some((lag, _)) if waiting_since.elapsed() < lag.timeout => {
+                    self.waiting_since = Some(waiting_since);
+                    continue;
+                }
+                Some((lag, orphan)) if !lag.is_timeout_bad_row => {
+                    let cause = format!(
+                        "{}. It has waited for '{LAG_TIMEOUT}', and is a bad row only if '{ON_TIMEOUT}' is 'BAD-ROW'",
+                        orphan.failure.message
+                    );
+                    return Err(committer.rejection_error(table, &id, &cause));
+                }
+                _ => {}
+            }
+
+            for RejectedRow { mut line, failure } in rows {
                 let error = if bad_rows.has_dead_letters() {
                     committer.database.operation_error("cannot write", failure)
                 } else {
-                    committer.rejection_error(table, id, &failure.message)
+                    committer.rejection_error(table, &id, &failure.message)
                 };
                 line.pop();
                 bad_rows
                     .reject(error.of_bad_row(), || BadRow::Record { bytes: line, position: String::new() })?;
             }
             self.batch.reported.push(id.clone());
+            self.reported.insert(id);
         }
-        self.reported = BTreeSet::from_iter(rejected);
         Ok(())
     }
 }

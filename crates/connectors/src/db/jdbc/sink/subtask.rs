@@ -17,7 +17,7 @@ use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::boundary::{BACKLOG_FACTOR, settle};
 use super::group::Group;
-use super::pending_writer::PendingWriter;
+use super::pending_writer::{LagPolicy, PendingWriter};
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
 
@@ -83,12 +83,21 @@ impl SubtaskWriter {
     }
 
     /// Reports the rows that commits have rejected. After the end of the input, the committer does.
-    fn report_rejected_rows(&self) -> OperatorResult<()> {
-        let state = &mut *self.member.lock();
-        match &mut state.writer.pending {
-            Some(pending) if !state.has_input_ended => pending.report_rejected_rows(),
-            _ => Ok(()),
+    fn report_rejected_rows(&mut self) -> OperatorResult<()> {
+        let MemberState { writer, has_input_ended, .. } = &mut *self.member.lock();
+        let lag = writer.has_related_tables().then_some(LagPolicy {
+            timeout: writer.sink.lag_timeout,
+            is_timeout_bad_row: writer.sink.is_timeout_bad_row,
+        });
+        let Some(pending) = writer.pending.as_mut().filter(|_| !*has_input_ended) else {
+            return Ok(());
+        };
+
+        pending.report_rejected_rows(lag)?;
+        if pending.is_waiting() {
+            self.retry_at = Some(self.clock.now_ms() + RETRY_INTERVAL.as_millis() as i64);
         }
+        Ok(())
     }
 
     fn flush(&mut self) -> OperatorResult<()> {
@@ -274,10 +283,13 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
 
     fn declines_checkpoint(&self) -> bool {
         let state = self.member.lock();
-        // Another member may have written earlier rows of this one since its snapshot, which then lacks them.
-        let has_late_rows = !self.has_input_since_barrier
-            && state.writer.pending.as_ref().is_some_and(PendingWriter::has_rows);
-        has_late_rows || state.writer.waiting.values().any(|waiting| !waiting.is_reported)
+        let blocks_checkpoint = |pending: &PendingWriter| {
+            // Another member may have written earlier rows of this one since its snapshot, which then lacks them.
+            let has_late_rows = pending.has_rows() && !self.has_input_since_barrier;
+            has_late_rows || (pending.is_waiting() && !state.has_input_ended)
+        };
+        state.writer.pending.as_ref().is_some_and(blocks_checkpoint)
+            || state.writer.waiting.values().any(|waiting| !waiting.is_reported)
     }
 
     fn on_committed(&mut self, _: CheckpointId) {
