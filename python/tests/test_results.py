@@ -158,16 +158,16 @@ def test_a_dataframe_that_was_not_passed_is_suggested(sql):
         sql("SELECT * FROM orders", other=orders)
 
 
+def test_average_of_a_data_frame_keeps_its_fraction(sql):
+    assert sql("SELECT AVG(n) FROM t", t=pd.DataFrame({"n": [1, 2]})).fetchall() == [(1.5,)]
+
+
 def test_warnings_arrive_once_at_the_calling_line(sql, tmp_path):
-    with pytest.warns(sk.QueryWarning, match=r"AVG\(CAST\(n AS DOUBLE\)\)") as caught:
-        result = sql("SELECT AVG(n) FROM t", t=pd.DataFrame({"n": [1, 2]}))
-    assert [warning.filename for warning in caught] == [__file__]
-    assert result.fetchall() == [(1,)]
     (tmp_path / "total.csv").write_text("k,n\na,1\nb,2\nTotal,3\n")
     for text, tables in [(f"SELECT * FROM '{tmp_path}/total.csv'", {}), ("SELECT * FROM t", {"t": tmp_path / "total.csv"})]:
         with pytest.warns(sk.QueryWarning, match="total.csv") as caught:
             assert len(sql(text, **tables)) == 2
-        assert len(caught) == 1
+        assert [warning.filename for warning in caught] == [__file__]
     (tmp_path / "plain.csv").write_text("k,n\n1,1\n")
     (note,) = sql("SELECT * FROM t", t=tmp_path / "plain.csv").notes
     assert "n BIGINT" in note

@@ -61,15 +61,23 @@ def test_paimon(check_pipelines, paimon):
     check_pipelines(sinks.PaimonSink, "3000..3050", paimon)
 
 
-def test_generator_finds_the_lost_and_stale_rows_of_plan_version_2(binary, directory, postgres):
+@pytest.mark.parametrize(
+    ("problem", "settings"),
+    [
+        ("missing rows", {RECOVERY_PATH: empty_savepoint(4), "table.exec.sink.upsert-materialize": "NONE"}),
+        ("unexpected rows", {"table.exec.state.ttl": "1 ms"}),
+    ],
+    ids=["no-materializer", "expired-state"],
+)
+def test_generator_finds_lost_and_stale_rows(binary, directory, postgres, problem, settings):
     class BoundedSink(sinks.IcebergSink):
         # The sink of a running job counts as wrong only after a timeout.
         unbounded_share = 0
 
-    old_plans = Round(binary, directory, postgres, BoundedSink, settings={RECOVERY_PATH: empty_savepoint(2)})
+    unsafe_plans = Round(binary, directory, postgres, BoundedSink, settings=settings)
     problems = ""
     for seed in range(100):
-        problems += old_plans.run(seed) or ""
-        if "missing rows" in problems and "unexpected rows" in problems:
+        problems += unsafe_plans.run(seed) or ""
+        if problem in problems:
             return
     pytest.fail(f"the generator found only: {problems}")

@@ -355,8 +355,9 @@ def test_series_that_ends_now_grows_in_a_materialized_view(clients: tuple[Client
     ours.run("ALTER MATERIALIZED TABLE ticks RESUME")
     wait_for_a_new_second()
 
-    ours.run("CREATE MATERIALIZED VIEW week AS SELECT * FROM generate_series(now() - interval '7 days', now(), interval '1 day')")
-    assert any("read the current time only once" in notice for notice in ours.notices[-2:])
+    refusal = ours.ask("CREATE MATERIALIZED VIEW week AS SELECT * FROM generate_series(now() - interval '7 days', now(), interval '1 day')")
+    assert "cannot follow the current time" in refusal
+    ours.run(f"CREATE MATERIALIZED VIEW week AS SELECT tick FROM {series} WHERE tick > now() - interval '7 days'")
     for view in ("ticks", "latest", "week"):
         ours.run(f"DROP MATERIALIZED VIEW {view}")
 

@@ -128,7 +128,7 @@ fn retractions_revert_results_and_retracting_the_last_row_deletes_the_group() {
     assert_eq!(run(spec(&[0], calls(), true), &rows), expected);
 
     // Single-row batches produce the same changelog.
-    let mut op = Harness::open(GroupAggregate::new(spec(&[0], calls(), true))).unwrap();
+    let mut op = Harness::open(with_partial_input(GroupAggregate::new(spec(&[0], calls(), true)))).unwrap();
     for row in rows {
         op.push(0, batch(&input, true, &[row]).unwrap()).unwrap();
     }
