@@ -41,7 +41,8 @@ fn write_and_restore(layout: &Layout, value: &impl Serialize) -> RestoredState {
 #[test]
 fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
     let wide = Wide { a_sixth_rather_long_name_of_a_field: 6, ..Wide::default() };
-    let restored = write_and_restore(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
+    let mut restored = write_and_restore(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
+    restored.allows_non_restored_state = true;
     let current_layout = layout::<Event, Later>();
     let decoder = current_layout
         .decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>)
