@@ -85,7 +85,13 @@ impl StoredTable {
                 trailing_spaces: match (is_padded, is_variable_key) {
                     (false, _) => TrailingSpaces::Significant,
                     (true, false) => TrailingSpaces::Padding,
-                    (true, true) => TrailingSpaces::MergeKeys,
+                    (true, true) => {
+                        let length =
+                            data_type.strip_prefix("character(").and_then(|rest| rest.strip_suffix(')'));
+                        TrailingSpaces::MergeKeys {
+                            padded_length: length.and_then(|length| length.parse().ok()),
+                        }
+                    }
                 },
             }
         };
@@ -115,8 +121,11 @@ enum TrailingSpaces {
     Significant,
     /// They are no part of a `char` value.
     Padding,
-    /// The column is a `char`, but the job distinguishes keys by them.
-    MergeKeys,
+    /// The column is a `char`, but the job distinguishes keys by them. PostgreSQL returns its values with
+    /// `padded_length`, so a copy has such keys.
+    MergeKeys {
+        padded_length: Option<usize>,
+    },
 }
 
 impl WrittenColumn {
@@ -127,9 +136,12 @@ impl WrittenColumn {
             (None, _) => return Err(self.misfit_error(cells, row, "")),
             (Some(fit), TrailingSpaces::Significant) => fit == Fit::Exact,
             (Some(_), TrailingSpaces::Padding) => true,
-            (Some(_), TrailingSpaces::MergeKeys) => {
-                !matches!(cells, TypedArray::Text(texts) if texts.value(row).ends_with(' '))
-            }
+            (Some(_), TrailingSpaces::MergeKeys { padded_length }) => match cells {
+                TypedArray::Text(texts) if texts.value(row).ends_with(' ') => {
+                    padded_length == Some(texts.value(row).chars().count())
+                }
+                _ => true,
+            },
         };
         if is_exact { Ok(()) } else { Err(self.misfit_error(cells, row, self.inexact_remedy())) }
     }
@@ -141,7 +153,7 @@ impl WrittenColumn {
             scalar => scalar,
         };
         match scalar {
-            _ if self.trailing_spaces == TrailingSpaces::MergeKeys => {
+            _ if matches!(self.trailing_spaces, TrailingSpaces::MergeKeys { .. }) => {
                 " as a key, because it ignores trailing spaces (RTRIM removes them)"
             }
             StoredType::Decimal(_) => " without rounding it (see ROUND)",

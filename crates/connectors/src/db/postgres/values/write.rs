@@ -75,6 +75,12 @@ pub(crate) fn write_scalar(
             }
             Some(moment_fit(moment, stored))
         }
+        // A `timetz` would get the session's offset, and a `time` ignores this one.
+        StoredType::Time(_) if time_of_day(text).is_some_and(|(time, _)| time.offset_ms.is_none()) => {
+            let fit = predict_fit(text, stored);
+            text.extend_from_slice(b"+00");
+            fit
+        }
         StoredType::Bits if text.starts_with(b"-") => None,
         // An empty `money` would be 0.
         StoredType::Decimal(_) if text.is_empty() => None,
