@@ -198,12 +198,18 @@ def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, c
         jobs = [cluster.job(job["jid"]) for job in cluster.ask("/jobs/overview", timeout=30)["jobs"] if job["state"] == "RUNNING"]
         return [job["plan"]["version"] for job in jobs if job and job["plan"]]
 
-    create = f"{restore_statement(2)} {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
+    create = f"{restore_statement(3)} {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
     alter = "ALTER MATERIALIZED TABLE m"
-    for script, version in (create.replace("TEMPORARY ", ""), 2), (f"{alter} SUSPEND", 2), (f"{alter} RESUME", 2), (f"{alter} REFRESH", LATEST):
+    for script, version in (create.replace("TEMPORARY ", ""), 3), (f"{alter} SUSPEND", 3), (f"{alter} RESUME", 3), (f"{alter} REFRESH", LATEST):
         # The leader also updates the table's definition, and a statement that conflicts with that must be retried.
         until(script, lambda script=script: client("run", "--detached", "-e", script).returncode == 0)
         until(f"version {version} after {script}", lambda version=version: running_versions() == [version])
+
+    # At version 2 the join can lose rows, so its job is refused until the table is refreshed.
+    client("run", "--detached", "-e", f"{restore_statement(2)} CREATE MATERIALIZED TABLE lossy FRESHNESS = INTERVAL '1' SECOND AS {JOIN}")
+    until("the refusal", lambda: "To repair it" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")))
+    until("the refresh", lambda: client("run", "--detached", "-e", "ALTER MATERIALIZED TABLE lossy REFRESH").returncode == 0)
+    until("both tables", lambda: running_versions() == [LATEST, LATEST])
 
 
 @pytest.mark.nightly
