@@ -19,8 +19,6 @@ pub enum WarningKind {
     NoEffect,
     /// The consequence of the named option, flag or clause, which the user chose. A default is not a choice.
     Chosen(&'static str),
-    /// TEMPORARY
-    Unreviewed,
 }
 
 impl WarningKind {

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use streamkeeper_diagnostics::warn;
 use streamkeeper_zk_client::client::{Servers, Session, Tls};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, info};
 
 use crate::connection::{Connection, ConnectionError, Connector, SessionRequest};
 use crate::dispatcher::Dispatcher;
@@ -133,7 +134,7 @@ impl SessionTask {
             }
             if self.machine.failures() == 1 && matches!(next, NextAction::ResumeSession(_)) {
                 let reason = self.details.borrow().describe_failures();
-                warn!("no server of {} can be reached; retrying: {reason}", self.quorum);
+                warn!(Retry, "no server of {} can be reached; retrying: {reason}", self.quorum);
             }
         }
     }
@@ -171,7 +172,7 @@ impl SessionTask {
             }
             Err(_) if is_last_round => Err(Event::Closing),
             Err(ConnectionError::Expired) if session.is_some() => {
-                warn!("the session at {} has expired", self.quorum);
+                warn!(Retry, "the session at {} has expired", self.quorum);
                 // Check for a server that has lost its data, which also reports the session as expired.
                 self.stale_check.run().await;
                 Err(Event::Expired)

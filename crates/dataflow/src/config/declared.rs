@@ -70,7 +70,7 @@ pub const JOBS: &[Setting] = &[
         "interval between checkpoints; `0` disables them. If unset, a potentially unbounded job that \
          writes to files or znodes takes one every 3 s, because its output is otherwise not visible; \
          other unbounded jobs on a cluster use the default interval, and the rest take only a final checkpoint. \
-         Kafka transactions shorten these intervals to 1 s while checkpoints are cheap",
+         Exactly-once appends to Kafka, JDBC or Elasticsearch shorten these intervals to 1 s while checkpoints are cheap",
     ),
     setting(
         super::DEFAULT_CHECKPOINT_INTERVAL,

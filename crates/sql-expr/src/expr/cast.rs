@@ -13,7 +13,7 @@ use arrow::array::{
     Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, StringArray, Time32MillisecondArray,
     TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray, new_null_array,
 };
-use arrow::compute::cast as arrow_cast;
+use arrow::compute::{CastOptions, cast as arrow_cast, cast_with_options};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Int32Type, Int64Type};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -105,6 +105,9 @@ pub(crate) fn cast_array(
         }
         if to.kind == TypeKind::Varchar(MAX_LENGTH) && types::exact_digits(&from.kind).is_some() {
             return exact_number_strings(array, &from.kind);
+        }
+        if types::is_binary(&from.kind) {
+            return cast_array(&decode_utf8(array, on_error)?, &DataType::string(), to, on_error, ctx);
         }
         return Ok(to_string(array, from, to, ctx));
     }
@@ -236,6 +239,13 @@ fn parse_all<T, A: Array + FromIterator<Option<T>> + 'static>(
         },
     };
     Ok(Arc::new(texts.iter().map(convert).collect::<Result<A, _>>()?))
+}
+
+fn decode_utf8(bytes: &ArrayRef, on_error: OnError) -> Result<ArrayRef, EvalError> {
+    let options = CastOptions { safe: on_error == OnError::Null, ..CastOptions::default() };
+    cast_with_options(bytes, &ArrowType::Utf8, &options).map_err(|_| {
+        EvalError::new("CAST: the bytes are not UTF-8; use DECODE with their charset, TO_BASE64, or TRY_CAST")
+    })
 }
 
 fn parse_integer(text: &str) -> Option<i64> {

@@ -40,8 +40,8 @@ use std::collections::BTreeMap;
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::statistics::TableStatistics;
 
-pub use self::calc::calc_over;
 use self::accumulators::use_accumulators;
+pub use self::calc::calc_over;
 use self::columns::ColumnPruning;
 use self::decisions::{Decisions, shape};
 use self::estimates::Estimator;

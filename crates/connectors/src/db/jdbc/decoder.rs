@@ -8,9 +8,9 @@ use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
-use crate::db::mysql::values::{ValueReader, is_zero_date};
+use crate::db::mysql::values::ValueReader;
 use crate::db::postgres;
-use crate::db::values::{ReadRules, ReadWarning, Row, remedy};
+use crate::db::values::{ReadRules, ReadWarning, Row, is_zero_date, remedy};
 
 /// How a query reads a column.
 pub(super) struct SelectedColumn {

@@ -268,11 +268,13 @@ fn encode_split(id: &str, partition: &ScanPartition) -> OperatorResult<Split> {
 /// A longer run of malformed rows is reported without a following batch, so a restore can repeat it.
 const MAX_UNREPORTED_ROWS: usize = 10_000;
 
+type ScanReceiver = Receiver<OperatorResult<(Scanned, u64)>>;
+
 struct Reader {
     source: JdbcSource,
     context: OperatorContext,
     pending: VecDeque<(String, ScanPartition)>,
-    current: Option<(String, ScanPartition, Receiver<OperatorResult<(Scanned, u64)>>)>,
+    current: Option<(String, ScanPartition, ScanReceiver)>,
     /// The malformed rows since the last batch. They have no key to resume after, so they are reported with the
     /// next batch.
     malformed: Vec<MalformedRow>,

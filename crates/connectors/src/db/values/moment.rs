@@ -148,3 +148,8 @@ fn parse_clock(text: &[u8]) -> Option<Moment> {
     };
     Some(Moment { days: 0, nanos: parse_iso_time(time)?, offset_ms })
 }
+
+/// Whether the date has a zero month or day, which only MySQL allows.
+pub(crate) fn is_zero_date(date: &[u8]) -> bool {
+    matches!(date.get(4..10), Some([b'-', b'0', b'0', b'-', _, _] | [b'-', _, _, b'-', b'0', b'0']))
+}

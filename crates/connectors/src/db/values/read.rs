@@ -11,9 +11,8 @@ use streamkeeper_types::zone::Zone;
 
 use super::Fit;
 use super::legacy::Conversions;
-use super::moment::{Moment, time_of_day};
+use super::moment::{Moment, is_zero_date, time_of_day};
 use super::number::Number;
-use crate::db::mysql::values::is_zero_date;
 
 /// A table's options for values that do not fit their columns.
 #[derive(Debug, Clone, Copy)]

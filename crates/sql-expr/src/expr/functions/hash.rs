@@ -234,14 +234,15 @@ fn from_base64(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let result = string_column(args, |i, out| {
         let text = text.get(i)?;
         let mut bytes = Vec::new();
-        match base64::decode(text, &mut bytes) {
-            true => out.push_str(&String::from_utf8_lossy(&bytes)),
-            false => invalid_input = Some(text),
+        match (base64::decode(text, &mut bytes), std::str::from_utf8(&bytes)) {
+            (true, Ok(decoded)) => out.push_str(decoded),
+            (true, Err(_)) => invalid_input = Some((text, "does not encode UTF-8 text")),
+            (false, _) => invalid_input = Some((text, "is not Base64")),
         }
         Some(())
     });
     match invalid_input {
-        Some(text) => Err(EvalError::new(format!("'{}' is not Base64", String::from_utf8_lossy(text)))),
+        Some((text, reason)) => Err(EvalError::new(format!("'{}' {reason}", String::from_utf8_lossy(text)))),
         None => result,
     }
 }

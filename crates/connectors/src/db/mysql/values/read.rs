@@ -9,7 +9,7 @@ use streamkeeper_types::zone::Zone;
 use super::charset::Charset;
 use super::geometry;
 use super::kind::Kind;
-use crate::db::values::{Fit, Moment, ReadRules, push_moment};
+use crate::db::values::{Fit, Moment, ReadRules, is_zero_date, push_moment};
 
 /// How a date with a zero month or day is read.
 #[derive(Clone, Copy)]
@@ -122,9 +122,4 @@ fn parse_text<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
 
 fn labels_in_set(labels: &[String], bits: u64) -> impl Iterator<Item = &[u8]> {
     labels.iter().zip(0..64).filter(move |(_, at)| bits >> at & 1 == 1).map(|(label, _)| label.as_bytes())
-}
-
-/// Whether the date has a zero month or day, which only MySQL allows.
-pub(crate) fn is_zero_date(date: &[u8]) -> bool {
-    matches!(date.get(4..10), Some([b'-', b'0', b'0', b'-', _, _] | [b'-', _, _, b'-', b'0', b'0']))
 }

@@ -10,11 +10,10 @@ use streamkeeper_text::calendar::civil_from_days;
 use streamkeeper_types::text::time::{write_date, write_time};
 
 use super::kind::Kind;
-use super::read::is_zero_date;
 use super::zone::{OFFSET_VARIABLE, TimeRules, ZONE_VARIABLE};
 use super::{geometry, json};
 use crate::db::values::{
-    Fit, Moment, Number, StoredType, split_type_parameters, time_of_day, write_hex, write_text,
+    Fit, Moment, Number, StoredType, is_zero_date, split_type_parameters, time_of_day, write_hex, write_text,
 };
 
 /// Classifies a type as `SHOW COLUMNS` prints it.
