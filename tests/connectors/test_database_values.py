@@ -380,7 +380,7 @@ def test_load_time_changes_neither_other_columns_nor_defaults(binary, database):
     runner = runner_in(Zones(HOST_ZONE, "UTC"), binary, database)
     name = next(NAMES)
     local, instant = ("timestamp", "timestamptz") if isinstance(database, PostgresValues) else ("datetime", "timestamp")
-    database.run(f"CREATE TABLE {name} (paid {instant} NULL, loaded {instant} NULL, created {local} DEFAULT CURRENT_TIMESTAMP)")
+    database.run(f"CREATE TABLE {name} (paid {instant} NULL, loaded {instant}(3) NULL, created {local} DEFAULT CURRENT_TIMESTAMP)")
 
     script = declare("a", "paid TIMESTAMP(0)", database.jdbc(name)) + declare("b", "paid TIMESTAMP(0), loaded TIMESTAMP_LTZ(3)", database.jdbc(name))
     times = "(VALUES (TIMESTAMP '2024-01-01 09:30:00'), (TIMESTAMP '2024-07-01 09:30:00')) AS v (paid)"

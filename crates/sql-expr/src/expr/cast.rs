@@ -13,7 +13,7 @@ use arrow::array::{
     Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, StringArray, Time32MillisecondArray,
     TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray, new_null_array,
 };
-use arrow::compute::{CastOptions, cast as arrow_cast, cast_with_options};
+use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Int32Type, Int64Type};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -241,11 +241,14 @@ fn parse_all<T, A: Array + FromIterator<Option<T>> + 'static>(
     Ok(Arc::new(texts.iter().map(convert).collect::<Result<A, _>>()?))
 }
 
-fn decode_utf8(bytes: &ArrayRef, on_error: OnError) -> Result<ArrayRef, EvalError> {
-    let options = CastOptions { safe: on_error == OnError::Null, ..CastOptions::default() };
-    cast_with_options(bytes, &ArrowType::Utf8, &options).map_err(|_| {
-        EvalError::new("CAST: the bytes are not UTF-8; use DECODE with their charset, TO_BASE64, or TRY_CAST")
-    })
+fn decode_utf8<'a>(bytes: &'a ArrayRef, on_error: OnError) -> Result<ArrayRef, EvalError> {
+    let decode = |value: Option<&'a [u8]>| match value.map(std::str::from_utf8) {
+        Some(Err(_)) if on_error != OnError::Null => Err(EvalError::new(
+            "CAST: the bytes are not UTF-8; use DECODE with their charset, TO_BASE64, or TRY_CAST",
+        )),
+        text => Ok(text.and_then(Result::ok)),
+    };
+    Ok(Arc::new(bytes.as_binary::<i32>().iter().map(decode).collect::<Result<StringArray, _>>()?))
 }
 
 fn parse_integer(text: &str) -> Option<i64> {
