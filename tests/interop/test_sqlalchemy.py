@@ -190,3 +190,16 @@ def test_a_scenario_has_postgresqls_results(host, postgres, scenario, driver):
 
     expected, actual = observed
     assert [pair for pair in zip(actual, expected, strict=True) if pair[0] != pair[1]] == []
+
+
+def test_rules_of_columns_with_the_names_of_secrets_are_reflected(host):
+    engine = sa.create_engine(sa.make_url(host.url("jm0")).set(drivername="postgresql+psycopg"))
+    try:
+        with engine.begin() as connection:
+            connection.execute(sa.text("CREATE TABLE logins (id int PRIMARY KEY, token text UNIQUE, password_age int DEFAULT 7)"))
+        inspector = sa.inspect(engine)
+        assert [column["default"] for column in inspector.get_columns("logins")] == [None, None, "7"]
+        assert [key["column_names"] for key in inspector.get_unique_constraints("logins")] == [["token"]]
+    finally:
+        sa.Table("logins", sa.MetaData()).drop(engine, checkfirst=True)
+        engine.dispose()

@@ -16,6 +16,10 @@ use crate::registry::{all_connectors, find};
 /// The options that select a format.
 const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
 
+/// The start of the options that store a plain table's defaults and constraints. They are public whatever their
+/// column is called, because `pg_catalog` shows them.
+const PLAIN_RULE_PREFIX: &str = "plain.";
+
 /// Public options that no declaration names individually, separated by spaces. A trailing `*` matches any suffix.
 /// The first list applies to all connectors.
 const PUBLIC_OPTIONS: &[(&[&str], &str)] = &[
@@ -67,10 +71,12 @@ const PUBLIC_LAST_WORDS: &str = "address attempts backoff branch bucket buckets 
 /// Whether the whole value of the option `name` must be encrypted and redacted, in a table with these `options`.
 /// Without a connector, they are properties that a catalog stores, and only their names mark secrets.
 pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
+    let Some(connector) = options.get("connector") else {
+        return names_secret(name) && !name.starts_with(PLAIN_RULE_PREFIX);
+    };
     if names_secret(name) {
         return true;
     }
-    let Some(connector) = options.get("connector") else { return false };
 
     let mut formats = FORMAT_OPTIONS.iter().filter_map(|option| options.get(*option));
     let has_jar_format = formats.any(|used| all_formats().all(|format| format.name != used));
@@ -106,6 +112,7 @@ pub fn is_secret_of_unknown_connector(options: &BTreeMap<String, String>, name: 
 pub fn is_secret_in(list: &OptionList, name: &str) -> bool {
     match list.owner {
         _ if list.values.contains_key("connector") => is_secret(&list.values, name),
+        OptionOwner::Table if name.starts_with(PLAIN_RULE_PREFIX) => false,
         OptionOwner::Table | OptionOwner::Catalog => is_secret_of_unknown_connector(&list.values, name),
         OptionOwner::Other => names_secret(name),
     }
