@@ -177,6 +177,18 @@ def test_all_types(runner):
     runner.run("objects", "DROP TABLE `o t`.`a+b`; DROP DATABASE `o t`; SHOW DATABASES", ["db"])
 
 
+def test_microseconds_of_a_time_are_not_truncated(runner):
+    rows = pa.table({"t": pa.array([datetime.time(0, 0, 1, 5), datetime.time(0, 0, 2)], pa.time64("us"))})
+    runner.files.create_table("db.fine_times", rows.schema).append(rows)
+    runner.refused("rest", "SELECT t FROM fine_times", "as BIGINT to read microseconds")
+
+    declared = f"""CREATE TEMPORARY TABLE micros (t BIGINT) WITH ('connector' = 'iceberg', {runner.catalogs['rest']},
+        'catalog-database' = 'db', 'catalog-table' = 'fine_times');"""
+    runner.run("rest", f"{declared} SELECT t FROM micros WHERE t < 1500000", ["1000005"])
+    runner.run("rest", f"{declared} INSERT INTO micros VALUES (3000007)")
+    assert datetime.time(0, 0, 3, 7) in runner.files.load_table("db.fine_times").scan().to_arrow()["t"].to_pylist()
+
+
 @pytest.mark.parametrize("catalog", ["files", "rest"])
 def test_alter_and_truncate_table(runner, catalog):
     name = f"altered_{catalog}"

@@ -84,7 +84,8 @@ impl ParseWarning {
 }
 
 /// The reason for which a time does not fit a column whose type promises more digits than it stores.
-pub(crate) const SUBMILLISECOND_TIME_REASON: &str = "a time has digits beyond milliseconds, which TIME cannot hold; declare the column as TIME(3) to truncate them";
+pub(crate) const SUBMILLISECOND_TIME_REASON: &str = "a time has digits beyond milliseconds, which TIME cannot \
+    hold; declare the column as TIME(3) to truncate them, or in an Iceberg table as BIGINT to read microseconds";
 
 /// The choice behind the warnings that describe an inferred table.
 pub(crate) const SCHEMA_INFERENCE: &str = "a table without declared columns";

@@ -299,6 +299,7 @@ impl Column {
             ),
             (Type::Decimal(_, stored), K::Decimal { scale, .. }) => stored == scale,
             (Type::Int | Type::Long, K::TinyInt | K::SmallInt | K::Int | K::BigInt)
+            | (Type::Time, K::BigInt)
             | (Type::Uuid | Type::Fixed(_) | Type::Binary, K::Binary(_) | K::Varbinary(_)) => true,
             (stored, kind) => Type::of_sql(kind, &mut 0).is_ok_and(|converted| converted == *stored),
         };

@@ -136,6 +136,8 @@ impl<'a> SchemaLevel<'a> {
                 };
                 TypeKind::Row(declared.iter().map(field).collect::<Result<_, _>>()?)
             }
+            // A catalog declares TIME(3) for the user, so that precision is no request to truncate.
+            TypeKind::Time(_) => TypeKind::Time(6),
             other => other.clone(),
         };
         Ok(DataType { kind, nullable: declared.nullable })
