@@ -136,6 +136,9 @@ def test_continued_changelog_gets_the_newest_plan_without_an_empty_materializer(
     text = SqlRunner(binary).succeeds(script, "--from-savepoint", str(FIXTURES / "2.3-native-rocksdb")).stdout
     assert "SinkMaterializer" not in text and "Plan Version" not in text, text
 
+    done = SqlRunner(binary).run(script.replace("EXPLAIN ", ""), "--allow-non-restored-state", "--from-savepoint", str(FIXTURES / "2.3-native-rocksdb"))
+    assert done.returncode != 0 and "cannot start in the middle of a changelog" in done.stderr, done.stderr
+
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("class_path", [

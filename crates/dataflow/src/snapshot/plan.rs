@@ -115,7 +115,7 @@ pub struct PlanInfo {
     pub missing_corrections: Vec<String>,
     /// Describes how the plan can lose rows because it lacks a feature. Each cause is one sentence.
     pub loss_causes: BTreeSet<String>,
-    /// Whether a sink needs a protection that the plan version predates. Such a job must not run.
+    /// Whether a sink needs a protection that the plan lacks. Such a job must not run.
     pub has_unprotected_sink: bool,
     /// The stateful operators that read a changelog, by uid.
     pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
@@ -179,7 +179,13 @@ impl PlanInfo {
 
     /// Why the job must not run, and the remedies.
     pub(crate) fn refusal(&self) -> Option<String> {
-        let loss = self.loss_warning().filter(|_| self.has_unprotected_sink)?;
+        if !self.has_unprotected_sink {
+            return None;
+        }
+        let loss = self.loss_warning()?;
+        if self.record.decisions.contains_key(CONTINUED_CHANGELOG) {
+            return Some(format!("the job cannot start in the middle of a changelog. {loss}"));
+        }
         Some(format!(
             "the job cannot resume with the plan version of its state, {}. {loss}. To keep the state instead, try \
              --set table.plan.version={LATEST_VERSION} --set table.optimizer.disabled-rules=all, which is rejected \

@@ -2,6 +2,7 @@
 
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{
     AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement,
@@ -139,8 +140,9 @@ impl Session {
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| ok()),
             Statement::Set(None) => Ok(show::show_configuration(&self.config)),
             Statement::Set(Some((key, value))) => {
-                let warning = self.set(key, value)?;
-                self.warnings.extend(warning);
+                if let Some(warning) = self.set(key, value)? {
+                    self.warn(WarningKind::NoEffect, warning);
+                }
                 ok()
             }
             Statement::Reset(key) => {

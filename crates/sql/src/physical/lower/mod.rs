@@ -442,9 +442,12 @@ impl<'a> Lowering<'a> {
         self.plan.info.loss_causes.insert(cause);
     }
 
-    /// As [`Self::report_lossy_plan`], for a sink. If its plan version is the cause, the job does not start.
+    /// As [`Self::report_lossy_plan`], for a sink. The job then does not start, unless it continues the changelog
+    /// of a Flink savepoint and has already done so in an earlier release.
     fn report_lossy_sink(&mut self, cause: String) {
-        self.plan.info.has_unprotected_sink |= !self.config.features.includes(PlanChange::UpsertKeys);
+        let features = self.config.features;
+        self.plan.info.has_unprotected_sink |=
+            !features.includes(PlanChange::UpsertKeys) || features.includes(PlanChange::StrictStatements);
         self.report_lossy_plan(cause);
     }
 
