@@ -413,7 +413,7 @@ def test_avro(runner):
     out = io.BytesIO(b"\0" + len(Schemas.texts).to_bytes(4, "big"))
     out.seek(0, io.SEEK_END)
     fastavro.schemaless_writer(out, fastavro.parse_schema(newer),
-                               {"name": "eve", "more": {"a": "b"}, "id": 3, "at": at, "price": decimal.Decimal("1.235")})
+                               {"name": "eve", "more": {"a": "b"}, "id": 3, "at": at, "price": decimal.Decimal("1.240")})
     producer = runner.broker.producer()
     producer.produce("avro", out.getvalue())
     producer.flush()

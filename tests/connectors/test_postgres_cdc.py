@@ -194,7 +194,7 @@ def test_slot_in_use_and_unreadable_tables(runner, directory):
     hole = "CREATE TABLE hole WITH ('connector' = 'blackhole') LIKE taken_log (EXCLUDING OPTIONS); INSERT INTO hole SELECT * FROM taken_log;"
     with_gross = log_table(runner.database, "taken_log", columns.replace("until", "gross DECIMAL(10, 2), until"), "taken", changelog_mode="upsert")
     runner.fails(with_gross + hole, "column `gross` of table public.taken is generated", "`gross AS (net * 1.19)`")
-    of_log = log_table(runner.database, "taken_log", columns, "taken", changelog_mode="upsert")
+    of_log = log_table(runner.database, "taken_log", columns, "taken", changelog_mode="upsert", scan__infinity__mode="LIMIT")
     runner.fails(of_log.replace("net DECIMAL", "nett DECIMAL") + hole, "has no column `nett`; its columns are `id`, `net`, `gross`, `until`")
     job = Job(runner.binary, KEYS.format(directory=directory) + of_log + hole, directory)
     try:

@@ -36,7 +36,7 @@ MUTATIONS = [
     ("a write is found by its text alone", "guard.rs", "*current_version == version + 1 && text == data", "text == data"),
     ("a write is found by its version alone", "guard.rs", "*current_version == version + 1 && text == data", "*current_version == version + 1"),
     ("a checkpoint pointer goes back", "jobs/lead.rs", ".latest().filter(goes_back)", ".latest().filter(|_| false)"),
-    ("the pointer's znode is replaced whatever it holds", "jobs/lead.rs", 'Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally"),', 'Err(Error::Changed { .. }) => { let v = self.cluster().zookeeper().get(&path).await?.1.version; cache.checkpoint = Some(Versioned { value: CheckpointPointer::default(), version: v }); }'),
+    ("the pointer's znode is replaced whatever it holds", "jobs/lead.rs", 'Err(Error::Changed { path }) => warn!(Retry, "{path} was modified externally"),', 'Err(Error::Changed { .. }) => { let v = self.cluster().zookeeper().get(&path).await?.1.version; cache.checkpoint = Some(Versioned { value: CheckpointPointer::default(), version: v }); }'),
     ("a client's wish is overwritten", "jobs/lead.rs", "document.path == path && document.version.is_some()", "document.path == path && false"),
     ("documents stay when a job ends", "jobs/lead.rs", "writes.extend(live.iter().map(", "writes.extend(live.iter().take(0).map("),
     ("results are kept for ever", "jobs/results.rs", "retained.iter().take(excess.min(MAX_REMOVALS_PER_TRANSACTION))", "retained.iter().take(excess.min(0))"),
