@@ -289,8 +289,14 @@ fn replay(
         tracing::error!(older = %older.display(), "recovered from an older snapshot and the later logs, because a newer snapshot is corrupt");
     }
 
-    if let Some(after) = reader.missing_file_after() {
-        return Err(StorageError::MissingLog { logs: dirs.logs.clone(), after });
+    // A server whose disk was full also skips zxids between two files. The later digests then match.
+    if let Some(after) = reader.missing_file_after()
+        && check.last_matched_zxid != Some(tree.last_zxid())
+    {
+        if check.enabled {
+            return Err(StorageError::MissingLog { logs: dirs.logs.clone(), after });
+        }
+        warn!(Chosen("digest.enabled"), "a transaction log may be missing after 0x{after:x}");
     }
     if let Some(SnapshotDigest { zxid, .. }) = check.snapshot {
         if check.enabled {
@@ -340,6 +346,8 @@ struct DigestCheck {
     /// that case the logged digest matches again after that transaction.
     suspected_mismatch: Option<(i64, i64, i64)>,
     mismatches: usize,
+    /// The last transaction whose logged digest was that of the tree.
+    last_matched_zxid: Option<i64>,
 }
 
 impl DigestCheck {
@@ -350,6 +358,7 @@ impl DigestCheck {
             fuzzy: !from_empty_tree && snapshot.is_none(),
             suspected_mismatch: None,
             mismatches: 0,
+            last_matched_zxid: None,
         }
     }
 
@@ -375,6 +384,8 @@ impl DigestCheck {
             let (zxid, computed, written) =
                 suspected_mismatch.unwrap_or((tree.last_zxid(), tree.digest(), digest));
             self.record_mismatch(zxid, computed, written);
+        } else if self.enabled {
+            self.last_matched_zxid = Some(tree.last_zxid());
         }
     }
 
