@@ -245,9 +245,10 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     assert!(processes.read_output("jm").contains("the job has Finished"));
     let before = counts_by_page(&printed(&processes));
 
+    // The new schema drops a field.
     processes.parallelism = "2";
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
-        processes.start(name, role, &["2", "--from-checkpoint", &savepoint]);
+        processes.start(name, role, &["2", "--from-checkpoint", &savepoint, "--allow-non-restored-state"]);
     }
 
     let job = processes.running_job_id();
