@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import decimal
 import importlib
 import json
 import os
@@ -24,6 +25,10 @@ if TYPE_CHECKING:
 
     import pandas
 
+_EPOCH = datetime.datetime(1970, 1, 1)
+# The units of timestamps that `datetime` can hold.
+_TICKS = {"s": datetime.timedelta(seconds=1), "ms": datetime.timedelta(milliseconds=1), "us": datetime.timedelta(microseconds=1)}
+
 
 def require(package: str, method: str) -> ModuleType:
     """Imports an optional dependency."""
@@ -39,10 +44,23 @@ def require(package: str, method: str) -> ModuleType:
 def python_values(name: str, column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """The column's values as Python objects."""
     try:
-        return column.to_pylist()
+        return _to_list(column)
     except (ValueError, OverflowError) as error:
         message = f"cannot convert column `{name}` to Python values: {error}; use .arrow(), or CAST the column to STRING"
         raise Error(message) from error
+
+
+def _to_list(column: pa.Array | pa.ChunkedArray) -> list[Any]:
+    """Like `to_pylist()`, which is several times slower for dates, timestamps and decimals."""
+    kind = column.type
+    if types.is_date32(kind):
+        epoch_day, day = _EPOCH.date(), datetime.timedelta(days=1)
+        return [None if days is None else epoch_day + day * days for days in column.cast(pa.int32()).to_pylist()]
+    if types.is_timestamp(kind) and kind.tz is None and (tick := _TICKS.get(kind.unit)):
+        return [None if ticks is None else _EPOCH + tick * ticks for ticks in column.cast(pa.int64()).to_pylist()]
+    if types.is_decimal128(kind):
+        return [None if text is None else decimal.Decimal(text) for text in column.cast(pa.string()).to_pylist()]
+    return column.to_pylist()
 
 
 def to_pandas(table: pa.Table) -> pandas.DataFrame:

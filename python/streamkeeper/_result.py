@@ -5,6 +5,7 @@ Invariant: a call that returns all rows never returns fewer without an error or 
 
 from __future__ import annotations
 
+import itertools
 import time
 import weakref
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ import pyarrow as pa
 from . import _display, _export
 from ._errors import Error, warn
 from ._progress import Waiting
-from ._row import Row
+from ._row import Row, make_rows
 
 if TYPE_CHECKING:
     import os
@@ -175,7 +176,7 @@ class Result:
 
     def fetchall(self) -> list[Row]:
         """All rows as a list of tuples."""
-        return [row for batch in self._table("fetchall()").to_batches() for row in _rows(batch)]
+        return list(itertools.chain.from_iterable(map(_rows, self._table("fetchall()").to_batches())))
 
     def write_parquet(self, path: str | os.PathLike[str]) -> None:
         """Writes all rows to a Parquet file. An existing file is replaced only if the query succeeds."""
@@ -253,8 +254,6 @@ def _rows(batch: pa.RecordBatch) -> Iterator[Row]:
     names = tuple(batch.schema.names)
     columns = [_export.python_values(name, column) for name, column in zip(names, batch.columns, strict=True)]
     if _CHANGES in (batch.schema.metadata or {}):
-        for kind, *values in zip(*columns, strict=True):
-            yield Row(names[1:], tuple(values), kind)
-    else:
-        for row in zip(*columns, strict=True):
-            yield Row(names, row)
+        kinds, *columns = columns
+        return make_rows(names[1:], zip(*columns, strict=True), kinds)
+    return make_rows(names, zip(*columns, strict=True))

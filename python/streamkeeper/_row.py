@@ -5,9 +5,12 @@ Invariant: `row.name` is the column of that name, even if `Row` has an attribute
 
 from __future__ import annotations
 
+import functools
+import itertools
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
     from typing import Self
 
 
@@ -37,8 +40,8 @@ class Row(tuple):
         row._names, row._kind = names, kind
         return row
 
-    def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        return type(self), (self._names, tuple(self), self._kind)
+    def __reduce__(self) -> tuple[type[Row], tuple[object, ...]]:
+        return Row, (self._names, tuple(self), self._kind)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -77,3 +80,15 @@ class Row(tuple):
 for _name in dir(Row):
     if not _name.startswith("_"):
         setattr(Row, _name, _UnlessColumn(_name, getattr(Row, _name)))
+
+
+def make_rows(names: tuple[str, ...], values: Iterable[tuple[Any, ...]], kinds: Iterable[str] | None = None) -> Iterator[Row]:
+    """A row for each tuple of values. It runs no Python code per row."""
+    classes = _row_classes(names)
+    return map(tuple.__new__, itertools.repeat(classes["+I"]) if kinds is None else map(classes.__getitem__, kinds), values)
+
+
+@functools.lru_cache(maxsize=256)
+def _row_classes(names: tuple[str, ...]) -> dict[str, type[Row]]:
+    """A subclass of `Row` for each row kind. It holds the names and the kind, so that its rows need no attributes."""
+    return {kind: type("Row", (Row,), {"_names": names, "_kind": kind}) for kind in ("+I", "-U", "+U", "-D")}

@@ -41,6 +41,17 @@ def test_a_row_is_a_tuple_whose_columns_hide_its_attributes():
         assert repr(each) == "Row(+U count=1, index=2, kind=3, names=4, as_dict=5)"
 
 
+def test_fetched_rows_have_the_values_of_arrow_and_can_be_pickled(sql):
+    result = sql(
+        "SELECT CAST(t AS TIMESTAMP(0)) s, CAST(t AS TIMESTAMP(3)) ms, CAST(t AS TIMESTAMP(6)) us, CAST(SUBSTR(t, 1, 10) AS DATE) d, CAST(n AS DECIMAL(38, 9)) n "
+        "FROM (VALUES ('0001-01-01 00:00:00', '0'), ('1969-12-31 23:59:59.999999', '-0.00000001'), ('9999-12-31 23:59:59.123', '1e28'), (NULL, NULL)) v(t, n)"
+    )
+    rows = pickle.loads(pickle.dumps(result.fetchall()))
+    assert repr([row.as_dict() for row in rows]) == repr(result.arrow().to_pylist())
+    with pytest.raises(sk.Error, match="cannot convert column `d`"):
+        sql("SELECT d FROM t", t=pa.table({"d": pa.array([0, 3_000_000], pa.date32())})).fetchall()
+
+
 def test_a_result_can_be_read_repeatedly(sql):
     result = sql(NUMBERS)
     assert next(iter(result)) == (1,)
