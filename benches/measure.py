@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import subprocess
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,12 +41,28 @@ def wait(process: subprocess.Popen[bytes]) -> Finished:
     return Finished(process.returncode, used.ru_utime + used.ru_stime, used.ru_maxrss / 1024)
 
 
-def cpu_time(pid: int) -> CpuTime:
-    """The CPU time that a process has used so far, or zero if it no longer exists."""
+def cpu_time(pid: int | str) -> CpuTime:
+    """The CPU time that a process, or the thread `PID/task/TID`, has used so far, or zero if it no longer exists."""
     # The fields follow the command's name, which may contain spaces and parentheses.
     ticks = [int(field) for field in read_proc(f"{pid}/stat").rpartition(")")[2].split()[11:15]]
     per_second = os.sysconf("SC_CLK_TCK")
     return CpuTime(sum(ticks[:2]) / per_second, sum(ticks[2:]) / per_second)
+
+
+def precise_cpu_s(pid: int) -> float:
+    """The CPU time of a running process, without the rounding to clock ticks that `cpu_time` has."""
+    # This is the clock that clock_getcpuclockid(3) returns, which Python lacks.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def compiler_threads(pid: int) -> list[str]:
+    """A JVM's JIT compiler threads, in the form that `cpu_time` takes. Other processes have none."""
+    return [thread for thread in glob.glob(f"{pid}/task/*", root_dir="/proc") if "CompilerThre" in read_proc(f"{thread}/comm")]
+
+
+def written_bytes(pid: int) -> int:
+    """The bytes that a process has written to files and sockets."""
+    return int(re.findall(r"wchar: (\d+)", read_proc(f"{pid}/io"))[0])
 
 
 def process_tree(pid: int) -> list[int]:

@@ -46,8 +46,12 @@ def jvm_options(heap_mib: int = HEAP_MIB) -> list[str]:
     return [f"-Xms{heap_mib}m", f"-Xmx{heap_mib}m", "-XX:+UseParallelGC", "-XX:NewRatio=3"]
 
 
+def sql_settings(keys: dict[str, str]) -> str:
+    return "".join(f"SET '{key}' = '{value}';\n" for key, value in keys.items())
+
+
 def set_statements(overrides: dict[str, str]) -> str:
-    return "".join(f"SET '{key}' = '{value}';\n" for key, value in (CONFIGURATION | overrides).items())
+    return sql_settings(CONFIGURATION | overrides)
 
 
 class Engine(Protocol):
@@ -106,7 +110,7 @@ class Flink:
 
 
 @contextmanager
-def start_flink(settings: Settings, *jars: Path, heap_mib: int = HEAP_MIB) -> Iterator[Flink]:
+def start_flink(settings: Settings, *jars: Path, heap_mib: int = HEAP_MIB, flags: Sequence[str] = ()) -> Iterator[Flink]:
     home = settings.flink_home or require("flink") / "flink/pyflink"
     directory = settings.directory / "flink"
     shutil.rmtree(directory, ignore_errors=True)
@@ -114,7 +118,9 @@ def start_flink(settings: Settings, *jars: Path, heap_mib: int = HEAP_MIB) -> It
     class_path = ":".join(map(str, [home / "lib/*", *jars, directory]))
     subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", class_path, "-d", directory, HERE / "WarmFlink.java"], check=True)
     opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in PACKAGES]
-    command = ["java", *jvm_options(heap_mib), "-XX:+ExitOnOutOfMemoryError", *opens, f"-Djava.io.tmpdir={directory}", "-cp", class_path, "WarmFlink"]
+    # A compiler thread that exits would take its CPU time out of what `Job.cpu_s` subtracts.
+    options = [*jvm_options(heap_mib), *flags, "-XX:+ExitOnOutOfMemoryError", "-XX:-UseDynamicNumberOfCompilerThreads"]
+    command = ["java", *options, *opens, f"-Djava.io.tmpdir={directory}", "-cp", class_path, "WarmFlink"]
     with (directory / "log").open("w") as log, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as process:
         try:
             yield Flink(process, directory)

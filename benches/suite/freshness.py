@@ -9,15 +9,14 @@ import statistics
 import subprocess
 import tempfile
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from benches.measure import cpu_time, peak_kib
 
 from . import markdown
+from .deployment import submit_to_flink
 from .engines import Flink, start_flink
 from .kafka import start_broker
 from .results import DIFFERENT, SAME, Comparison, Part, Usage
@@ -186,31 +185,17 @@ def run_streamkeeper(workload: Workload) -> Iterator[int]:
             process.kill()
 
 
-def cancel_flink_job(port: int) -> None:
-    url = f"http://127.0.0.1:{port}/jobs"
-    with urllib.request.urlopen(url, timeout=60) as response:
-        job = json.load(response)["jobs"][0]["id"]
-    # The local cluster can shut down before it responds.
-    with suppress(ConnectionError):
-        urllib.request.urlopen(urllib.request.Request(f"{url}/{job}", method="PATCH"), timeout=60).close()
-
-
 @contextmanager
 def run_flink(workload: Workload, flink: Flink) -> Iterator[int]:
-    from server import free_port
-
-    port = free_port()
     keys = dict.fromkeys(["rest.bind-address", "jobmanager.bind-host", "taskmanager.bind-host"], "127.0.0.1")
-    keys |= {"rest.bind-port": str(port), "table.exec.sink.require-on-conflict": "false", "restart-strategy.type": "none"}
-    with ThreadPoolExecutor() as executor:
-        run = executor.submit(flink.run, workload.create_job("flink", keys))
+    keys |= {"table.exec.sink.require-on-conflict": "false", "restart-strategy.type": "none"}
+    with submit_to_flink(flink, workload.create_job("flink", keys)) as job:
         try:
-            workload.wait_for_start("flink", run.done)
+            workload.wait_for_start("flink", job.outcome.done)
             yield flink.process.pid
         finally:
-            if run.done():
-                raise RuntimeError(f"Flink's job has ended: {run.result().error}")
-            cancel_flink_job(port)
+            if job.outcome.done():
+                raise RuntimeError(f"Flink's job has ended: {job.outcome.result().error}")
 
 
 def compare(workload: Workload, flink: Flink, report: Callable[[Comparison], None]) -> None:

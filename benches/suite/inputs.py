@@ -17,6 +17,8 @@ from .settings import HERE, Settings
 
 # The share of each table in 50 events.
 PROPORTIONS = {"bid": 46, "auction": 3, "person": 1}
+# These lengths of `extra` give Nexmark's average sizes: 100 bytes for a bid, 500 for an auction and 200 for a person.
+EXTRA_BYTES = {"bid": 68, "auction": 392, "person": 136}
 # A query that reads the table, so that `streamkeeper bench` generates it.
 GENERATING_QUERIES = {"bid": "q2", "auction": "q3", "person": "q3"}
 
@@ -46,6 +48,11 @@ def create_tables(options: Mapping[str, str]) -> str:
     """Declares the tables that have options."""
     statements = (NEXMARK / "tables.sql").read_text().split(";\n")
     return "".join(string.Template(statement).substitute(options) + ";\n" for statement in statements if statement and statement.split()[2] in options)
+
+
+def columns(table: str) -> dict[str, str]:
+    """The type of each column of a table, by name."""
+    return dict(re.findall(r"(\w+)`? (BIGINT|STRING|TIMESTAMP)", create_tables({table: ""})))
 
 
 def csv_options(path: Path) -> str:

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import changelog, markdown
 from .engines import Engine, Streamkeeper, set_statements, start_flink
-from .inputs import Query, create_tables, csv_options, events, nexmark_queries
+from .inputs import Query, columns, create_tables, csv_options, events, nexmark_queries
 from .nexmark import CHECKED_BIDS, steady_usage
 from .results import Comparison, Part, Usage
 from .settings import Settings, require
@@ -44,18 +44,28 @@ def start_broker(settings: Settings) -> Iterator[Broker]:
         broker.stop()
 
 
+def connector_jar() -> Path:
+    """Flink's Kafka connector."""
+    return max((require("kafka-jar") / "connector-jars/kafka").glob("*.jar"))
+
+
 class Topics:
     """Fills topics with Nexmark's events, on first use. `extra_bytes` pads the column `extra` of each table."""
 
-    def __init__(self, settings: Settings, broker: Broker, partitions: int = 1, extra_bytes: dict[str, int] | None = None) -> None:
+    def __init__(self, settings: Settings, broker: Broker, partitions: int = 1, extra_bytes: dict[str, int] | None = None, compression: str = "") -> None:
         self.settings = settings
         self.broker = broker
         self.partitions = partitions
         self.extra_bytes = extra_bytes
+        self.compression = compression
         self.filled: set[str] = set()
 
     def address(self, topic: str) -> str:
-        return f"'properties.bootstrap.servers' = '{self.broker.address}', 'topic' = '{topic}'"
+        options = f"'properties.bootstrap.servers' = '{self.broker.address}', 'topic' = '{topic}'"
+        return f"{options}, 'properties.compression.type' = '{self.compression}'" if self.compression else options
+
+    def stored_bytes(self, topic: str) -> int:
+        return sum(path.stat().st_size for path in Path(self.broker.directory).glob(f"data/{topic}-[0-9]/*.log"))
 
     def options(self, topic: str) -> str:
         return f"'connector' = 'kafka', {self.address(topic)}, 'format' = 'json'"
@@ -63,22 +73,25 @@ class Topics:
     def upsert_options(self, topic: str) -> str:
         return f"'connector' = 'upsert-kafka', {self.address(topic)}, 'key.format' = 'json', 'value.format' = 'json'"
 
-    def source(self, table: str, bids: int) -> str:
+    def input_topic(self, table: str, bids: int) -> str:
         topic = f"{table}-{bids}"
         if topic not in self.filled:
             self.fill(topic, table, bids)
             self.filled.add(topic)
-        return f"{self.options(topic)}, 'scan.startup.mode' = 'earliest-offset', 'scan.bounded.mode' = 'latest-offset'"
+        return topic
+
+    def source(self, table: str, bids: int) -> str:
+        return f"{self.options(self.input_topic(table, bids))}, 'scan.startup.mode' = 'earliest-offset', 'scan.bounded.mode' = 'latest-offset'"
 
     def fill(self, topic: str, table: str, bids: int) -> None:
         self.broker.create(topic, partitions=self.partitions)
         script = create_tables({table: csv_options(events(self.settings, table, bids))})
-        columns = ", ".join(re.findall(r"(\S+) (?:BIGINT|STRING|TIMESTAMP)", script))
+        selected = ", ".join(f"`{name}`" for name in columns(table))
         if self.extra_bytes:
-            columns = columns.replace("extra", f"RPAD(extra, {self.extra_bytes[table]}, extra)")
+            selected = selected.replace("`extra`", f"RPAD(extra, {self.extra_bytes[table]}, extra)")
 
         script += f"CREATE TABLE filled WITH ({self.options(topic)}, 'sink.partitioner' = 'round-robin') LIKE {table} (EXCLUDING OPTIONS);"
-        script += f"INSERT INTO filled SELECT {columns} FROM {table};"
+        script += f"INSERT INTO filled SELECT {selected} FROM {table};"
         if error := Streamkeeper(self.settings).run(set_statements({}) + script).error:
             sys.exit(f"cannot fill the topic {topic}: {error}")
 
@@ -110,7 +123,7 @@ class Pipelines:
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     queries, bids = [nexmark_queries()[name] for name in QUERIES if settings.selects(name)], settings.scaled(BIDS)
-    jar = max((require("kafka-jar") / "connector-jars/kafka").glob("*.jar"))
+    jar = connector_jar()
     with start_broker(settings) as broker, start_flink(settings, jar) as flink:
         pipelines, ours = Pipelines(settings, broker), Streamkeeper(settings)
         checks = [changelog.compare(query.name, pipelines.committed_rows(ours, query), pipelines.committed_rows(flink, query)) for query in queries]

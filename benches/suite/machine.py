@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import datetime
+import hashlib
 import os
 import re
 import subprocess
@@ -49,8 +50,12 @@ class Observer:
     """Observes the machine from its creation until `finish`, by when all child processes must have ended."""
 
     def __init__(self, binary: Path, commit: str) -> None:
-        version = subprocess.run([binary, "--version"], check=True, capture_output=True, text=True).stdout.split()[1]
-        self.build = f"Streamkeeper {version}" + (f" (`{commit}`)" if commit else "")
+        version = subprocess.run([binary, "--version"], check=True, capture_output=True, text=True).stdout
+        commit = commit or "".join(re.findall(r"commit (\w+)", version))
+        self.build = f"Streamkeeper {version.split()[1]}" + (f" (`{commit}`)" if commit else "")
+        self.is_packaged = "-musl" in version
+        with binary.open("rb") as file:
+            self.binary_hash = hashlib.file_digest(file, "sha256").hexdigest()[:16]
         adopt_daemons()
         self.started, self.other_cpu_s = time.monotonic(), other_cpu_s()
 
@@ -59,4 +64,4 @@ class Observer:
         wall_s = time.monotonic() - self.started
         load = max(other_cpu_s() - self.other_cpu_s, 0) / wall_s / (os.cpu_count() or 1)
         today = datetime.datetime.now(datetime.UTC).date().isoformat()
-        return Environment(today, hardware(), self.build, round(100 * load, 1), round(wall_s), runs)
+        return Environment(today, hardware(), self.build, round(100 * load, 1), round(wall_s), runs, self.binary_hash, self.is_packaged)

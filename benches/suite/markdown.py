@@ -57,6 +57,10 @@ def ratio_summary(part: Part, digits: int = 1) -> str:
     return f"The ratio is {min(values):.{digits}f} to {max(values):.{digits}f}, with a geometric mean of {statistics.geometric_mean(values):.{digits}f}."
 
 
+def build_note(part: Part) -> str:
+    return "" if part.environment.is_packaged else "The binary was not the packaged one, which has link-time optimization."
+
+
 def failures(part: Part) -> list[str]:
     """A sentence for each query that an engine cannot run, with its error."""
     return [

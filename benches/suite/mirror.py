@@ -10,7 +10,6 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -19,8 +18,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from benches.measure import cpu_time, peak_kib
 
 from . import markdown
-from .engines import Flink, start_flink
-from .freshness import cancel_flink_job
+from .deployment import submit_to_flink
+from .engines import Flink, sql_settings, start_flink
 from .results import DIFFERENT, SAME, Comparison, Part, Usage
 from .settings import Settings, require
 
@@ -82,18 +81,10 @@ def run_streamkeeper(settings: Settings, *arguments: str) -> Iterator[RunningJob
 
 @contextmanager
 def run_flink(flink: Flink, script: str) -> Iterator[RunningJob]:
-    from server import free_port
-
-    port = free_port()
-    keys = dict.fromkeys(["rest.bind-address", "jobmanager.bind-host", "taskmanager.bind-host"], "127.0.0.1") | {"rest.bind-port": str(port)}
+    keys = dict.fromkeys(["rest.bind-address", "jobmanager.bind-host", "taskmanager.bind-host"], "127.0.0.1")
     initial_cpu_s = cpu_time(flink.process.pid).own_s
-    with ThreadPoolExecutor() as executor:
-        run = executor.submit(flink.run, "".join(f"SET '{key}' = '{value}';\n" for key, value in keys.items()) + script, limit_s=2 * TIMEOUT_S)
-        try:
-            yield RunningJob(flink.process.pid, initial_cpu_s, flink.directory / "log", run.done)
-        finally:
-            if not run.done():
-                cancel_flink_job(port)
+    with submit_to_flink(flink, sql_settings(keys) + script, 2 * TIMEOUT_S) as job:
+        yield RunningJob(flink.process.pid, initial_cpu_s, flink.directory / "log", job.outcome.done)
 
 
 def create_table(name: str, rows: int) -> str:

@@ -29,11 +29,11 @@ STARTUP_ALLOWANCE_S = 5
 FILE_QUERY, PROCESSING_TIME_QUERY = "q10", "q12"
 
 
-def side_input(settings: Settings, engine: Engine) -> str:
+def side_input(settings: Settings, is_for_flink: bool) -> str:
     """Writes the lookup table of q13, and returns its options."""
     path = settings.directory / "side-input.csv"
     path.write_text("".join(f"{key},{key}\n" for key in range(SIDE_INPUT_ROWS)))
-    if isinstance(engine, Flink):
+    if is_for_flink:
         # Only Flink's legacy file connector supports lookups.
         return f"'connector.type' = 'filesystem', 'connector.path' = '{path}', 'format.type' = 'csv'"
     return csv_options(path)
@@ -51,7 +51,7 @@ def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: s
     elif query.name != FILE_QUERY:
         # Streamkeeper always takes one, but without a directory it leaves out the keyed state.
         del overrides["execution.checkpointing.dir"]
-    statements = query.into(sink).replace("${side_input}", side_input(settings, engine)).replace("${output}", csv_options(output))
+    statements = query.into(sink).replace("${side_input}", side_input(settings, isinstance(engine, Flink))).replace("${output}", csv_options(output))
     return set_statements(overrides) + file_tables(settings, query, bids) + statements
 
 

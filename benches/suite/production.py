@@ -1,4 +1,4 @@
-"""All Nexmark queries as they would be deployed: from Kafka to Kafka, exactly-once, on two TaskManagers, beside Flink."""
+"""All Nexmark queries as they would be deployed, on a backlog: from Kafka to Kafka, exactly-once, on two TaskManagers, beside Flink."""
 
 from __future__ import annotations
 
@@ -8,86 +8,54 @@ import json
 import math
 import re
 import shutil
-import tempfile
+import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benches.measure import cpu_time, peak_kib
+from benches.measure import written_bytes
 
 from . import changelog, markdown, nexmark
-from .engines import DEFAULT_LIMIT_S, DISCARD, Engine, Flink, run_process, set_statements, start_flink
-from .inputs import Query, create_tables, csv_options, nexmark_queries
-from .kafka import SINK_OPTIONS, Topics, start_broker
+from .deployment import PARALLELISM, TASK_MANAGERS, ClusterEngine, Job, StreamkeeperCluster, submit
+from .engines import DEFAULT_LIMIT_S, Flink, set_statements, start_flink
+from .inputs import EXTRA_BYTES, Query, create_tables, csv_options, nexmark_queries
+from .kafka import SINK_OPTIONS, Topics, connector_jar, start_broker
 from .results import Comparison, Part, Usage
-from .settings import Settings, require
+from .settings import Settings
 
 if TYPE_CHECKING:
+    from confluent_kafka import Message
+
     from harness.kafka import Broker
 
-BIDS = 3_000_000
-PARALLELISM = 4
-TASK_MANAGERS = 2
-SLOTS = PARALLELISM // TASK_MANAGERS
-MANAGED_MEMORY = "2g"
-# These lengths of `extra` give Nexmark's average sizes: 100 bytes for a bid, 500 for an auction and 200 for a person.
-EXTRA_BYTES = {"bid": 68, "auction": 392, "person": 136}
+# The short run reads this many bids, and the long run `LONG_RUN_FACTOR` times as many. Their difference counts.
+BIDS = 1_000_000
+LONG_RUN_FACTOR = 3
+# A checkpoint is triggered at this fraction of each `BIDS` bids. It is early, so that the last one completes before the job ends.
+CHECKPOINT_POSITION = 0.25
+# A run is repeated if it has ended before its checkpoints.
+MAX_ATTEMPTS = 3
+PROGRESS_INTERVAL_S = 0.01
+# The timer's interval is longer than a run.
+CHECKPOINT_INTERVAL = "9 min"
+SOURCE_OPTIONS = "'properties.max.poll.records' = '8192'"
 # The primary keys of the updating results.
 KEYS = {"q4": "id", "q9": "id", "q15": "`day`", "q16": "channel, `day`", "q17": "auction, `day`", "q18": "auction, bidder", "q19": "auction, rank_number"}
 # In these rankings, the order of arrival decides among tied rows, so only the key and the sort column are defined.
 DEFINED_COLUMNS = {"q18": ("auction", "bidder", "dateTime"), "q19": ("auction", "rank_number", "price")}
 BACKEND = "state.backend.type"
-FLINK_CLUSTER = {
-    "minicluster.number-of-taskmanagers": str(TASK_MANAGERS),
-    "taskmanager.numberOfTaskSlots": str(SLOTS),
-    "taskmanager.memory.managed.size": MANAGED_MEMORY,
-    "taskmanager.memory.network.min": "256m",
-    "taskmanager.memory.network.max": "256m",
-    "execution.checkpointing.incremental": "true",
-} | dict.fromkeys(["taskmanager.host", "taskmanager.bind-host", "jobmanager.bind-host", "rest.bind-address"], "127.0.0.1")
 
 
-class StreamkeeperCluster:
-    """Runs each script on a new cluster. The usage is that of all its processes, the keeper and the client included."""
-
-    def __init__(self, settings: Settings) -> None:
-        self.settings = settings
-
-    def run(self, script: str, output: Path = DISCARD, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
-        from processes import Cluster
-
-        binary = str(self.settings.binary)
-        with tempfile.TemporaryDirectory(dir=self.settings.directory) as directory:
-            cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=TASK_MANAGERS, slots=SLOTS, session_ms=10_000,
-                              keys=[f"taskmanager.memory.managed.size={MANAGED_MEMORY}"])
-            try:
-                cluster.start_all()
-                cluster.until("the TaskManagers", lambda: (cluster.ask("/overview") or {}).get("taskmanagers") == TASK_MANAGERS)
-                pids = [process.pid for process in cluster.running.values()]
-                startup_s = sum(cpu_time(pid).own_s for pid in pids)
-
-                command = ["timeout", str(limit_s), binary, "run", "-m", f"127.0.0.1:{cluster.rest['jm0']}", "-e", script]
-                client, _ = run_process(command, output, limit_s)
-                if client.error:
-                    return client
-                cpu_s = client.cpu_s + sum(cpu_time(pid).own_s for pid in pids) - startup_s
-                return Usage(round(cpu_s, 4), round(sum(map(peak_kib, pids)) / 1024))
-            finally:
-                cluster.stop_all()
-
-
-def variants(engine: Engine, query: Query) -> dict[str, dict[str, str]]:
-    """The configurations of which the fastest counts, by name."""
+def variants(engine: ClusterEngine, query: Query) -> dict[str, dict[str, str]]:
+    """The configurations of which the fastest counts, by name. The likely winner comes first."""
     if not isinstance(engine, Flink):
         # This is Streamkeeper's default: state spills when it exceeds the managed memory.
         return {"": {BACKEND: "rocksdb"}}
 
-    backends = {"heap": FLINK_CLUSTER | {BACKEND: "hashmap"}, "RocksDB": FLINK_CLUSTER | {BACKEND: "rocksdb"}}
+    backends = {"heap": {BACKEND: "hashmap"}, "RocksDB": {BACKEND: "rocksdb", "execution.checkpointing.incremental": "true"}}
     if "DISTINCT" not in query.statements:
         return backends
-    # The likely winner comes first, because it limits the time of the others.
     return {f"{name} without split distinct": keys | {nexmark.SPLIT_DISTINCT: "false"} for name, keys in backends.items()} | backends
 
 
@@ -96,11 +64,48 @@ def trial_limit_s(earlier: list[Usage]) -> int:
     return min([DEFAULT_LIMIT_S, *(math.ceil(usage.cpu_s) + nexmark.STARTUP_ALLOWANCE_S for usage in earlier if not usage.error and not usage.timed_out)])
 
 
+def insert(topics: Topics, query: Query, topic: str, sink_options: list[str]) -> str:
+    if query.name not in KEYS:
+        return query.into(", ".join([topics.options(topic), *sink_options]))
+    statements = query.into(", ".join([topics.upsert_options(topic), *sink_options]))
+    return re.sub(r"\)\s+WITH \(", f", PRIMARY KEY ({KEYS[query.name]}) NOT ENFORCED) WITH (", statements, count=1)
+
+
+def exactly_once_script(settings: Settings, topics: Topics, query: Query, keys: dict[str, str], sources: dict[str, str], output: str) -> str:
+    """`output` names the sink's topic, and a directory for checkpoints."""
+    keys = keys | {"parallelism.default": str(PARALLELISM), "execution.checkpointing.dir": (settings.directory / output / "checkpoints").as_uri()}
+    tables = create_tables({table: f"{options}, {SOURCE_OPTIONS}" for table, options in sources.items()})
+    return set_statements(keys) + tables + insert(topics, query, output, [SINK_OPTIONS, f"'sink.transactional-id-prefix' = '{output}'"])
+
+
+def final_rows(query: Query, messages: Iterable[Message]) -> changelog.Rows:
+    if query.name in KEYS:
+        messages = {message.key(): message for message in messages}.values()
+    # Flink writes a decimal without trailing zeros, which can make it an integer.
+    rows = (json.loads(message.value(), parse_int=float) for message in messages if message.value() is not None)
+    return Counter(str([row[name] for name in DEFINED_COLUMNS.get(query.name, row)]) for row in rows)
+
+
+def take_checkpoints(job: Job, count: int, progress: Callable[[], float]) -> int:
+    """Triggers checkpoints at equal distances in the input, of which `progress` is the fraction read. Returns how many completed."""
+    completed = 0
+    for number in range(count):
+        while not job.outcome.done() and progress() < (number + CHECKPOINT_POSITION) / count:
+            time.sleep(PROGRESS_INTERVAL_S)
+        # Flink rejects the trigger until all tasks run.
+        while not job.outcome.done():
+            if job.checkpoint():
+                completed += 1
+                break
+            time.sleep(PROGRESS_INTERVAL_S)
+    return completed
+
+
 class Jobs:
-    def __init__(self, settings: Settings, broker: Broker) -> None:
+    def __init__(self, settings: Settings, broker: Broker, compression: str) -> None:
         self.settings = settings
         self.broker = broker
-        self.topics = Topics(settings, broker, PARALLELISM, EXTRA_BYTES)
+        self.topics = Topics(settings, broker, PARALLELISM, EXTRA_BYTES, compression)
         self.outputs = (f"output-{number}" for number in itertools.count())
 
     @contextmanager
@@ -112,89 +117,112 @@ class Jobs:
         self.broker.remake(name)
         shutil.rmtree(self.settings.directory / name, ignore_errors=True)
 
-    def insert(self, query: Query, topic: str) -> str:
-        delivery = f"{SINK_OPTIONS}, 'sink.transactional-id-prefix' = '{topic}'"
-        if query.name not in KEYS:
-            return query.into(f"{self.topics.options(topic)}, {delivery}")
-        statements = query.into(f"{self.topics.upsert_options(topic)}, {delivery}")
-        return re.sub(r"\)\s+WITH \(", f", PRIMARY KEY ({KEYS[query.name]}) NOT ENFORCED) WITH (", statements, count=1)
+    def script(self, engine: ClusterEngine, query: Query, bids: int, keys: dict[str, str], output: str) -> str:
+        keys = keys | {"execution.checkpointing.interval": CHECKPOINT_INTERVAL}
+        if isinstance(engine, Flink):
+            # Flink's first checkpoint comes at a random time between the pause and the interval.
+            keys["execution.checkpointing.min-pause"] = CHECKPOINT_INTERVAL
+        sources = {table: self.topics.source(table, bids) for table in query.tables}
+        script = exactly_once_script(self.settings, self.topics, query, keys, sources, output)
+        script = script.replace("${output}", csv_options(self.settings.directory / output / "files"))
+        return script.replace("${side_input}", nexmark.side_input(self.settings, isinstance(engine, Flink)))
 
-    def run(self, engine: Engine, query: Query, bids: int, keys: dict[str, str], output: str, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
-        directory = self.settings.directory / output
-        checkpoints = {"execution.checkpointing.interval": "10s", "execution.checkpointing.dir": (directory / "checkpoints").as_uri()}
-        script = set_statements(keys | checkpoints | {"parallelism.default": str(PARALLELISM)})
-        script += create_tables({table: self.topics.source(table, bids) for table in query.tables})
-        insert = self.insert(query, output).replace("${output}", csv_options(directory / "files"))
-        return engine.run(script + insert.replace("${side_input}", nexmark.side_input(self.settings, engine)), limit_s=limit_s)
+    def progress_meter(self, query: Query, bids: int, output: str) -> Callable[[], float]:
+        """Measures the fraction of the input that a job has fetched, at no cost to its engine.
 
-    def final_rows(self, engine: Engine, query: Query) -> changelog.Rows | None:
+        Nearly all that the broker writes is either a response to a fetch, or the log of the output topic.
+        """
+        total = sum(self.topics.stored_bytes(self.topics.input_topic(table, bids)) for table in query.tables)
+        before = written_bytes(self.broker.process.pid)
+        return lambda: (written_bytes(self.broker.process.pid) - before - self.topics.stored_bytes(output)) / total
+
+    def run(self, engine: ClusterEngine, query: Query, bids: int, keys: dict[str, str], output: str, checkpoints: int, limit_s: int) -> Usage:
+        script = self.script(engine, query, bids, keys, output)
+        progress = self.progress_meter(query, bids, output)
+        with submit(engine, script, limit_s) as job:
+            completed = take_checkpoints(job, checkpoints, progress)
+            return dataclasses.replace(job.outcome.result(), checkpoints=completed)
+
+    def checked_rows(self, engine: ClusterEngine, query: Query) -> changelog.Rows | None:
         """None if the engine cannot run the query."""
         bids = min(nexmark.CHECKED_BIDS, self.settings.scaled(BIDS))
         with self.new_output() as output:
-            if self.run(engine, query, bids, next(iter(variants(engine, query).values())), output).error:
+            if self.run(engine, query, bids, next(iter(variants(engine, query).values())), output, 0, DEFAULT_LIMIT_S).error:
                 return None
             if query.name == nexmark.FILE_QUERY:
                 return changelog.committed_rows(self.settings.directory / output / "files")
-            messages = self.broker.read(output)
+            return final_rows(query, self.broker.read(output))
 
-        if query.name in KEYS:
-            messages = {message.key(): message for message in messages}.values()
-        # Flink writes a decimal without trailing zeros, which can make it an integer.
-        rows = [json.loads(message.value(), parse_int=float) for message in messages if message.value() is not None]
-        return Counter(str([row[name] for name in DEFINED_COLUMNS.get(query.name, row)]) for row in rows)
-
-    def usage(self, engine: Engine, query: Query, bids: int) -> Usage:
-        """The median usage of the variant whose first run was the fastest, without planning and startup."""
+    def usage(self, engine: ClusterEngine, query: Query, bids: int) -> Usage:
+        """The median difference between a long and a short run, in the variant whose first long run was the fastest."""
         configurations = variants(engine, query)
 
-        def run(name: str, size: int, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
-            with self.new_output() as output:
-                return dataclasses.replace(self.run(engine, query, size, configurations[name], output, limit_s), tuning=name)
+        def run(name: str, factor: int, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
+            # A scaled-down run can be too short for its checkpoints.
+            for _ in range(MAX_ATTEMPTS if self.settings.scale >= 1 else 1):
+                with self.new_output() as output:
+                    usage = self.run(engine, query, bids * factor, configurations[name], output, factor, limit_s)
+                if usage.error or usage.timed_out or usage.checkpoints == factor:
+                    break
+            return dataclasses.replace(usage, tuning=name)
 
         trials: list[Usage] = []
-        for name in configurations:
+        for name in list(configurations)[: None if self.settings.runs > 1 else 1]:
             if isinstance(engine, Flink):
-                run(name, bids // nexmark.WARM_UP_DIVISOR)
-            trials.append(run(name, bids, trial_limit_s(trials)))
+                run(name, 1)
+            trials.append(run(name, LONG_RUN_FACTOR, trial_limit_s(trials)))
 
         best = nexmark.fastest(trials)
-        if best.error or best.timed_out:
-            return best
-        empty = run(best.tuning, 0)
-        usages = [best, *(run(best.tuning, bids) for _ in range(self.settings.runs - 1))]
-        if failed := [usage for usage in usages if usage.error or usage.timed_out]:
-            return failed[0]
-        return sorted(usages, key=lambda usage: usage.cpu_s)[len(usages) // 2].minus(empty)
+        differences = []
+        for number in range(self.settings.runs):
+            long = run(best.tuning, LONG_RUN_FACTOR) if number else best
+            if long.error or long.timed_out:
+                return long
+            short = run(best.tuning, 1)
+            if short.error or short.timed_out:
+                return short
+            differences.append(long.minus(short))
+        return sorted(differences, key=lambda usage: usage.cpu_s)[len(differences) // 2]
 
 
-def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
-    queries = [query for query in nexmark_queries().values() if settings.selects(query.name)]
-    jar = max((require("kafka-jar") / "connector-jars/kafka").glob("*.jar"))
-    with start_broker(settings) as broker, start_flink(settings, jar) as flink:
-        jobs = Jobs(settings, broker)
+def measure(settings: Settings, report: Callable[[Comparison], None], names: Collection[str] = (), compression: str = "") -> str:
+    queries = [query for name, query in nexmark_queries().items() if settings.selects(name) and (not names or name in names)]
+    with start_broker(settings) as broker, start_flink(settings, connector_jar()) as flink:
+        jobs = Jobs(settings, broker, compression)
         ours = StreamkeeperCluster(settings)
         # All checks come first, since they also warm up the JVM.
-        checks = [nexmark.verdict(query, jobs.final_rows(ours, query), jobs.final_rows(flink, query)) for query in queries]
+        checks = [nexmark.verdict(query, jobs.checked_rows(ours, query), jobs.checked_rows(flink, query)) for query in queries]
         for query, check in zip(queries, checks, strict=True):
             bids = nexmark.bid_count(settings, query, BIDS)
-            report(Comparison(query.name, query.rows(bids), jobs.usage(ours, query, bids), jobs.usage(flink, query, bids), check))
+            rows = query.rows(bids * LONG_RUN_FACTOR) - query.rows(bids)
+            report(Comparison(query.name, rows, jobs.usage(ours, query, bids), jobs.usage(flink, query, bids), check))
         return flink.version
+
+
+def checkpoint_mismatches(part: Part) -> list[str]:
+    """A sentence for each query whose measured difference lacks the intended number of checkpoints on either engine."""
+    return [
+        f"The times of {row.query} include {row.ours.checkpoints} of Streamkeeper's checkpoints and {row.theirs.checkpoints} of Flink's."
+        for row in part.comparisons
+        if row.ratio and row.theirs and {row.ours.checkpoints, row.theirs.checkpoints} - {None, LONG_RUN_FACTOR - 1}
+    ]
+
+
+def method(part: Part) -> list[str]:
+    if all(row.ours.checkpoints is None for row in part.comparisons):
+        return ["""These figures predate the method above. They are from whole runs, minus a run on empty input, with Flink's default
+            `max.poll.records`. The checkpoint interval was 10 s, so a shorter run had only its final checkpoint."""]
+    return checkpoint_mismatches(part)
 
 
 def describe(part: Part) -> list[str]:
     exceptions = [f"{row.theirs.tuning} for {row.query}" for row in part.comparisons if row.ratio and row.theirs and row.theirs.tuning != "heap"]
+    backends = "Each time is from a single run, and Flink ran only with its state on the heap."
+    if part.environment.runs > 1:
+        backends = f"Flink ran with its state on the heap and in RocksDB, and the faster was repeated: {', '.join([*exceptions, 'otherwise the heap'])}."
     return [
         markdown.paragraph(f"""Streamkeeper and {part.other_engine} read Nexmark's events as JSON from Kafka, and write JSON in transactions, at
-            parallelism {PARALLELISM} on {TASK_MANAGERS} TaskManagers, with a checkpoint every 10 s. {markdown.ratio_summary(part)}"""),
+            parallelism {PARALLELISM} on {TASK_MANAGERS} TaskManagers. {markdown.ratio_summary(part)} {markdown.build_note(part)}"""),
         markdown.flink_table(part),
-        markdown.bullets(
-            f"""The configuration, warm-up and CPU times are as in Nexmark on files, but the events have Nexmark's own sizes. Each topic has
-            {PARALLELISM} partitions, without compression. Updating results go to `upsert-kafka`, and q10 writes files.""",
-            f"""Flink ran with its state on the heap and in RocksDB, and the faster was repeated: {", ".join([*exceptions, "otherwise the heap"])}.
-            Its TaskManagers share one JVM, and exchange rows over TCP.""",
-            "Streamkeeper's CPU time and memory are sums over all its processes, with the keeper. The broker is not counted.",
-            "Both engines checkpoint at the end of the input. In a run of less than 10 s, that is the only checkpoint.",
-            "The results are those that a `read_committed` consumer sees. Tied rows of q18 and q19 count as equal.",
-            *markdown.failures(part),
-        ),
+        markdown.bullets(*method(part), backends, *markdown.failures(part)),
     ]

@@ -11,6 +11,8 @@ from typing import TypedDict
 # The resolution of CPU times, and so the smallest denominator of a ratio.
 MIN_CPU_S = 0.001
 SAME, DIFFERENT, UNDEFINED = "same", "different", "undefined"
+# The results are the same, but a job on a live stream, or its producer, has not kept up.
+LAGGING = "lagging"
 
 
 class StateCosts(TypedDict):
@@ -45,21 +47,24 @@ class Usage:
     checkpoint_s: float = 0.0
     rescale_s: float = 0.0
     drain_s: float = 0.0
-    # Network only: the duration of the job by the clock.
+    # The duration of the job or of the measurement by the clock, in the parts that need it.
     wall_s: float = 0.0
-    # Freshness only: the median time from the source to the sink, of all changes and of the deletes.
+    # The median time from the source to the sink, of all changes and of the deletes.
     latency_s: float = 0.0
     delete_latency_s: float = 0.0
     state: StateCosts | None = None
-    # Latency only: the 99th percentile, beside the median in `latency_s`.
+    # The 99th percentile, beside the median in `latency_s`.
     p99_latency_s: float = 0.0
     # Idle tables only: the checkpoint files that were written during `wall_s`, and still exist.
     written_files: int = 0
+    # Production only: the completed checkpoints before the final one. None in results from before they were counted.
+    checkpoints: int | None = None
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:
             return Usage(error=self.error or baseline.error)
-        return dataclasses.replace(self, cpu_s=round(max(self.cpu_s - baseline.cpu_s, MIN_CPU_S), 4))
+        checkpoints = None if self.checkpoints is None else self.checkpoints - (baseline.checkpoints or 0)
+        return dataclasses.replace(self, cpu_s=round(max(self.cpu_s - baseline.cpu_s, MIN_CPU_S), 4), checkpoints=checkpoints)
 
 
 @dataclass(frozen=True)
@@ -70,7 +75,7 @@ class Comparison:
     rows: int
     ours: Usage
     theirs: Usage | None
-    # SAME, DIFFERENT or UNDEFINED; empty if the results were not compared.
+    # SAME, DIFFERENT, UNDEFINED or LAGGING; empty if the results were not compared.
     check: str = ""
 
     @property
@@ -92,6 +97,13 @@ class Environment:
     wall_s: float
     # The number of runs of which a comparison with a warm Flink reports the median.
     runs: int = 1
+    # The start of the binary's SHA-256 hash, which tells apart two builds of one commit.
+    binary_hash: str = ""
+    # The binary is the static one of `dist/build`.
+    is_packaged: bool = False
+
+    def has_build_of(self, other: Environment) -> bool:
+        return (self.build, self.binary_hash) == (other.build, other.binary_hash)
 
 
 @dataclass(frozen=True)
