@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import subprocess
 import urllib.error
 import urllib.request
@@ -153,6 +154,44 @@ def test_undeclared_options_of_hints_and_catalogs_are_secrets(cluster):
         cluster.run("info", job, "-m", cluster.rest)
         cluster.get(f"/jobs/{job}/plan")
         cluster.get(f"/v1/streamkeeper/jobs/{job}")
+    assert cluster.leaks() == {}
+
+
+def test_undeclared_parameters_of_urls_and_options_of_databases_and_models_are_secrets(cluster):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0")
+    url = f"jdbc:postgresql://127.0.0.1:{free_port()}/d?sslmode=disable&connectTimeout=1"
+    tables = table("known", {"connector": "jdbc", "url": url, "table-name": "t"})
+    tables += table("unknown", {"connector": "jdbc", "url": f"{url}&pin={MARKER}", "table-name": "t"})
+    cluster.sql(f"{tables} CREATE DATABASE d WITH ('pin' = '{MARKER}', 'location-uri' = 'visible'); ALTER DATABASE d SET ('code' = '{MARKER}')")
+    assert cluster.sql("SHOW CREATE TABLE known; SHOW CREATE TABLE `unknown`").count(url) == 2
+    assert "visible" in cluster.get("/v1/streamkeeper/catalog")
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(60)
+        endpoint = f"http://127.0.0.1:{server.getsockname()[1]}/chat/completions?api-version=1&code={MARKER}"
+        model = f"""CREATE MODEL m INPUT (a STRING) OUTPUT (b STRING) WITH ('provider' = 'openai', 'endpoint' = '{endpoint}', 'api-key' = 'k',
+            'model' = 'visible', 'retry-num' = '0', 'organization' = '{MARKER}');"""
+        assert "visible" in cluster.sql(f"{model} SHOW CREATE MODEL m")
+        script = f"""{model} CREATE TEMPORARY TABLE hole (b STRING) WITH ('connector' = 'blackhole'); SET 'restart-strategy.type' = 'none';
+            CREATE TEMPORARY VIEW texts AS SELECT 'x' AS a; INSERT INTO hole SELECT b FROM ML_PREDICT(TABLE texts, MODEL m, DESCRIPTOR(a))"""
+        job = json.loads(cluster.sql(script, "--detached", "--json").splitlines()[0])["jobid"]
+        with server.accept()[0] as connection, connection.makefile() as request:
+            assert f"code={MARKER} " in request.readline()
+    until("the job fails", lambda: json.loads(cluster.get(f"/jobs/{job}"))["state"] == "FAILED")
+    cluster.run("info", job, "-m", cluster.rest)
+    cluster.get(f"/jobs/{job}/exceptions")
+    cluster.get(f"/v1/streamkeeper/jobs/{job}")
+    assert cluster.leaks() == {}
+
+
+def test_undeclared_option_of_a_shared_reader_is_a_secret(cluster, postgres):
+    cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0", "--set=taskmanager.numberOfTaskSlots=4")
+    postgres.ask("CREATE TABLE copied (n INT PRIMARY KEY); ALTER TABLE copied REPLICA IDENTITY FULL; INSERT INTO copied VALUES (7)")
+    source = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": str(postgres.port), "username": "postgres", "password": MARKER,
+              "database-name": "postgres", "schema-name": "public", "table-name": "copied", "slot.name": "copied", "debezium.vendor.pin": MARKER}
+    cluster.sql(table("copied", source) + "CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS SELECT SUM(n) * 11111 AS s FROM copied", "--detached")
+    until("the table is filled", lambda: "77777" in cluster.run("sql", "-m", cluster.rest, "-e", "SELECT s FROM m", check=False))
+    assert "shared reader" in cluster.get("/jobs/overview")
     assert cluster.leaks() == {}
 
 

@@ -23,7 +23,7 @@ use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
-use streamkeeper_diagnostics::sql_options::{OptionList, is_secret_by_name};
+use streamkeeper_diagnostics::sql_options::OptionList;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;
@@ -173,13 +173,10 @@ impl Planner for IsolatedPlanner {
     fn subscriptions(&self, spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
         let spec = sealed::open_job(spec)?;
         let mut requests = self.run(move |planner| planner.subscriptions(&spec))??;
-        // Only names decide here, because the result is compared with what earlier releases have stored.
+        let rule = |options: &OptionList, name: &str| self.is_secret_option(options, name);
         for request in &mut requests {
-            sealed::seal_options(&mut request.connection.credentials, &is_secret_by_name);
-            request
-                .copies
-                .iter_mut()
-                .for_each(|copy| sealed::seal_options(&mut copy.options, &is_secret_by_name));
+            sealed::seal_options(&mut request.connection.credentials, &|_, _| true);
+            request.copies.iter_mut().for_each(|copy| sealed::seal_options(&mut copy.options, &rule));
         }
         Ok(requests)
     }

@@ -1,8 +1,8 @@
 //! Encrypts (seals) passwords in SQL before they are stored in ZooKeeper or in anything derived from it.
 //!
 //! A JobManager that has a key (`STREAMKEEPER_SECRET_KEY`, or one passed at startup) encrypts, in every
-//! statement that it accepts, the values of [secret options](Planner::is_secret_option), the passwords in URL options
-//! (`http://user:…@host`), and the secret entries of `pipeline.global-job-parameters`. The process that plans
+//! statement that it accepts, the values of [secret options](Planner::is_secret_option), the secrets in URL options
+//! (`http://user:…@host?code=…`), and the secret entries of `pipeline.global-job-parameters`. The process that plans
 //! the job decrypts them. Documents, REST responses and savepoints therefore contain only ciphertext, which
 //! clients pass on unchanged. A JobManager without a key rejects such statements.
 //!
@@ -82,9 +82,7 @@ pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Res
                 format!("{database}.{object}")
             }
             Change::Database { database, content: Some(content), .. } => {
-                for (name, value) in &mut content.options {
-                    *value = map_value(name, names_secret(name), value, &seal);
-                }
+                map_options(&mut content.options, &rule, &seal);
                 database.clone()
             }
             _ => continue,
@@ -332,7 +330,7 @@ fn map_json_secrets(
     }
 }
 
-/// Applies `change` to the secrets in a table's options.
+/// Applies `change` to the secrets in the options of a table or a database.
 fn map_options(
     options: &mut BTreeMap<String, String>,
     rule: SecretRule<'_>,
@@ -399,15 +397,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_password_in_a_url_is_sealed() {
+    fn only_the_secrets_in_a_url_are_sealed() {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
-        let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&a=b', 'path' = 'x')";
+        let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&pin=hunter2&ssl=b', 'path' = 'x')";
 
         let sealed = map_secrets(statement, &is_secret_by_name, &|value| encrypt(&key, value));
         assert!(
             !sealed.contains("hunter2")
                 && sealed.contains("@h/d?user=al&password=")
-                && sealed.contains("&a=b'"),
+                && sealed.contains("&ssl=b'"),
             "{sealed}"
         );
         assert_eq!(
@@ -417,7 +415,7 @@ mod tests {
         );
         assert_eq!(map_secrets(&sealed, &is_secret_by_name, &|value| decrypt(Some(&key), value)), statement);
 
-        let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";
+        let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&pin=******&ssl=b', 'path' = 'x')";
         assert!(
             hidden(statement).ends_with(shown) && hidden(&sealed).ends_with(shown),
             "{}",

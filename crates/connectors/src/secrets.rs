@@ -1,4 +1,4 @@
-//! Decides which options of a table, a hint or a catalog are secrets.
+//! Decides which options of a table, a hint, a catalog, a database or a model are secrets.
 //!
 //! Invariant: an option is secret unless it is declared public. A declaration with a wildcard, such as
 //! `properties.*`, makes nothing public. Every option that a built-in connector's planning interprets must be
@@ -25,6 +25,7 @@ const PLAIN_RULE_PREFIX: &str = "plain.";
 const PUBLIC_OPTIONS: &[(&[&str], &str)] = &[
     (&[], "connector schema.inferred scan.watermark.* parquet.*"),
     (&["faker"], "fields.*"),
+    (&["openai"], "systemPrompt topP"),
     (&["paimon"], "catalog-impl consumer-id io-impl scan.snapshot-id tag.automatic-creation"),
     (
         &["kafka", "upsert-kafka"],
@@ -90,8 +91,8 @@ pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
     }
 }
 
-/// Like [`is_secret`], for the options of a JAR, a catalog or a hint. An option is public if any connector or format
-/// declares it so, if its last word is a public one, or if its value is a boolean.
+/// Like [`is_secret`], for the options of a JAR, a catalog, a database or a hint. An option is public if any
+/// connector or format declares it so, if its last word is a public one, or if its value is a boolean.
 pub fn is_secret_of_unknown_connector(options: &BTreeMap<String, String>, name: &str) -> bool {
     if names_secret(name) {
         return true;
@@ -114,8 +115,15 @@ pub fn is_secret_in(list: &OptionList, name: &str) -> bool {
         _ if list.values.contains_key("connector") => is_secret(&list.values, name),
         OptionOwner::Table if name.starts_with(PLAIN_RULE_PREFIX) => false,
         OptionOwner::Table | OptionOwner::Catalog => is_secret_of_unknown_connector(&list.values, name),
+        OptionOwner::Model => is_secret_of_model(name),
         OptionOwner::Other => names_secret(name),
     }
+}
+
+fn is_secret_of_model(name: &str) -> bool {
+    let declaration = exact_declaration(streamkeeper_openai::OPTIONS, name);
+    names_secret(name)
+        || declaration.map_or_else(|| !is_listed(Some("openai"), name), |option| option.kind == Kind::Secret)
 }
 
 fn exact_declaration(options: &'static [&'static [OptionSpec]], name: &str) -> Option<&'static OptionSpec> {
@@ -174,8 +182,9 @@ mod tests {
     }
 
     #[test]
-    fn undeclared_options_of_hints_and_catalogs_are_redacted() {
+    fn undeclared_options_of_hints_catalogs_databases_and_models_are_redacted() {
         let sql = "SET 'a.pin' = 'b'; CREATE CATALOG c WITH ('type' = 'x', 'pin' = '…', 'cached' = 'TRUE'); \
+                   CREATE DATABASE d WITH ('pin' = '…'); CREATE MODEL m WITH ('stop' = 'x', 'user' = '…'); \
                    SELECT * FROM t /*+ OPTIONS('properties.pin' = '…', 'properties.group.id' = 'g') */ WHERE 'a' = 'b'";
         assert_eq!(
             streamkeeper_diagnostics::sql_options::redacted(sql, &is_secret_in),

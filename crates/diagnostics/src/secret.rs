@@ -50,6 +50,20 @@ const OPTION_SUFFIXES: &[&str] = &["digest", "zookeeper.sasl"];
 /// Additional suffixes that mark a URL query parameter as secret.
 const URL_SUFFIXES: &[&str] = &["signature"];
 const URL_NAMES: &[&str] = &["sig", "pwd", "key"];
+/// The public query parameters of a URL, in lower case and separated by spaces. With [`PUBLIC_URL_SUFFIXES`], they
+/// must cover what the database clients accept, because a cluster's clients plan with encrypted secrets.
+const PUBLIC_URL_NAMES: &str = "\
+    adaptivefetchmaximum adaptivefetchminimum application-name applicationname appname authmechanism \
+    authsource autosave binarytransferdisable binarytransferenable channelbinding characterset \
+    charactersetresults charset clientcertificatekeystoreurl connectionattributes connectioncollation \
+    currentschema database databasemetadatacachefields databasemetadatacachefieldsmib databaseterm \
+    enabledtlsprotocols hostrecheckseconds keystore logger loggerfile loggerlevel maxallowedpacket \
+    maxreconnects maxresultbuffer nettimeoutforstreamingresults options preparedstatementcachequeries \
+    preparedstatementcachesizemib preparethreshold prepstmtcachesqllimit queriesbeforeretrysource replicaset \
+    retriesalldown secondsbeforeretrysource serversslcert sessionvariables slowquerythresholdmillis ssl \
+    sslcert sslfactory sslkey sslrootcert tcprcvbuf tcpsndbuf tlsversions trustcertificatekeystoreurl \
+    truststore unknownlength useconfigs user zerodatetimebehavior";
+const PUBLIC_URL_SUFFIXES: &[&str] = &["encoding", "mode", "size", "timeout", "timezone", "type", "version"];
 /// Additional substrings that mark an entry of a parameter list as secret.
 const PARAMETER_PARTS: &[&str] = &["pwd"];
 const PARAMETER_SUFFIXES: &[&str] = &["key"];
@@ -130,11 +144,11 @@ fn is_secret_entry_name(name: &str) -> bool {
         || words.last().is_some_and(is_secret_last_word)
 }
 
-/// Replaces the passwords in `http://user:PASSWORD@host` and `?password=PASSWORD&…` with the result of
-/// `change`, unless that is `None`. To be found again, a replacement must not contain `@`, `/`, `?`, `#` or
-/// `&`.
+/// Replaces the password in `http://user:PASSWORD@host`, and the values of all query parameters that are not
+/// public, with the result of `change`, unless that is `None`. To be found again, a replacement must not contain
+/// `@`, `/`, `?`, `#` or `&`.
 pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
-    replace_ranges(value, url_password_ranges(value), change)
+    replace_ranges(value, url_password_ranges(value, UrlUse::Address), change)
 }
 
 fn replace_ranges(
@@ -183,7 +197,8 @@ pub fn secrets(text: &str) -> Vec<Range<usize>> {
             // Quotes and brackets end a URL in a text.
             for part in word.split_inclusive(['\'', '"', '`', '<', '>', ')', ';']) {
                 let url = part.trim_end_matches(|c: char| c.is_whitespace() || "'\"`<>);".contains(c));
-                found.extend(url_password_ranges(url).into_iter().map(|at| begin + at.start..begin + at.end));
+                let ranges = url_password_ranges(url, UrlUse::after(&text[..begin]));
+                found.extend(ranges.into_iter().map(|at| begin + at.start..begin + at.end));
                 begin += part.len();
             }
         } else {
@@ -291,8 +306,28 @@ pub fn is_credential(option: &str) -> bool {
         || is_declared()
 }
 
-/// Returns the ranges of the URL passwords in a text, in order.
-fn url_password_ranges(text: &str) -> Vec<Range<usize>> {
+/// The role of a URL, which decides which of its query parameters are secrets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UrlUse {
+    /// The address of a server. A parameter is secret unless it is public.
+    Address,
+    /// A string literal of a query. Only names mark secrets, so that the query stays readable.
+    Data,
+}
+
+impl UrlUse {
+    /// The role of a URL that follows this text. A quoted URL is an address only after `'name' =`.
+    fn after(text: &str) -> Self {
+        let Some(before_quote) = text.strip_suffix('\'') else { return Self::Address };
+        match before_quote.trim_end().strip_suffix('=') {
+            Some(name) if name.trim_end().ends_with('\'') => Self::Address,
+            _ => Self::Data,
+        }
+    }
+}
+
+/// Returns the ranges of the URL passwords and secret query parameters in a text, in order.
+fn url_password_ranges(text: &str, url_use: UrlUse) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("://") {
         let begin = at + 3;
@@ -312,8 +347,12 @@ fn url_password_ranges(text: &str) -> Vec<Range<usize>> {
         found.extend(name.map(|password| begin + password.start..begin + password.end));
     }
     let mut begin = text.find('?').map_or(text.len(), |at| at + 1);
+    let has_scheme = text[..begin].contains("://") || text.starts_with("jdbc:");
+    let is_address = has_scheme && url_use == UrlUse::Address;
     for parameter in text[begin..].split('&') {
-        if let Some((name, value)) = parameter.split_once('=').filter(|(name, _)| is_secret_parameter(name)) {
+        if let Some((name, value)) = parameter.split_once('=')
+            && (names_secret_parameter(name) || is_address && !is_public_parameter(name, value))
+        {
             found.push(begin + name.len() + 1..begin + name.len() + 1 + value.len());
         }
         begin += parameter.len() + 1;
@@ -323,8 +362,20 @@ fn url_password_ranges(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// Whether a URL's query parameter is a secret.
-fn is_secret_parameter(name: &str) -> bool {
+/// Whether a URL's query parameter is declared public, or has a boolean value.
+fn is_public_parameter(name: &str, value: &str) -> bool {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    // In a path such as `s3://bucket/0?/hour=1`, the question mark is a wildcard.
+    let is_path = name.contains('/');
+    is_path
+        || PUBLIC_URL_NAMES.split(' ').any(|public| public == name)
+        || PUBLIC_URL_SUFFIXES.iter().any(|end| name.ends_with(end))
+        || value.eq_ignore_ascii_case("true")
+        || value.eq_ignore_ascii_case("false")
+}
+
+/// Whether the name of a URL's query parameter marks a secret.
+fn names_secret_parameter(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     is_secret(&name) || URL_SUFFIXES.iter().any(|end| name.ends_with(end)) || URL_NAMES.contains(&&*name)
 }
@@ -349,6 +400,8 @@ pub fn secret_names() -> serde_json::Value {
         "declared_options": *declared,
         "url_suffixes": URL_SUFFIXES,
         "url_names": URL_NAMES,
+        "public_url_names": PUBLIC_URL_NAMES,
+        "public_url_suffixes": PUBLIC_URL_SUFFIXES,
         "parameter_parts": PARAMETER_PARTS,
         "parameter_suffixes": PARAMETER_SUFFIXES,
         "parameter_last_words": PARAMETER_LAST_WORDS,
@@ -458,7 +511,9 @@ mod tests {
                 "jdbc:postgresql://al:**@h:5432/db?user=al&password=**&ssl=true",
             ),
             ("http://a:p,w@one:80/x,https://b:p@w@two", "http://a:**@one:80/x,https://b:**@two"),
-            ("http://h:8081?x=http://a:pw@b", "http://h:8081?x=http://a:**@b"),
+            ("http://h:8081?options=http://a:pw@b", "http://h:8081?options=http://a:**@b"),
+            ("https://h/x?api-version=1&code=pw&a=TRUE", "https://h/x?api-version=1&code=**&a=TRUE"),
+            ("jdbc:postgresql:db?pin=1&sslMode=a", "jdbc:postgresql:db?pin=**&sslMode=a"),
             ("https://al:p/w?@h/x", "https://al:**@h/x"),
             ("https://s3/b?X-Amz-Signature=1f&api_key=2", "https://s3/b?X-Amz-Signature=**&api_key=**"),
             ("http://h?token=a,http://b:pw@c", "http://h?token=**"),
@@ -469,6 +524,8 @@ mod tests {
         for plain in [
             "http://[::1]:80/a@b",
             "s3://bucket/a:b@c",
+            "s3://bucket/day=0?/hour=1",
+            "is it?a=b",
             "jdbc:mysql://al@h/db?user=al",
             "host:9092",
             "://",

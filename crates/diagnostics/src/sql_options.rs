@@ -12,8 +12,10 @@ use crate::secret::{HIDDEN, names_secret, with_secret_parts};
 pub enum OptionOwner {
     /// A table, in `CREATE TABLE`, `ALTER TABLE` or an `OPTIONS` hint.
     Table,
-    /// A catalog, in `CREATE CATALOG` or `ALTER CATALOG`.
+    /// A catalog or one of its databases, in a `CREATE` or `ALTER` statement.
     Catalog,
+    /// A model, in `CREATE MODEL` or `ALTER MODEL`.
+    Model,
     /// Anything else, such as a setting, another hint, or a comparison of two literals.
     Other,
 }
@@ -128,8 +130,10 @@ impl<'a> OwnerTracker<'a> {
             if self.follows(&["CREATE", "ALTER", "TEMPORARY", "REPLACE"]) {
                 if token.eq_ignore_ascii_case("TABLE") {
                     self.defined = Some(OptionOwner::Table);
-                } else if token.eq_ignore_ascii_case("CATALOG") {
+                } else if token.eq_ignore_ascii_case("CATALOG") || token.eq_ignore_ascii_case("DATABASE") {
                     self.defined = Some(OptionOwner::Catalog);
+                } else if token.eq_ignore_ascii_case("MODEL") {
+                    self.defined = Some(OptionOwner::Model);
                 }
             }
             self.last_word = token;
@@ -228,7 +232,7 @@ mod tests {
 
     #[test]
     fn keywords_determine_the_owner_of_a_list() {
-        use OptionOwner::{Catalog, Other, Table};
+        use OptionOwner::{Catalog, Model, Other, Table};
         let owners = |sql: &str| {
             let lists = option_lists(&sql.replace('…', "'a' = 'b'")).into_iter();
             Vec::from_iter(lists.filter(|(_, list)| !list.is_empty()).map(|(owner, _)| owner))
@@ -242,6 +246,10 @@ mod tests {
                 "CREATE TEMPORARY TABLE t WITH (…) AS SELECT /*+ LOOKUP(…) */ * FROM u /*+ OPTIONS(…) */ WHERE …"
             ),
             [Table, Other, Table, Other]
+        );
+        assert_eq!(
+            owners("ALTER DATABASE d SET (…); CREATE MODEL m INPUT (a INT) WITH (…)"),
+            [Catalog, Model]
         );
         assert_eq!(owners("CREATE MATERIALIZED TABLE t WITH (…); ALTER TABLE t SET (…"), [Other, Table]);
     }

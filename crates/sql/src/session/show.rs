@@ -42,9 +42,8 @@ pub(super) fn show_functions(show: &Show, user_functions: impl Iterator<Item = S
 /// Executes `SHOW MODELS` and `SHOW CREATE MODEL`.
 pub(super) fn show_models(show: &Show, models: &Models) -> Result<StatementResult> {
     if let (ShowKind::CreateModel, Some(name)) = (show.kind, &show.name) {
-        let mut definition = models.find(name)?.definition.clone();
-        definition.options.iter_mut().for_each(|(name, value)| *value = shown(name, value));
-        return Ok(StatementResult::Text(definition.to_string()));
+        let definition = models.find(name)?.definition.to_string();
+        return Ok(StatementResult::Text(redacted(&definition, &is_secret_in)));
     }
     let names = models.names().filter(|name| show.like.as_ref().is_none_or(|like| matches(like, name)));
     Ok(table_result(&["model name"], names.map(|name| vec![name.clone()]).collect()))

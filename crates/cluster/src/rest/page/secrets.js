@@ -22,6 +22,9 @@ const isSecretOption = (name) =>
 
 const isSecretParameter = (name) => containsAny(name, names.key_parts) || endsWithAny(name, names.url_suffixes) || names.url_names.includes(name);
 
+const isPublicParameter = (name, value) =>
+  name.includes("/") || names.public_url_names.split(" ").includes(name) || endsWithAny(name, names.public_url_suffixes) || /^(true|false)$/i.test(value);
+
 const isSecretEntry = (name) =>
   containsAny(name, [...names.key_parts, ...names.parameter_parts]) ||
   endsWithAny(name, names.parameter_suffixes) ||
@@ -53,8 +56,8 @@ function* optionValues(text) {
   }
 }
 
-/** The ranges of passwords in a URL: in its user information, and in its query. */
-function* urlPasswords(url) {
+/** The ranges of passwords in a URL: in its user information, and in its query. In a query's data, only names mark secrets. */
+function* urlPasswords(url, isData) {
   for (const { index } of url.matchAll(/:\/\//g)) {
     const [start, rest] = [index + 3, url.slice(index + 3)];
     const [authority] = /^[^/?#]*/.exec(rest);
@@ -66,19 +69,24 @@ function* urlPasswords(url) {
     if (colon >= 0 && colon < end) yield [start + colon + 1, start + end];
   }
   let start = url.indexOf("?") + 1;
+  const isAddress = !isData && /^jdbc:|:\/\//.test(url.slice(0, start));
   for (const parameter of start > 0 ? url.slice(start).split("&") : []) {
     const equals = parameter.indexOf("=");
-    if (equals >= 0 && isSecretParameter(parameter.slice(0, equals).toLowerCase().replaceAll("_", "-")))
+    const name = parameter.slice(0, equals).toLowerCase().replaceAll("_", "-");
+    if (equals >= 0 && (isSecretParameter(name) || (isAddress && !isPublicParameter(name, parameter.slice(equals + 1)))))
       yield [start + equals + 1, start + parameter.length];
     start += parameter.length + 1;
   }
 }
 
+/** Whether a string literal that is not an option's value starts after this text. */
+const opensData = (text) => text.endsWith("'") && !/'\s*=\s*'$/.test(text.slice(-64));
+
 /** The ranges of all secrets in a text, sorted and disjoint. */
 const secretRanges = (text) => {
   const ranges = [...optionValues(text)];
   for (const { 0: word, index } of text.matchAll(/[^\s'"`<>);]+/g))
-    for (const [start, end] of urlPasswords(word)) ranges.push([index + start, index + end]);
+    for (const [start, end] of urlPasswords(word, opensData(text.slice(0, index)))) ranges.push([index + start, index + end]);
   const merged = [];
   for (const [start, end] of ranges.filter(([start, end]) => start < end).sort(([a], [b]) => a - b)) {
     const last = merged.at(-1);
