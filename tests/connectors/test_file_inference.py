@@ -269,6 +269,25 @@ def test_avro_types(binary: str, tmp_path: Path) -> None:
     assert query(binary, tmp_path, table + "SELECT * FROM t").rows == [{"kind": "B", "other": None}]
 
 
+@pytest.mark.parametrize(("text", "option", "rows"), [
+    ("k,n\na,1\nb,2\n,3\n", "csv.skip-footer", 3),
+    ("subject,n,m\nRe: the offer,1,2\nRe: your call,,\n", "csv.skip-footer", 2),
+    ("a,2000\nb,1.5\nc,2.5\n", "csv.ignore-first-line", 3),
+])
+def test_line_that_may_be_a_row_is_skipped_only_on_request(binary: str, tmp_path: Path, text: str, option: str, rows: int) -> None:
+    (tmp_path / "a.csv").write_text(text)
+    assert option in (query(binary, tmp_path, "SELECT * FROM 'a.csv'").error or "")
+    for value, expected in ("false", rows), ("true", rows - 1):
+        assert len(query(binary, tmp_path, f"SELECT * FROM 'a.csv' /*+ OPTIONS('{option}' = '{value}') */").rows) == expected
+
+
+def test_repeated_column_name_must_be_declared(binary: str, tmp_path: Path) -> None:
+    pq.write_table(pa.table([[1], [2]], names=["n", "n"]), tmp_path / "a.parquet")
+    assert "several columns are named `n`" in (query(binary, tmp_path, "SELECT n FROM 'a.parquet'").error or "")
+    table = "CREATE TABLE t (n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'a.parquet', 'format' = 'parquet');"
+    assert query(binary, tmp_path, table + "SELECT n FROM t").rows == [{"n": 1}]
+
+
 def test_formulas_in_output(binary: str, tmp_path: Path) -> None:
     formulas, others = ["=1+1", " @x", "-2+3", "+A1"], ["-5", "+49 170", "--", "a=b"]
     sql = f"SELECT t AS `=name`, -1.5 AS n FROM (VALUES {', '.join(f'({text!r})' for text in formulas + others)}) AS v(t)"

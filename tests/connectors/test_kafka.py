@@ -200,7 +200,7 @@ class Endless:
 
 def test_restart_aborts_open_transactions(runner):
     """Who starts a job anew that was killed ends its transaction: readers of committed records see what others write."""
-    endless = Endless(runner, "left", interval="10 s")
+    endless = Endless(runner, "left", interval="10 s", properties__linger__ms="5")
     # Behind a checkpoint, and long before the next: what one may hold is left alone.
     endless.wait(10)
     time.sleep(0.2)
@@ -213,7 +213,7 @@ def test_restart_aborts_open_transactions(runner):
 
 def test_transaction_timeout_while_frozen(runner):
     """A process that stands still for longer than a transaction may take begins again at its last checkpoint."""
-    endless = Endless(runner, "frozen", properties__transaction__timeout__ms="1000")
+    endless = Endless(runner, "frozen", properties__transaction__timeout__ms="1000", properties__linger__ms="5")
     before = len(endless.wait(30))
     endless.job.send_signal(signal.SIGSTOP)
     time.sleep(2.5)
@@ -314,6 +314,44 @@ def test_updates_of_a_key_reach_one_partition_without_tombstones(runner):
     messages = runner.broker.read("ordered")
     assert [message.value() and json.loads(message.value())["n"] for message in messages] == [1, 2, 3]
     assert len({message.partition() for message in messages}) == 1
+
+
+EXACTLY_ONCE = {"sink.delivery-guarantee": "exactly-once"}
+
+
+@pytest.mark.parametrize(("name", "options", "watermark", "records"), [
+    ("transaction", EXACTLY_ONCE, "", range(10, 11)),
+    ("rows", {"sink.buffer-flush.max-rows": "5000", "sink.buffer-flush.interval": "1 h"}, "", range(20, 51)),
+    ("disabled", EXACTLY_ONCE | {"sink.buffer-flush.max-rows": "0"}, "", range(20_000, 20_001)),
+    ("versioned", EXACTLY_ONCE, "ts AS TO_TIMESTAMP_LTZ(n, 3), WATERMARK FOR ts AS ts,", range(20_000, 20_001)),
+])
+def test_upsert_buffer_sends_the_last_change_of_each_key(runner, name, options, watermark, records):
+    topic = f"buffered_{name}"
+    runner.broker.create(topic, partitions=2)
+    script = runner.table(topic, f"k BIGINT, n BIGINT, {watermark} PRIMARY KEY (k) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json", **options)
+    runner.succeeds(script + f"""SET 'parallelism.default' = '1'; SET 'execution.checkpointing.interval' = '10 min';
+        CREATE TABLE t (id BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '1000000', 'fields.id.kind' = 'sequence',
+                                         'fields.id.start' = '1', 'fields.id.end' = '20000');
+        INSERT INTO {topic} SELECT MOD(id, 10), COUNT(*) FROM t GROUP BY MOD(id, 10) HAVING MOD(id, 10) > 0 OR COUNT(*) < 2000;""")
+
+    def latest():
+        return {json.loads(message.key())["k"]: message.value() and json.loads(message.value())["n"] for message in runner.broker.read(topic)}
+
+    until("the last changes are readable", lambda: latest() == {0: None} | dict.fromkeys(range(1, 10), 2000))
+    assert len(runner.broker.read(topic)) in records
+
+
+def test_upsert_buffer_is_flushed_after_its_interval_without_a_checkpoint(runner):
+    runner.broker.create("buffered_interval", partitions=1)
+    script = runner.table("buffered_interval", "k BIGINT, n BIGINT, PRIMARY KEY (k) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json",
+                          **{"sink.buffer-flush.interval": "200 ms"})
+    script += """SET 'execution.checkpointing.interval' = '1 h'; CREATE TABLE t (id BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100');
+        INSERT INTO buffered_interval SELECT 1, COUNT(*) FROM t HAVING COUNT(*) > 0;"""
+    with subprocess.Popen([runner.binary, "sql", "--quiet", "-e", script]) as job:
+        try:
+            until("the buffer is flushed twice", lambda: len(runner.broker.read("buffered_interval")) > 1)
+        finally:
+            job.kill()
 
 
 RANKED = "(SELECT *, ROW_NUMBER() OVER (PARTITION BY {} ORDER BY id DESC) r FROM t) WHERE r <= {}"
@@ -486,6 +524,8 @@ def test_debezium_avro(runner, avro_table, tmp_path):
     changes = [(event["op"], *(event[image] and event[image]["n"] for image in ("before", "after"))) for event in events]
     assert changes == [("c", None, 10), ("c", None, 20), ("d", 10, None), ("c", None, 11), ("d", 20, None), ("c", None, 30)]
     assert events[0]["after"]["at"] == datetime.datetime.fromisoformat("2024-03-01 09:30:00.123456Z")
+    assert "declare its PRIMARY KEY" in runner.run(tables + "SELECT COUNT(*) FROM avro_copy;").stderr
+    tables += "SET 'table.exec.source.cdc-events-duplicate' = 'false';"
     assert runner.succeeds(tables + "SELECT COUNT(*), SUM(n) FROM avro_copy;").stdout.endswith("2,41\n")
     assert runner.succeeds(tables + "SELECT COUNT(*) FROM avro_copy;").stdout.endswith("2\n")
 
@@ -961,7 +1001,7 @@ def test_ended_job_leaves_no_open_transaction(runner):
     for topic, value in [("cancelled", "n"), ("failing", "n + 0 / (300 - n)")]:
         runner.broker.create(topic, partitions=1)
         # As a shell begins a background job.
-        command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", runner.binary, "sql", "-e", exactly_once(runner, topic, value)]
+        command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", runner.binary, "sql", "-e", exactly_once(runner, topic, value, properties__linger__ms="5")]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as job:
             if topic == "cancelled":
                 until("rows are committed", lambda: len(runner.broker.read("cancelled")) > 50)

@@ -18,6 +18,7 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -482,6 +483,28 @@ def test_restart_before_the_first_checkpoint_skips_no_change(runner, mode):
         [reader] = connections(database, "command LIKE 'Binlog%'", newest)
         database.ask(f"KILL {reader}; DELETE FROM {name}; INSERT INTO {name} VALUES (2, 'b')")
         has(runner, job, name, "2b")
+
+
+@pytest.mark.parametrize("has_undo_log", [True, False])
+def test_snapshot_that_starts_over_fails_the_job_unless_its_sink_is_reverted(runner, has_undo_log):
+    database = runner.database
+    name = f"reverted_{has_undo_log}".lower()
+    database.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v varchar(20)); INSERT INTO {name} VALUES (1, 'a'), (2, 'b')")
+    newest = max(connections(database, "TRUE"))
+    settings = "SET 'execution.checkpointing.interval' = '1 h'; SET 'restart-strategy.fixed-delay.delay' = '1 s';"
+    settings += "" if has_undo_log else "SET 'table.exec.sink.upsert-write-ahead' = 'NONE';"
+    with copying(runner, name, name, {"connect.max-retries": "0"}, settings) as job:
+        has(runner, job, name, "1a,2b")
+        wait_for(lambda: connections(database, "command LIKE 'Binlog%'", newest), "the binlog is not read", job)
+        [reader] = connections(database, "command LIKE 'Binlog%'", newest)
+        database.ask(f"KILL {reader}; DELETE FROM {name} WHERE id = 1")
+        if not has_undo_log:
+            assert job.process.wait(120) != 0 and "--resnapshot" in said(job)
+            job.command.append("--resnapshot")
+            Path(job.command[3]).write_text(Path(job.command[3]).read_text().replace("'1 h'", "'150 ms'"))
+            job.start()
+        has(runner, job, name, "2b")
+        assert ("failed before its first checkpoint" in said(job)) != has_undo_log
 
 
 def test_snapshot_that_starts_over_after_a_kill_removes_the_rows_deleted_meanwhile(runner):

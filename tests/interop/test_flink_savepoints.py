@@ -75,7 +75,7 @@ def ids(broker: Broker, topic: str, committed: bool = True) -> list[int]:
 
 def exactly_once(runner: KafkaRunner, topic: str) -> str:
     return str(runner.table(topic, "id BIGINT", sink__delivery_guarantee="exactly-once", sink__transactional_id_prefix=topic,
-                            properties__transaction__timeout__ms="600000", **UNBOUNDED))
+                            properties__transaction__timeout__ms="600000", properties__linger__ms="5", **UNBOUNDED))
 
 
 def offline_table(name: str, **options: object) -> str:
@@ -129,7 +129,7 @@ def test_explain_shows_what_is_restored(binary: str) -> None:
 
 
 def test_continued_changelog_gets_the_newest_plan_without_an_empty_materializer(binary: str) -> None:
-    script = offline_table("orders", format="debezium-json")
+    script = "SET 'table.exec.source.cdc-events-duplicate' = 'false';" + offline_table("orders", format="debezium-json")
     script += """CREATE TABLE o (id BIGINT PRIMARY KEY NOT ENFORCED) WITH ('connector' = 'opensearch', 'hosts' = 'http://127.0.0.1:1', 'index' = 'o');
         EXPLAIN INSERT INTO o SELECT MOD(id, 10) FROM orders;"""
     assert "SinkMaterializer" in SqlRunner(binary).succeeds(script).stdout

@@ -17,6 +17,8 @@ from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_t
 from processes import Cluster
 
 JOIN = "SELECT o.id, v, w FROM o JOIN c ON cid = c.id"
+# The planner cannot know that the condition always holds.
+RANDOM_JOIN = "SELECT o.id, v, w FROM o LEFT JOIN c ON cid = c.id AND v + w + 1 > RAND()"
 KEYED_SINK = PRINT_SINK.replace("k BIGINT", "k BIGINT PRIMARY KEY NOT ENFORCED")
 DEDUPLICATE = " ON CONFLICT DO DEDUPLICATE"
 
@@ -128,19 +130,39 @@ def test_deduplication_cannot_start_in_the_middle_of_a_changelog(job):
     assert "could not match the retractions of earlier rows: ChangelogNormalize" in job.log.read_text()
 
 
-def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
+def test_an_empty_operator_needs_permission(job):
     script = f"{source_tables()}{KEYED_SINK} INSERT INTO sink {JOIN}"
     assert runs(job, script), job.log.read_text()
     assert not runs(job, script + DEDUPLICATE)
     assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
 
     other = script.replace("sink", "other").replace("'print'", "'print', 'print-identifier' = 'other'")
-    assert runs(job, other + DEDUPLICATE), job.log.read_text()
-    assert "start empty in the middle of a changelog: SinkMaterializer" in job.log.read_text()
+    assert not runs(job, other + DEDUPLICATE)
+    assert runs(job, other + DEDUPLICATE, "--allow-non-restored-state"), job.log.read_text()
     # The materializer's state goes with its sink.
     assert runs(job, script), job.log.read_text()
     assert runs(job, script + DEDUPLICATE, "--allow-non-restored-state"), job.log.read_text()
     assert "could not match the retractions" in job.log.read_text()
+
+
+def test_an_empty_aggregation_over_a_changelog_prints_no_partial_sums(job):
+    script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink SELECT "
+    assert runs(job, script + "id, v, s FROM o"), job.log.read_text()
+    rows = write_input(job.directory, parts=2).execute("SELECT 0, COUNT(*), SUM(v + id + s) FROM o")
+    printed = job.output.read_text()
+    assert not runs(job, script + "0, COUNT(*), SUM(v + id + s) FROM o")
+    assert "could not match the retractions" in job.log.read_text() and job.output.read_text() == printed
+
+    fresh = ResumableJob(job.binary, job.directory, "fresh")
+    assert fresh.run_to_rows(script + "0, COUNT(*), SUM(v + id + s) FROM o", rows), fresh.log.read_text()
+
+
+def test_an_old_query_that_retains_rows_resumes_only_with_its_version_named(job):
+    script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink {RANDOM_JOIN}"
+    assert runs(job, script, restore_option(4), *at_version(4)), job.log.read_text()
+    assert not runs(job, script)
+    assert "non-deterministic condition" in job.log.read_text() and "table.plan.version=4" in job.log.read_text()
+    assert job.run_to_rows(script, write_input(job.directory, parts=2).execute(RANDOM_JOIN.split(" AND ", maxsplit=1)[0]), *at_version(4))
 
 
 def test_an_empty_window_over_a_changelog_cannot_append_to_a_new_sink(job):
@@ -190,6 +212,14 @@ def client(cluster):
         return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=90, check=False)
 
     return run
+
+
+@pytest.mark.nightly
+def test_a_cluster_runs_an_old_query_that_retains_rows_only_with_its_version_named(cluster, client, directory):
+    script = f"{source_tables(directory)}{PRINT_SINK} INSERT INTO sink {RANDOM_JOIN}"
+    assert "table.plan.version=4" in client("run", "-e", script, restore_option(4)).stderr
+    job = cluster.submit(script, restore_option(4), *at_version(4))
+    assert cluster.wait_running(job)[0]["plan"]["version"] == 4
 
 
 @pytest.mark.nightly

@@ -38,6 +38,8 @@ pub struct ReaderRequest {
     pub parallelism: usize,
     /// Whether a later run can continue from the job's position.
     pub can_resume: bool,
+    /// Whether a sink keeps the snapshot rows of a failed attempt, because it has neither transactions nor an undo log.
+    pub has_unreverted_sink: bool,
     /// Whether the job serves tables, and hides each checkpoint within a snapshot or transaction from readers.
     pub hides_torn_checkpoints: bool,
     /// Whether batches should be small, because sinks wait for a slow operator to finish each one.

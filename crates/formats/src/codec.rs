@@ -1,5 +1,6 @@
 //! The interface that every format implements: [`Decoder`] and [`Encoder`], with their errors and warnings.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -77,7 +78,7 @@ impl ParseWarning {
                 warn!(Chosen("ignore-parse-errors"), "{text}")
             }
             Self::DeadLetter => warn!(Chosen("a dead-letter queue"), "{text}"),
-            Self::Footer | Self::MissingValue => warn!(Chosen(SCHEMA_INFERENCE), "{text}"),
+            Self::Footer | Self::MissingValue => warn!(NoEffect, "{text}"),
             Self::Precision => warn!(Chosen("the column's declared type"), "{text}"),
         }
     }
@@ -86,9 +87,6 @@ impl ParseWarning {
 /// The reason for which a time does not fit a column whose type promises more digits than it stores.
 pub(crate) const SUBMILLISECOND_TIME_REASON: &str = "a time has digits beyond milliseconds, which TIME cannot \
     hold; declare the column as TIME(3) to truncate them, or in an Iceberg table as BIGINT to read microseconds";
-
-/// The choice behind the warnings that describe an inferred table.
-pub(crate) const SCHEMA_INFERENCE: &str = "a table without declared columns";
 
 /// The remedy for input that does not match its inferred schema.
 pub const SCAN_ADVICE: &str =
@@ -196,6 +194,12 @@ pub trait Decoder: Send {
     fn decode_regular_document(&mut self, document: &[u8]) -> bool {
         let _ = document;
         false
+    }
+
+    /// Appends the leading `documents`, which are ranges of `bytes`, as long as a fast path decodes each to
+    /// exactly one row, without a warning or a skipped field. Returns their number.
+    fn decode_document_run(&mut self, _bytes: &[u8], _documents: &[Range<usize>]) -> usize {
+        0
     }
 
     /// The name of a column in which a row from `first_row` on is not UTF-8, so that [`Decoder::finish`] would

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use sqlparser::tokenizer::Span;
@@ -11,9 +11,10 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, Generations};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_formats::warnings::Warnings;
-use streamkeeper_sql_expr::expr::RESTORED_PLAN;
 use streamkeeper_sql_operators::account::TtlOptions;
+use streamkeeper_sql_operators::gather::GatherLimits;
 use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::features::PlanFeatures;
@@ -21,6 +22,7 @@ use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 
+use crate::config::PLAN_VERSION;
 use crate::session_rows::SessionRows;
 
 /// The configuration options that the planner uses.
@@ -40,8 +42,16 @@ pub(crate) struct PlannerConfig {
     pub(crate) pacing: PacingSettings,
     /// `table.exec.source.cdc-events-duplicate`.
     pub(crate) duplicate_cdc_events: bool,
+    /// Whether that key is explicitly `false`, which declares that no change event repeats.
+    pub(crate) has_unique_cdc_events: bool,
+    /// Whether `table.plan.version` is set, so that the user has chosen the behavior of that version.
+    pub(crate) names_plan_version: bool,
+    /// Collects the causes for which the job [must not start](PlannerConfig::reject_lossy_construct).
+    pub(crate) lossy_constructs: Arc<Mutex<BTreeSet<String>>>,
     /// `table.exec.mini-batch.enabled`, if the session sets it.
     pub(crate) mini_batch: Option<bool>,
+    /// The size and the latency of a mini-batch, if the session allows any latency.
+    pub(crate) mini_batch_limits: Option<GatherLimits>,
     pub(crate) aggregate_phases: AggregatePhases,
     /// `table.exec.deferred-errors.timeout`.
     pub(crate) deferred_errors_timeout: Duration,
@@ -93,7 +103,7 @@ pub(crate) struct RefreshJobSources {
     /// The ids of the replacement jobs that the job reads instead of their tables.
     pub(crate) input_jobs: Arc<[String]>,
     /// Collects the options of each planned source.
-    pub(crate) planned: Arc<std::sync::Mutex<BTreeSet<BTreeMap<String, String>>>>,
+    pub(crate) planned: Arc<Mutex<BTreeSet<BTreeMap<String, String>>>>,
 }
 
 /// A job's relation to the readers that the materialized tables of a cluster share.
@@ -158,12 +168,32 @@ impl PlannerConfig {
     }
 
     /// As [`EvalContext::reject_unless_restored`](streamkeeper_sql_expr::expr::EvalContext::reject_unless_restored).
-    pub(crate) fn reject_unless_restored(&self, message: impl Into<String>) -> Result<(), SqlError> {
+    pub(crate) fn reject_unless_restored(
+        &self,
+        kind: WarningKind,
+        message: impl Into<String>,
+    ) -> Result<(), SqlError> {
         if self.features.includes(PlanChange::StrictStatements) {
             return Err(SqlError::validation(message.into(), Span::empty()));
         }
-        self.warnings.add(RESTORED_PLAN, message);
+        self.warnings.add(kind, message);
         Ok(())
+    }
+
+    /// Rejects a construct that loses or retains rows of valid input. A job of an earlier release is still planned,
+    /// so that it can be inspected and upgraded, but it starts only if the user names its plan version.
+    pub(crate) fn reject_lossy_construct(&self, cause: impl Into<String>) -> Result<(), SqlError> {
+        let cause = cause.into();
+        self.reject_unless_restored(WarningKind::Chosen(PLAN_VERSION), cause.as_str())?;
+        if !self.names_plan_version {
+            self.lossy_constructs.lock().unwrap_or_else(PoisonError::into_inner).insert(cause);
+        }
+        Ok(())
+    }
+
+    /// One of the causes for which the job must not start, if it has any.
+    pub(crate) fn lossy_construct(&self) -> Option<String> {
+        self.lossy_constructs.lock().unwrap_or_else(PoisonError::into_inner).first().cloned()
     }
 
     /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.

@@ -12,13 +12,14 @@ use streamkeeper_coordination::config::diff::diff;
 use streamkeeper_coordination::config::edit::MAX_REVISIONS;
 use streamkeeper_coordination::config::secret::{KEY_ENV, KEY_FILE_ENV, Key, Plain, Secret};
 use streamkeeper_coordination::config::{Document, Scope};
+use streamkeeper_diagnostics::WarningKind::{NoEffect, Speed};
 use streamkeeper_text::one_line;
 
 use super::document_file::{parse, read_document, read_text};
 use crate::Failure;
 use crate::commands::cluster::{ClusterTarget, DocumentListEntry, DocumentStore};
 use crate::output::print;
-use crate::output::screen::print_message;
+use crate::output::screen::{print_message, print_warning};
 
 /// The arguments of `streamkeeper config`.
 #[derive(Args, Debug)]
@@ -261,7 +262,7 @@ fn redact(scope: &Scope, data: Value) -> Value {
 fn active_revision(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
     let (document, problem) = documents.active_revision(scope)?;
     if let Some(problem) = problem {
-        print_message(&format!("warning: {scope}: {problem}"));
+        print_warning(NoEffect, &format!("{scope}: {problem}"));
     }
     Ok(document)
 }
@@ -286,13 +287,13 @@ fn print_written_revision(
     json: bool,
 ) -> Result<(), Failure> {
     if let Some(warning) = warning {
-        print_message(&format!("warning: {warning}"));
+        print_warning(Speed, &warning);
     }
     if note.author.as_ref().is_some_and(|author| *author != document.author) {
-        print_message(&format!(
-            "warning: the author is recorded as {}, the authenticated user",
-            document.author
-        ));
+        print_warning(
+            NoEffect,
+            &format!("the author is recorded as {}, the authenticated user", document.author),
+        );
     }
     match json {
         true => print(&format!("{}\n", revision_json(scope, &document))),

@@ -5,6 +5,7 @@
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use streamkeeper_diagnostics::WarningKind;
 pub(crate) use streamkeeper_text::visible;
 use unicode_width::UnicodeWidthChar;
 
@@ -25,6 +26,11 @@ pub(crate) fn print_message(text: &str) {
     }
     // Ignore a failed write: there is nowhere left to report it.
     let _ = writeln!(StderrWriter, "{}", visible(text));
+}
+
+/// Prints a warning on standard error. The kind states why it is safe to continue, and is not shown.
+pub(crate) fn print_warning(_kind: WarningKind, text: &str) {
+    print_message(&format!("warning: {text}"));
 }
 
 /// Prints a session's notes about a statement on standard error.

@@ -95,9 +95,9 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 #[derive(Debug, Default)]
 pub(crate) struct EmptyOperators {
     /// The operators that the planner added, and whose downstream sink or state already holds rows of the
-    /// changelog. Also those whose incomplete results an append-only sink would store for good.
+    /// changelog. Also those whose incomplete results an append-only sink would store or print.
     pub(crate) harmful: Vec<String>,
-    /// The other operators. Their sinks store no rows, or the user has let them [continue](crate::snapshot::start).
+    /// The other operators. The user has let their keyed sinks [continue](crate::snapshot::start).
     pub(crate) tolerated: Vec<String>,
 }
 
@@ -116,8 +116,7 @@ impl EmptyOperators {
             };
             let description = graph.meanings[consumer.uid].what.clone();
             let is_implicit = info.changelog_consumers[consumer.uid] == ChangelogConsumer::Implicit;
-            let mut appending_sinks =
-                info.results.iter().filter(|sink| sink.is_append_only && sink.is_external);
+            let mut appending_sinks = info.results.iter().filter(|sink| sink.is_append_only);
             if (has_rows_downstream && is_implicit)
                 || appending_sinks.any(|sink| sink.operators.contains(consumer.uid))
             {

@@ -97,7 +97,7 @@ impl Default for PlanRecord {
 /// Whether the query or the planner added a stateful operator that must see its whole input changelog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangelogConsumer {
-    /// The query specifies the operator. It may start without state in a restored job, with a warning.
+    /// The query specifies the operator. It may start without state if the user keeps the rows of its keyed sink.
     Explicit,
     /// The planner added the operator. Without its state, the operator cannot match retractions to the rows
     /// that it has already sent downstream.
@@ -117,6 +117,9 @@ pub struct PlanInfo {
     pub loss_causes: BTreeSet<String>,
     /// Whether a sink needs a protection that the plan lacks. Such a job must not run.
     pub has_unprotected_sink: bool,
+    /// A part of the query that loses or retains rows, with its remedy. A new job is rejected for it, and a job of
+    /// an earlier release must not run.
+    pub lossy_construct: Option<String>,
     /// The stateful operators that read a changelog, by uid.
     pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
     /// An id of each sink table, which does not depend on the query.
@@ -180,7 +183,13 @@ impl PlanInfo {
     /// Why the job must not run, and the remedies.
     pub(crate) fn refusal(&self) -> Option<String> {
         if !self.has_unprotected_sink {
-            return None;
+            return self.lossy_construct.as_ref().map(|cause| {
+                format!(
+                    "the job's query can lose or retain rows: {cause}. To run it as the earlier release did, with \
+                     its state, add --set table.plan.version={}",
+                    self.record.version
+                )
+            });
         }
         let loss = self.loss_warning()?;
         if self.record.decisions.contains_key(CONTINUED_CHANGELOG) {

@@ -5,6 +5,7 @@ use streamkeeper_types::text::number::trim;
 
 use super::sums::TotalsCandidate;
 use super::{CsvOptions, Records};
+use crate::codec::shorten;
 
 /// Maximum number of records in a footer.
 const MAX_FOOTER_RECORDS: usize = 100;
@@ -143,6 +144,8 @@ pub(crate) struct Footer {
     pub(crate) records: usize,
     /// The label of the last row, if that row is labelled as a total but is not the sum of the rows above.
     pub(crate) unverified_total: Option<String>,
+    /// A record of the footer that could also be a row of the table.
+    pub(crate) ambiguous_record: Option<String>,
 }
 
 /// Finds the footer of a file with records of `width` fields. `tail` starts with a record and ends the file.
@@ -164,8 +167,10 @@ pub(crate) fn find_footer(options: &CsvOptions, tail: &[u8], width: usize, cover
         let stands_apart =
             records.get(at).len() == 1 || (width > 2 && (follows_gap || is_marked_as_note(label)));
 
+        let mut is_ambiguous = false;
         let is_footer =
             if is_alone && width > 1 && (is_total_label(label) || is_sentence(label) && stands_apart) {
+                is_ambiguous = !follows_gap && !is_total_label(label) && resembles_rows_above(&records, at);
                 true
             } else if is_total_label(label) && width > 1 {
                 let adds_up =
@@ -175,10 +180,16 @@ pub(crate) fn find_footer(options: &CsvOptions, tail: &[u8], width: usize, cover
                 }
                 adds_up
             } else {
-                is_unlabelled_total(&records, at, follows_gap, coverage)
+                let totals = unlabelled_totals(&records, at, follows_gap, coverage);
+                is_ambiguous = totals == Totals::Possibly;
+                totals != Totals::No
             };
         if !is_footer {
             break;
+        }
+        if is_ambiguous {
+            footer.ambiguous_record =
+                Some(shorten(&Vec::from_iter(records.get(at)).join(&options.delimiter)));
         }
         (footer.start, footer.records) = (Some(records.offset(at)), records.len() - at);
     }
@@ -188,6 +199,15 @@ pub(crate) fn find_footer(options: &CsvOptions, tail: &[u8], width: usize, cover
 /// The first field of a record that is not blank.
 fn first_value(records: &Records, at: usize) -> &[u8] {
     records.get(at).map(trim).find(|field| !field.is_empty()).unwrap_or_default()
+}
+
+/// Whether a note could be a row whose other fields are missing: it has the form of the first field of a row above.
+fn resembles_rows_above(records: &Records, note: usize) -> bool {
+    let form = |at: usize| {
+        let text = first_value(records, at);
+        (is_sentence(text), is_marked_as_note(text))
+    };
+    (0..note).any(|at| records.filled_width(at) > 1 && form(at) == form(note))
 }
 
 /// Whether all rows above `row` start with a date. A labelled row below them is no transaction, even if it sums
@@ -211,16 +231,28 @@ fn is_labelled_total(records: &Records, row: usize, coverage: Coverage) -> bool 
         || coverage == Coverage::LastRows && all.may_be_sum()
 }
 
+/// Whether a row holds totals.
+#[derive(PartialEq, Eq)]
+enum Totals {
+    No,
+    /// It adds up, but may be a row with a NULL key, as at the end of a sorted `GROUP BY`.
+    Possibly,
+    Yes,
+}
+
 /// Whether a row is a totals row without a label. Its first field must be empty, unlike in the rows above,
 /// and it must hold their sum.
-fn is_unlabelled_total(records: &Records, row: usize, follows_gap: bool, coverage: Coverage) -> bool {
+fn unlabelled_totals(records: &Records, row: usize, follows_gap: bool, coverage: Coverage) -> Totals {
     let has_key = |at: usize| records.field(at, 0).is_some_and(|field| !trim(field).is_empty());
     let above = (0..row).rev().filter(|at| !records.is_blank(*at));
     if has_key(row) || above.take(2).filter(|at| has_key(*at)).count() < 2 {
-        return false;
+        return Totals::No;
     }
     let totals = TotalsCandidate { records, row, addends: 0..row, is_addend: &has_key };
-    totals.is_sum() || coverage != Coverage::AllRows && follows_gap && totals.may_be_sum()
+    if !(totals.is_sum() || coverage != Coverage::AllRows && follows_gap && totals.may_be_sum()) {
+        return Totals::No;
+    }
+    if follows_gap || totals.is_distinctive_sum() { Totals::Yes } else { Totals::Possibly }
 }
 
 #[cfg(test)]

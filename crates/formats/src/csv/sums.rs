@@ -12,6 +12,9 @@ use super::Records;
 /// The relative error that adding doubles may introduce.
 const EPSILON: f64 = 1e-9;
 
+/// A number with fewer significant digits equals the sum of its column by chance too often.
+const MIN_DISTINCTIVE_DIGITS: usize = 4;
+
 /// Parses a field with the decimal separator `decimal`, and returns its value and its number of fractional
 /// digits. `plain` is a scratch buffer.
 fn parse_number(field: &[u8], decimal: u8, plain: &mut Vec<u8>) -> Option<(f64, usize)> {
@@ -19,6 +22,13 @@ fn parse_number(field: &[u8], decimal: u8, plain: &mut Vec<u8>) -> Option<(f64, 
     number(field, decimal, plain)?;
     let scale = plain.iter().position(|byte| *byte == b'.').map_or(0, |point| plain.len() - point - 1);
     Some((std::str::from_utf8(plain).ok()?.parse().ok()?, scale))
+}
+
+/// Whether `total`, which has `scale` fractional digits, is the sum of the values.
+fn adds_up(total: f64, scale: usize, values: &[f64]) -> bool {
+    let rounding = if scale == 0 { 0.0 } else { values.len() as f64 * 0.5 / 10f64.powi(scale as i32) };
+    let tolerance = rounding.min(total.abs() * 1e-3) + total.abs() * EPSILON;
+    (values.iter().sum::<f64>() - total).abs() <= tolerance
 }
 
 /// A candidate totals row, with the rows that it may add up.
@@ -33,11 +43,14 @@ pub(super) struct TotalsCandidate<'a> {
 impl TotalsCandidate<'_> {
     /// Whether one of the row's numbers is the sum of its column. Fractions may have been rounded.
     pub(super) fn is_sum(&self) -> bool {
+        self.any_column_matches(adds_up)
+    }
+
+    /// Like [`Self::is_sum`], for a sum with so many significant digits that it is no coincidence.
+    pub(super) fn is_distinctive_sum(&self) -> bool {
         self.any_column_matches(|total, scale, values| {
-            let rounding =
-                if scale == 0 { 0.0 } else { values.len() as f64 * 0.5 / 10f64.powi(scale as i32) };
-            let tolerance = rounding.min(total.abs() * 1e-3) + total.abs() * EPSILON;
-            (values.iter().sum::<f64>() - total).abs() <= tolerance
+            let digits = format!("{:.scale$}", total.abs()).replace('.', "");
+            digits.trim_matches('0').len() >= MIN_DISTINCTIVE_DIGITS && adds_up(total, scale, values)
         })
     }
 

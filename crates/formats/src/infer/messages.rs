@@ -8,7 +8,6 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::{InferredFormat, Sample, UserOptions, changes, csv, json};
-use crate::codec::SCHEMA_INFERENCE;
 use crate::format::Format;
 use crate::options::Options;
 
@@ -38,7 +37,7 @@ pub fn infer_messages(
             registered.map_err(|error| ConnectorError::invalid(error.to_string()))?;
         for name in unsupported {
             options.warn(
-                WarningKind::Chosen(SCHEMA_INFERENCE),
+                WarningKind::NoEffect,
                 format_args!("the field `{name}` has no SQL type, so it is omitted"),
             );
         }
@@ -59,7 +58,7 @@ pub fn infer_messages(
     };
 
     let inferred = inferred.map_err(ConnectorError::invalid)?;
-    inferred.warnings.iter().for_each(|warning| options.warn(WarningKind::Chosen(SCHEMA_INFERENCE), warning));
+    inferred.warnings.iter().for_each(|warning| options.warn(WarningKind::NoEffect, warning));
     let prefixed =
         inferred.options.into_iter().map(|(name, value)| (format!("{}{name}", options.prefix()), value));
     Ok(MessageSchema { columns: inferred.columns, options: prefixed.collect() })

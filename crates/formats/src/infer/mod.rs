@@ -30,7 +30,6 @@ use streamkeeper_types::schema::Field;
 pub use self::messages::{MessageSchema, infer_messages};
 use self::scan::ScanSource;
 pub use self::scan::scan_size;
-use crate::codec::SCHEMA_INFERENCE;
 use crate::csv::{CsvOptions, TAIL_BYTES};
 use crate::file::content::Content;
 use crate::file::files::{self, InputFile};
@@ -186,8 +185,9 @@ pub fn infer_table_with_warnings(
         ))
     })?;
 
+    // These name text that holds no value, or that is not converted. Input with two plausible readings is an error.
     for warning in &inferred.warnings {
-        warnings.add(WarningKind::Chosen(SCHEMA_INFERENCE), format!("'{path}': {warning}"));
+        warnings.add(WarningKind::NoEffect, format!("'{path}': {warning}"));
     }
     let partitions = inferred.add_partitions(&files, &location);
     if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {

@@ -78,12 +78,7 @@ impl MergedSchema {
         // Do not warn about a column that lacks a SQL type in one file but has one in another.
         let skipped =
             self.unsupported_columns.iter().filter(|name| self.columns.iter().all(|c| c.name != **name));
-        let skipped = skipped.map(|name| format!("column `{name}` is skipped: it has no SQL type"));
-        let duplicated = self
-            .duplicate_columns
-            .iter()
-            .map(|name| format!("several columns are named `{name}`; only the first is read"));
-        skipped.chain(duplicated).collect()
+        skipped.map(|name| format!("column `{name}` is skipped: it has no SQL type")).collect()
     }
 }
 
@@ -116,6 +111,9 @@ pub(super) fn infer(
     // Skip empty files, unless there is only one file: it may be a pipe, whose length is reported as 0.
     for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(max_files) {
         schema.add(kind, file, &mut int96_budget)?;
+    }
+    if let Some(name) = schema.duplicate_columns.first() {
+        return Err(format!("several columns are named `{name}`, and a table can read only the first"));
     }
     if schema.columns.is_empty() {
         return Err(match schema.unsupported_columns.first() {

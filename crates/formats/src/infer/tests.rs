@@ -255,7 +255,7 @@ fn ambiguous_input_is_read_with_a_warning() {
         ("k,n\na,true\nb,n/a\n", "[a, true][b, null]", "'n/a' in `n` is read as NULL"),
         ("k,n\na,1\nb,tbd\nc,3\n", "[a, 1][b, tbd][c, 3]", "`n` is a STRING and compares as text"),
         ("land,2022,2023\nFR,1,2\nDE,3,4\n", "[FR, 1, 2][DE, 3, 4]", "years as column names"),
-        ("land,2022\nFR,1.5\nDE,3.5\nTotal,5.0\n", "[FR, 1.5][DE, 3.5]", "such as 'Total,5.0'"),
+        ("land,n\nFR,1.5\nDE,3.5\nTotal,5.0\n", "[FR, 1.5][DE, 3.5]", "such as 'Total,5.0'"),
         ("k,n\na,100\nb,150\nTotal,260\n", "[a, 100][b, 150][Total, 260]", "is not the sum"),
         ("Sales,\nk,n\na,1\n", "[a, 1]", "above the table are skipped, such as 'Sales,'"),
         ("n,t\n1,\"a \\\"b\\\" C:\\data\"\n", "[1, a \"b\" C:\\data]", "quotes are escaped"),

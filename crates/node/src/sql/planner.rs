@@ -36,7 +36,7 @@ use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_options::OptionList;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::analysis::subscriptions::has_subscriptions;
-use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
+use streamkeeper_sql::config::{PLAN_VERSION as PLAN_VERSION_KEY, explicit_plan_version};
 use streamkeeper_sql::session::{MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary};
 use streamkeeper_sql_parser::error::ErrorKind;
 use streamkeeper_sql_parser::parser::postgres::rules::is_rule_option;
@@ -124,9 +124,10 @@ impl SqlPlanner {
         if spec.parallelism > 0 {
             config.set("parallelism.default", &spec.parallelism.to_string())?;
         }
-        // Ignore the configured plan version: the spec's details hold the version that was chosen at
-        // submission.
-        config.reset(Some(PLAN_VERSION_KEY));
+        // The spec's details hold the version that was chosen at submission. The setting can only confirm it.
+        if explicit_plan_version(&config) != Some(plan_record(spec).version) {
+            config.reset(Some(PLAN_VERSION_KEY));
+        }
         copies.configure(spec, &mut config)?;
         // Pin the max parallelism that was fixed at submission, so that it does not follow a later
         // parallelism.

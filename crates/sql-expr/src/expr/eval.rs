@@ -21,7 +21,6 @@ use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::zone::Zone;
 
-use super::RESTORED_PLAN;
 use super::budget::{self, Frame};
 use super::cast::OnError;
 use super::conditional::{compile_and_or, compile_case, compile_in};
@@ -60,16 +59,21 @@ impl EvalContext {
         self.functions.warnings.add(kind, message);
     }
 
-    /// Rejects a construct that can give wrong results. A job below plan version 5 is only warned, because its
-    /// state must still open.
+    /// Rejects a construct that earlier releases ignored. A job below plan version 5 gets a warning of this `kind`
+    /// instead, because its state must still open.
     ///
     /// # Errors
     /// Unless the statement belongs to such a job.
-    pub fn reject_unless_restored(&self, message: impl Into<String>, span: Span) -> Result<(), SqlError> {
+    pub fn reject_unless_restored(
+        &self,
+        kind: WarningKind,
+        message: impl Into<String>,
+        span: Span,
+    ) -> Result<(), SqlError> {
         if !self.functions.has_legacy_names {
             return Err(SqlError::validation(message.into(), span));
         }
-        self.warn(RESTORED_PLAN, message.into());
+        self.warn(kind, message.into());
         Ok(())
     }
 

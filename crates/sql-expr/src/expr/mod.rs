@@ -70,8 +70,8 @@ pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
 use crate::udf::UserFunction;
 
-/// The kind of a warning about the plan of an earlier release, which a job retains because it resumes from that
-/// release's state.
+/// The kind of a warning about the values of an earlier release, which a job must keep computing because its state
+/// and its sinks hold them.
 pub const RESTORED_PLAN: WarningKind = WarningKind::Chosen("execution.state-recovery.path");
 
 /// A bound expression over the columns of one input row.

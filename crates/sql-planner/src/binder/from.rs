@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call_site::CallSite;
 use streamkeeper_sql_expr::expr::inferred_integers::has_integers;
 use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts, literal_boolean};
@@ -376,7 +377,7 @@ impl Binder<'_> {
                          OPTIONS hint into the view",
                         path[2]
                     );
-                    self.ctx.reject_unless_restored(message, span)?;
+                    self.ctx.reject_unless_restored(WarningKind::NoEffect, message, span)?;
                 }
 
                 if let Some(view) = self.views.get(&path) {

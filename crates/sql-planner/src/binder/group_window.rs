@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::{ScalarExpr, call};
 use streamkeeper_sql_expr::spec::WindowKind;
 use streamkeeper_sql_parser::error::SqlError;
@@ -62,8 +63,9 @@ impl Binder<'_> {
             WindowKind::Session { .. } => Ok(None),
             _ => self.names.settings().emit.firing(plan.schema[time].proctime),
         };
-        let firing =
-            firing.or_else(|reason| self.ctx.reject_unless_restored(reason, Span::empty()).map(|()| None))?;
+        let firing = firing.or_else(|reason| {
+            self.ctx.reject_unless_restored(WarningKind::NoEffect, reason, Span::empty()).map(|()| None)
+        })?;
 
         let plan = with_window(plan, time, WindowSyntax::GroupWindow { firing }, kind, keys);
         let input_width = scope.schema.len();

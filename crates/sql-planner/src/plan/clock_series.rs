@@ -6,7 +6,7 @@
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
-use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_expr::expr::{EvalContext, RESTORED_PLAN, ScalarExpr};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
 
@@ -32,6 +32,7 @@ pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlError
     });
     if has_frozen_clock {
         ctx.reject_unless_restored(
+            RESTORED_PLAN,
             "generate_series and unnest cannot follow the current time in a materialized view, unless the series \
              has a constant start, a constant positive step and no WITH ORDINALITY: use such a series, and filter it",
             Span::empty(),

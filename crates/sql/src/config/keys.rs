@@ -18,6 +18,8 @@ pub const RUNTIME_MODE: &str = "execution.runtime-mode";
 pub(super) const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.timeout";
 pub(super) const MAX_PLAIN_TABLE_SIZE: &str = "table.exec.plain-table.max-size";
 pub(super) const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
+pub(super) const MINI_BATCH_LATENCY: &str = "table.exec.mini-batch.allow-latency";
+pub(super) const MINI_BATCH_SIZE: &str = "table.exec.mini-batch.size";
 pub(super) const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
 pub(super) const SHARED_READER: &str = "materialized-table.shared-reader.enabled";
 pub(crate) const STATE_TTL: &str = "table.exec.state.ttl";
@@ -177,7 +179,7 @@ setting(
         CDC_EVENTS_DUPLICATE,
         Kind::Boolean,
         "false",
-        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from all keyed changelog sources, even in copies",
+        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from all keyed changelog sources, even in copies; an explicit `false` declares that a topic without a key has none",
     ),
     setting(
         EARLY_FIRE_ENABLED,
@@ -406,15 +408,19 @@ setting(
         "`GROUP BY` emits [one change per key and batch](../sql/sql-changelogs.md#mini-batch), instead of one per row",
     )
     .otherwise("where the changes cannot be seen"),
+    setting(MINI_BATCH_LATENCY, Kind::Duration, "0 ms", "how long rows may wait to form a larger mini-batch"),
+    setting(
+        MINI_BATCH_SIZE,
+        Kind::Integer(-1, i64::MAX),
+        "-1",
+        "the rows after which a `GROUP BY` stops waiting for more; -1: only the latency limits a mini-batch",
+    ),
     setting(
         AGGREGATE_PHASES,
         Kind::OneOf(&["AUTO", "ONE_PHASE", "TWO_PHASE"]),
         "AUTO",
         "whether rows are [aggregated before a shuffle](../sql/sql-optimizer.md#local-aggregation)",
     ),
-    // Ignored, because each input batch is one mini-batch, whose latency and size are not configurable.
-    ignored("table.exec.mini-batch.allow-latency"),
-    ignored("table.exec.mini-batch.size"),
 ];
 
 fn check_time_zone(value: &str) -> Result<(), String> {

@@ -8,6 +8,7 @@ mod zone;
 use std::time::Duration;
 
 use streamkeeper_dataflow::config::{Config, parse_memory_size};
+use streamkeeper_sql_operators::gather::GatherLimits;
 use streamkeeper_sql_operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use streamkeeper_sql_planner::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
@@ -18,9 +19,9 @@ use self::keys::{
     AGGREGATE_PHASES, ALLOW_LATENESS, COLUMN_EXPANSION, DEFERRED_ERRORS_TIMEOUT, DISABLED_RULES,
     EARLY_FIRE_DELAY, EARLY_FIRE_ENABLED, EXCLUDE_ALIASED_METADATA, EXCLUDE_DEFAULT_METADATA,
     FORCE_RECOMPILE, JOIN_REORDER, LATE_FIRE_DELAY, LATE_FIRE_ENABLED, LEGACY_CAST, MAX_PLAIN_TABLE_SIZE,
-    MINI_BATCH, NESTED_ENFORCER, NON_DETERMINISTIC_UPDATES, NOT_NULL_ENFORCER, REQUIRE_ON_CONFLICT,
-    SHARED_READER, SORT_DEFAULT_LIMIT, TYPE_LENGTH_ENFORCER, UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD,
-    list_items,
+    MINI_BATCH, MINI_BATCH_LATENCY, MINI_BATCH_SIZE, NESTED_ENFORCER, NON_DETERMINISTIC_UPDATES,
+    NOT_NULL_ENFORCER, REQUIRE_ON_CONFLICT, SHARED_READER, SORT_DEFAULT_LIMIT, TYPE_LENGTH_ENFORCER,
+    UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD, list_items,
 };
 pub(crate) use self::keys::{CDC_EVENTS_DUPLICATE, STATE_TTL};
 pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
@@ -78,6 +79,17 @@ pub(crate) fn max_plain_table_bytes(config: &Config) -> u64 {
 /// The value of `table.exec.mini-batch.enabled`, if it is set.
 pub(crate) fn mini_batch(config: &Config) -> Option<bool> {
     config.get(MINI_BATCH).map(|_| has_value(config, MINI_BATCH, "true"))
+}
+
+/// The limits of a mini-batch, if a streaming job enables mini-batch and allows it any latency.
+pub(crate) fn mini_batch_limits(config: &Config) -> Option<GatherLimits> {
+    let latency = config.duration(MINI_BATCH_LATENCY);
+    if mini_batch(config) != Some(true) || latency.is_zero() || is_batch(config) {
+        return None;
+    }
+    // Flink's default is -1.
+    let rows = usize::try_from(config.integer(MINI_BATCH_SIZE)).unwrap_or(usize::MAX);
+    Some(GatherLimits { rows, latency })
 }
 
 /// The value of `table.optimizer.agg-phase-strategy`.
@@ -227,6 +239,11 @@ pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySe
 /// Whether `table.exec.source.cdc-events-duplicate` is true.
 pub(crate) fn has_duplicate_cdc_events(config: &Config) -> bool {
     has_value(config, CDC_EVENTS_DUPLICATE, "true")
+}
+
+/// Whether the user has declared that no change event repeats, by setting that key to `false`.
+pub(crate) fn has_unique_cdc_events(config: &Config) -> bool {
+    config.entries().contains_key(CDC_EVENTS_DUPLICATE) && has_value(config, CDC_EVENTS_DUPLICATE, "false")
 }
 
 /// `table.exec.sort.default-limit`, if it is positive.

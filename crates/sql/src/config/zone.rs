@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_diagnostics::{Warning, WarningKind};
 use streamkeeper_types::zone::Zone;
 
 /// The key of the session time zone.
@@ -83,17 +84,17 @@ fn host_zone() -> Zone {
 }
 
 /// The warning for a query that depends on the session time zone `used`, if that is unset and Flink's would
-/// differ.
-pub(crate) fn unset_zone_warning(config: &Config, used: Zone) -> Option<String> {
+/// differ. The zone of the host has no effect on the result.
+pub(crate) fn unset_zone_warning(config: &Config, used: Zone) -> Option<Warning> {
     if has_time_zone(config) {
         return None;
     }
 
     let flink_zone = jvm_zone(|key| config.get(key)).unwrap_or_else(host_zone);
     (flink_zone != used).then(|| {
-        format!(
+        WarningKind::NoEffect.warning(format_args!(
             "the query depends on the session time zone, which is {used}, whereas Flink would use {flink_zone} on \
              this host. Set '{TIME_ZONE}' to '{used}' or '{flink_zone}'"
-        )
+        ))
     })
 }

@@ -227,7 +227,7 @@ impl TimeTracker<'_> {
         if !may_drop_rows {
             return Err(lost_time_error());
         }
-        self.config.reject_unless_restored(LATE_ROWS_MESSAGE)?;
+        self.config.reject_lossy_construct(LATE_ROWS_MESSAGE)?;
         Ok(false)
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use streamkeeper_connectors::table::sink_moves_rows;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_diagnostics::WarningKind;
-use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::expr::{RESTORED_PLAN, ScalarExpr};
 use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
 use streamkeeper_sql_operators::aggregate::{has_expiring_values, retains_all_values};
 use streamkeeper_sql_operators::over::has_bounded_reach;
@@ -29,9 +29,6 @@ use crate::analysis::repeated_events::{can_deduplicate, counts_rows};
 use crate::analysis::table_keys::has_key;
 use crate::analysis::tables::descriptor;
 use crate::planner_config::PlannerConfig;
-
-/// A changelog table without a key is a multiset, in which a repeated event counts as another change.
-const KEYLESS_CHANGELOG: WarningKind = WarningKind::Chosen("format");
 
 /// The hazards that a relation's consumers are exposed to. Each field holds an upstream table that causes the
 /// hazard, if there is one.
@@ -77,7 +74,7 @@ impl Hazards<'_> {
 
         let exposure = self.check_hazards(&sink.plan, &mut HashMap::new())?;
         if delivery.materializer.is_some() {
-            self.check_materializer(sink, delivery, exposure);
+            self.check_materializer(sink, delivery, exposure)?;
         }
         self.check_output_growth(sink, exposure);
         Ok(())
@@ -124,7 +121,12 @@ impl Hazards<'_> {
         }
     }
 
-    fn check_materializer(&self, sink: &SinkPlan, delivery: &Delivery, exposure: Exposure<'_>) {
+    fn check_materializer(
+        &self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        exposure: Exposure<'_>,
+    ) -> Result<(), SqlError> {
         if let Some(table) = exposure.growing
             && self.config.ttl(None).is_zero()
         {
@@ -141,8 +143,28 @@ impl Hazards<'_> {
         if let Some(table) = exposure.redelivered
             && delivery.identity.as_ref().is_none_or(|identity| identity.multiplicity == Multiplicity::Many)
         {
-            self.config.warnings.add(KEYLESS_CHANGELOG, redelivery_warning(table));
+            self.reject_repeated_events(table)?;
         }
+        Ok(())
+    }
+
+    /// Rejects a query that counts the events of a table which is not deduplicated. Without a key, a repeated event
+    /// cannot be told from another change. A table with a key gets here only if its job resumes without its rows.
+    fn reject_repeated_events(&self, table: &Table) -> Result<(), SqlError> {
+        let cause = format!(
+            "a change event that is delivered twice to `{}` corrupts this query's result",
+            table.name()
+        );
+        let assurance =
+            "if its producer is exactly-once, SET 'table.exec.source.cdc-events-duplicate' = 'false'";
+        if table.primary_key.is_empty() {
+            let message = format!("{cause}: declare its PRIMARY KEY; or, {assurance}");
+            return self.config.reject_unless_restored(RESTORED_PLAN, message);
+        }
+        self.config
+            .warnings
+            .add(RESTORED_PLAN, format!("{cause}: start the job from scratch; or, {assurance}"));
+        Ok(())
     }
 
     /// Rejects a sink with a dynamic index that can receive a key twice, but not its old row. It then cannot move
@@ -157,7 +179,7 @@ impl Hazards<'_> {
         if !sink_moves_rows(&table) || !is_updating && Keys::of(&sink.plan).is_unique_by(&table.primary_key) {
             return Ok(());
         }
-        self.config.reject_unless_restored(format!(
+        self.config.reject_lossy_construct(format!(
             "table `{}`: if the column in the index name changes for a key, the previous document remains in its \
              old index. Derive the index from the PRIMARY KEY, or add ON CONFLICT DO DEDUPLICATE. If no key \
              repeats, declare the source's PRIMARY KEY",
@@ -179,8 +201,16 @@ impl Hazards<'_> {
         let inputs = plan.inputs().into_iter().map(|input| self.check_hazards(input, checked));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let exposure = self.check_node(plan, &inputs);
-        if let Some(cause) = self.wrong_result_cause(plan, exposure) {
-            self.config.reject_unless_restored(cause)?;
+        if let Some(cause) = self.ignored_deduplication(plan) {
+            self.config.reject_unless_restored(WarningKind::NoEffect, cause)?;
+        }
+        if let Some(cause) = loss_cause(plan, exposure.unbounded.is_none()) {
+            self.config.reject_lossy_construct(cause)?;
+        }
+        if let Some(table) = inputs.iter().find_map(|input| input.redelivered)
+            && counts_rows(&plan.node)
+        {
+            self.reject_repeated_events(table)?;
         }
         checked.insert(digest, exposure);
         Ok(exposure)
@@ -226,13 +256,15 @@ impl Hazards<'_> {
         // Do not count a registered stream as growing: the planner cannot tell whether it is bounded.
         let is_unbounded = self.unbounded_tables.contains(&table_text(table));
         let is_growing = is_unbounded && !table.is_changelog() && table.stream.is_none();
-        let has_change_events = table.capabilities().redelivers_changes && table.is_changelog();
+        let may_repeat_events = table.capabilities().redelivers_changes
+            && table.is_changelog()
+            && !self.config.has_unique_cdc_events;
         let is_deduplicated = (self.config.duplicate_cdc_events && !table.primary_key.is_empty())
             || can_deduplicate(table, self.config);
         Exposure {
             unbounded: is_unbounded.then_some(table),
             growing: is_growing.then_some(table),
-            redelivered: (has_change_events && !is_deduplicated).then_some(table),
+            redelivered: (may_repeat_events && !is_deduplicated).then_some(table),
             retains_wal: (is_unbounded && table.capabilities().retains_wal).then_some(table),
         }
     }
@@ -358,12 +390,6 @@ impl Hazards<'_> {
 
     fn check_results(&self, plan: &Plan, exposure: Exposure<'_>) {
         let warnings = &self.config.warnings;
-        if let Some(table) = exposure.redelivered
-            && counts_rows(&plan.node)
-        {
-            warnings.add(KEYLESS_CHANGELOG, redelivery_warning(table));
-        }
-
         match &plan.node {
             Node::WindowAggregate { input, .. }
                 if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
@@ -388,8 +414,8 @@ impl Hazards<'_> {
         }
     }
 
-    /// Describes how the node can give a wrong result, with the remedy.
-    fn wrong_result_cause(&self, plan: &Plan, exposure: Exposure<'_>) -> Option<String> {
+    /// Describes why `table.exec.source.cdc-events-duplicate` has no effect on the node, with the remedy.
+    fn ignored_deduplication(&self, plan: &Plan) -> Option<String> {
         let is_keyless_changelog = |table: &Table| table.is_changelog() && table.primary_key.is_empty();
         match &plan.node {
             Node::Scan { table, .. } if self.config.duplicate_cdc_events && is_keyless_changelog(table) => {
@@ -409,22 +435,20 @@ impl Hazards<'_> {
                     )
                 })
             }
-            _ if consumes_clock_windows(plan) && clock_sources(plan).is_none() => Some(
-                "a processing-time window that is assigned before a join misses the rows that the join emits after \
-                 its end: apply the window after the join, or use a lookup join"
-                    .to_owned(),
-            ),
-            _ => unmatchable_retractions(plan, exposure.unbounded.is_none()).map(str::to_owned),
+            _ => None,
         }
     }
 }
 
-fn redelivery_warning(table: &Table) -> String {
-    format!(
-        "a change event that is delivered twice to `{}` corrupts this query's result: unless its \
-         producer is exactly-once, declare its PRIMARY KEY, and start the job from scratch",
-        table.name()
-    )
+/// Describes how the node loses or retains rows, with the remedy.
+fn loss_cause(plan: &Plan, is_bounded: bool) -> Option<&'static str> {
+    if consumes_clock_windows(plan) && clock_sources(plan).is_none() {
+        return Some(
+            "a processing-time window that is assigned before a join misses the rows that the join emits after its \
+             end: apply the window after the join, or use a lookup join",
+        );
+    }
+    unmatchable_retractions(plan, is_bounded)
 }
 
 /// The error for an operator whose retractions can miss their rows even if the planner stores the emitted

@@ -66,6 +66,9 @@ impl PhysicalPlan {
             dead_letters.extend(graph.set_bad_row_policies(port.vertex(), policies.collect()));
             ports.extend(task.nodes.iter().map(|id| (*id, port)));
             graph.vertices[port.vertex()].reads_in_order = task.reads_in_order;
+            graph.vertices[port.vertex()].tolerated_delay = self.tolerated_delay(task);
+            graph.vertices[port.vertex()].serves_checkpoints =
+                task.nodes.iter().any(|id| self.nodes[*id].kind == OperatorKind::MaterializedTable);
 
             let Some(join) = &self.nodes[task.nodes[0]].join else { continue };
             share_join_state(join, port.vertex(), graph);
@@ -227,13 +230,14 @@ impl PhysicalPlan {
         let state_options = node.state_options;
         let result_screen = node.result_screen.clone();
         let input_screens = node.input_screens.clone();
+        let gather_limits = self.gather_limits(node);
         let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(move || {
             let mut operator = make(settings);
             if let Some(options) = state_options {
                 operator.set_ttl_options(options.ttl);
             }
             let operator = AccountedOperator::new(operator).with_input_screens(input_screens.clone());
-            Box::new(operator.with_result_screen(result_screen.clone()))
+            Box::new(operator.with_result_screen(result_screen.clone()).with_gathered_input(gather_limits))
         });
         OperatorNode::new(&node.uid, &node.name, factory)
     }
@@ -254,6 +258,7 @@ impl PhysicalPlan {
         }
         info.record.decisions.extend(self.info.record.decisions.clone());
         info.has_unprotected_sink |= self.info.has_unprotected_sink;
+        info.lossy_construct = info.lossy_construct.or_else(|| self.info.lossy_construct.clone());
         info.loss_causes.extend(self.info.loss_causes.clone());
         info.sinks.extend(self.info.sinks.clone());
         info.results.extend(self.info.results.clone());

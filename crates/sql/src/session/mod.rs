@@ -360,7 +360,7 @@ impl Session {
 
         let warning = config::unset_zone_warning(&self.config, self.time_zone());
         self.is_zone_known = warning.is_some();
-        warning
+        warning.map(|warning| warning.text)
     }
 
     fn context(&self) -> EvalContext {

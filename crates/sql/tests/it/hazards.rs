@@ -117,21 +117,9 @@ const HAZARDS: &[Hazard] = &[
     },
     Hazard {
         warning: "delivered twice",
-        script: "SELECT SUM(id) FROM ?",
-        exposed: &["keyless"],
-        safe: &["debezium"],
-    },
-    Hazard {
-        warning: "delivered twice",
-        script: "SELECT ?",
-        exposed: &["id FROM keyless JOIN wal USING (id)"],
-        safe: &["id FROM keyless", "id FROM debezium JOIN wal USING (id)", "SUM(id) FROM wal"],
-    },
-    Hazard {
-        warning: "delivered twice",
-        script: "INSERT INTO documents SELECT id / 2, 's' FROM ?",
-        exposed: &["(SELECT id FROM keyless UNION ALL SELECT id FROM wal)"],
-        safe: &["debezium"],
+        script: "? SELECT SUM(id) FROM debezium",
+        exposed: &[RESTORE_VERSION_2],
+        safe: &[""],
     },
     Hazard {
         warning: "the state of the materializer",
@@ -167,6 +155,30 @@ const HAZARDS: &[Hazard] = &[
 
 /// The hazards for which a new job is rejected.
 const REJECTED: &[Hazard] = &[
+    Hazard {
+        warning: "delivered twice",
+        script: "SELECT SUM(id) FROM ?",
+        exposed: &["keyless"],
+        safe: &["debezium"],
+    },
+    Hazard {
+        warning: "delivered twice",
+        script: "SELECT ?",
+        exposed: &["id FROM keyless JOIN wal USING (id)"],
+        safe: &["id FROM keyless", "id FROM debezium JOIN wal USING (id)", "SUM(id) FROM wal"],
+    },
+    Hazard {
+        warning: "delivered twice",
+        script: "INSERT INTO documents SELECT id / 2, 's' FROM ?",
+        exposed: &["(SELECT id FROM keyless UNION ALL SELECT id FROM wal)"],
+        safe: &["debezium"],
+    },
+    Hazard {
+        warning: "delivered twice",
+        script: "? SELECT SUM(id) FROM keyless",
+        exposed: &[""],
+        safe: &["SET 'table.exec.source.cdc-events-duplicate' = 'false';", RESTORE_VERSION_2],
+    },
     Hazard {
         warning: "non-deterministic condition",
         script: "SELECT a.id FROM wal a LEFT JOIN sample b ON a.id = b.id ? b.ts > LOCALTIMESTAMP",

@@ -17,12 +17,14 @@ use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::snapshot::state::{Frame, RestoredState, StateKind, StateSegment};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind::NoEffect;
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
 use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
 use streamkeeper_sql_operators::keyed::{AppendedRows, StoredRuns};
 
 use crate::Failure;
 use crate::output::print_verbatim;
+use crate::output::screen::print_warning;
 
 /// The name of the window aggregation state. A window is dropped as a whole when it ends. An incremental
 /// checkpoint does not record that deletion for each row.
@@ -281,10 +283,11 @@ fn projection_and_encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<u
                 columns.push(column);
             }
             None => {
-                eprintln!(
-                    "warning: column `{}` has no text representation, and is omitted",
-                    schema.field(index).name()
-                )
+                let name = schema.field(index).name();
+                print_warning(
+                    NoEffect,
+                    &format!("column `{name}` has no text representation, and is omitted"),
+                );
             }
         }
     }

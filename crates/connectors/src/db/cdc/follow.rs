@@ -165,6 +165,8 @@ pub(crate) struct ChangeSender<P> {
     pub(crate) memory: Arc<StateMemory>,
     /// Whether this is the job's first attempt, so no earlier attempt can still be connected.
     pub(crate) is_first_attempt: bool,
+    /// Whether a sink may hold rows from an attempt that left no checkpoint, and cannot revert them.
+    pub(crate) has_abandoned_rows: bool,
     /// The number of connections that may read snapshots at once.
     pub(crate) parallelism: usize,
     /// The number of buffered rows from which they are sent at the end of the current transaction.

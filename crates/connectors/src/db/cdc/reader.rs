@@ -54,6 +54,8 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     /// The number of buffered rows from which they are sent at the end of the current transaction.
     pub(super) flush_rows: usize,
     pub(super) can_resume: bool,
+    /// Whether a sink keeps the snapshot rows of a failed attempt.
+    pub(super) has_unreverted_sink: bool,
     /// Whether the tables have keyed state.
     pub(super) has_stores: bool,
     /// The options of the slot to drop once the joining tables have left it.
@@ -72,6 +74,8 @@ impl<L: ChangeLogReader> ReaderSpec<L> {
 pub(super) struct Reader<L: ChangeLogReader> {
     spec: Arc<ReaderSpec<L>>,
     context: OperatorContext,
+    /// Whether the job has restarted without a checkpoint.
+    starts_over: bool,
     /// The restored split of each table, until the reader has its own split.
     restored: Vec<Option<Split>>,
     /// The progress as of the last checkpoint or stage. Empty while the reader has no split.
@@ -135,6 +139,7 @@ impl<L: ChangeLogReader> Reader<L> {
 
         Self {
             context: context.without_state(),
+            starts_over: context.attempt > 0 && context.segments.is_empty(),
             restored,
             stored: StoredProgress::default(),
             stores: Vec::new(),
@@ -261,6 +266,7 @@ impl<L: ChangeLogReader> Reader<L> {
     /// Ends the current stage, if any, and starts the thread of the next.
     fn start_next_stage(&mut self) -> OperatorResult<()> {
         let is_first_attempt = self.context.attempt == 0 && self.thread.is_none();
+        let has_abandoned_rows = self.starts_over && self.thread.is_none() && self.spec.has_unreverted_sink;
         if let Some(ended) = self.thread.take() {
             self.check_suspensions(&ended)?;
             self.stored.update(&ended.stage)?;
@@ -288,6 +294,7 @@ impl<L: ChangeLogReader> Reader<L> {
                 signals: Arc::clone(&signals),
                 memory: Arc::clone(&self.context.memory),
                 is_first_attempt,
+                has_abandoned_rows,
                 parallelism: self.spec.snapshot_parallelism,
                 flush_rows: self.spec.flush_rows,
                 can_resume: self.spec.can_resume,

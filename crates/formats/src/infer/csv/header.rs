@@ -145,9 +145,9 @@ fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below
     }
 }
 
-/// Whether one of a header's names is a year. Such a header could also be a data row.
-pub(super) fn has_year(names: &[String]) -> bool {
-    names.iter().any(|name| parse_year(name.as_bytes()).is_some())
+/// Whether a column's name is a year.
+pub(super) fn is_year(name: &str) -> bool {
+    parse_year(name.as_bytes()).is_some()
 }
 
 /// Whether the first of these rows is a row of units.

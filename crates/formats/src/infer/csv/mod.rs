@@ -388,8 +388,8 @@ pub(super) fn infer(
         }
     }
 
-    match &table.spelling.undecided_separator {
-        Some(reason) => Err(reason.clone()),
+    match report::ambiguity(&table, user_options) {
+        Some(reason) => Err(reason),
         None => Ok(report::inferred_format(&table, user_options)),
     }
 }

@@ -1,6 +1,6 @@
 //! Turns the findings about CSV files into table options, a summary and warnings.
 
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{DataType, Field};
 
 use super::{SampledFile, SampledTable, TypedTable, columns, header};
 use crate::codec::shorten;
@@ -90,7 +90,31 @@ fn describe_skipped_lines(files: &[SampledFile<'_>], has_header: bool) -> Vec<St
     around.into_iter().chain(units).collect()
 }
 
-/// Warnings about lines that are ambiguous between data and layout. The decoder reports a footer itself, with
+/// Describes a part of the files that has two plausible readings, and the option that chooses one.
+pub(super) fn ambiguity(table: &TypedTable<'_>, user_options: &UserOptions) -> Option<String> {
+    let choice = |option: &str| format!("choose with /*+ OPTIONS('{option}' = 'true') */ or 'false'");
+    if let Some(reason) = &table.spelling.undecided_separator {
+        return Some(reason.clone());
+    }
+
+    let record = table.sampled.files.iter().find_map(|file| file.footer.ambiguous_record.as_ref());
+    if let Some(record) = record.filter(|_| !user_options.has("csv.skip-footer")) {
+        return Some(format!("the line '{record}' may be a footer or a row; {}", choice("csv.skip-footer")));
+    }
+
+    // A single year above the only typed column is no evidence of a header.
+    let columns = table.sampled.names.iter().zip(&table.columns);
+    let typed = Vec::from_iter(columns.filter(|(_, column)| column.data_type() != DataType::string()));
+    match typed.as_slice() {
+        [(name, _)] if header::is_year(name) && !user_options.has("csv.ignore-first-line") => Some(format!(
+            "the first line may be a header with the year {name}, or a row; {}",
+            choice("csv.ignore-first-line")
+        )),
+        _ => None,
+    }
+}
+
+/// Warnings about lines that are layout, or only look like it. The decoder reports a footer itself, with
 /// its line number.
 fn layout_warnings(table: &SampledTable<'_>, user_options: &UserOptions) -> Vec<String> {
     let line = |file: &SampledFile<'_>, at: usize| {
@@ -120,7 +144,9 @@ fn layout_warnings(table: &SampledTable<'_>, user_options: &UserOptions) -> Vec<
         ))
     });
 
-    let years = (header::has_year(&table.names) && !user_options.has("csv.ignore-first-line")).then(|| {
+    let years = (table.names.iter().any(|name| header::is_year(name))
+        && !user_options.has("csv.ignore-first-line"))
+    .then(|| {
         "the first line is read as a header with years as column names; /*+ \
          OPTIONS('csv.ignore-first-line' = 'false') */ reads it as a row"
             .to_owned()

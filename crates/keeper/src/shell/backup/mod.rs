@@ -73,11 +73,11 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
         writeln!(context.out, "and its log since transaction 0x{since:x}, {time}")?;
     }
     if mismatches > 0 {
-        writeln!(
-            context.err,
-            "warning: {mismatches} digests in the server's log do not match its znodes; verify the \
-             znodes against what their applications expect"
-        )?;
+        // The copy stays, because it may be the only one, but a script must not take it for a verified backup.
+        return Err(CommandError::Other(format!(
+            "cannot verify the backup {to}: {mismatches} digests in the server's log do not match its znodes. Keep \
+             the earlier backups, and compare the znodes with what their applications expect"
+        )));
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 
 use sqlparser::ast::{Expr as Ast, FunctionArg, FunctionArgExpr, FunctionArgumentList, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -93,7 +94,7 @@ pub(super) fn bind(
                 let message = format!(
                     "Illegal on {on} behavior 'EMPTY OBJECT' for return type ARRAY<STRING>: use EMPTY ARRAY or NULL"
                 );
-                binder.ctx.reject_unless_restored(message, span)?;
+                binder.ctx.reject_unless_restored(WarningKind::NoEffect, message, span)?;
             }
             let returning = if clauses.returning.is_some() { "ARRAY" } else { "STRING" };
             let behaviours = [clauses.wrapper, &clauses.on_empty.0, &clauses.on_error.0, returning];

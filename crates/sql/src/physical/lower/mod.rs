@@ -73,6 +73,7 @@ use super::dag::{Output, PhysicalPlan};
 use super::hazards::Hazards;
 use super::in_order::mark_ordered_tasks;
 use super::kind::OperatorKind;
+use super::latency::{AllowedDelays, sees_processing_time};
 use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
@@ -186,6 +187,17 @@ fn lower_with(
 
     let Lowering { mut plan, .. } = lowering;
     plan.pacing = Some(config.pacing);
+    plan.delays = AllowedDelays {
+        // Flink's periodic watermarks delay a window by as much on average.
+        before_window: if config.fires_early_or_late {
+            Duration::ZERO
+        } else {
+            config.watermark_interval / 2
+        },
+        mini_batch: config.mini_batch_limits,
+        sees_processing_time: sinks().any(|(sink, _)| sees_processing_time(&sink.plan))
+            || plan.nodes.iter().any(|node| node.pacing.may_be_slow),
+    };
 
     mark_ordered_tasks(&mut plan, depends_on_late_rows, config);
 
@@ -197,6 +209,7 @@ fn lower_with(
     for (sink, delivery) in sinks() {
         hazards.check_sink(sink, delivery)?;
     }
+    plan.info.lossy_construct = config.lossy_construct();
     Ok(plan)
 }
 
@@ -277,6 +290,8 @@ struct Lowering<'a> {
     hosted_sink_count: usize,
     /// The names of the sinks that need an undo log, but lack one at this plan version.
     unlogged_sinks: Vec<String>,
+    /// How a restart reverts each sink that copies a CDC snapshot, with the key of the snapshot's reader.
+    snapshot_rollbacks: BTreeSet<(String, write_ahead::Rollback)>,
     /// The scans that a keyed sink copies, by digest. Empty in a job without a state TTL.
     copied_scans: HashMap<String, DeleteNeeds>,
     /// The digests of the changelogs that must not repeat an event.
@@ -326,6 +341,7 @@ impl<'a> Lowering<'a> {
             commit_interval: None,
             hosted_sink_count: 0,
             unlogged_sinks: Vec::new(),
+            snapshot_rollbacks: BTreeSet::new(),
             copied_scans: HashMap::new(),
             counted_plans: HashSet::new(),
             clock_emitters: HashSet::new(),

@@ -216,6 +216,7 @@ impl Lowering<'_> {
                 },
                 observer,
                 can_resume,
+                has_unreverted_sink: self.has_unreverted_sink(&key),
                 hides_torn_checkpoints,
                 cuts_frequently: self.plan.cuts_frequently,
                 reset_slots: reset_slots.into_values().collect(),

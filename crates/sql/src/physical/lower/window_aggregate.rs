@@ -1,5 +1,6 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call;
 use streamkeeper_sql_expr::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind, count_call};
 use streamkeeper_sql_operators::calc::Calc;
@@ -66,6 +67,7 @@ impl Lowering<'_> {
         let supports_firing = window.is_group_window && !matches!(window.kind, WindowKind::Session { .. });
         if self.config.fires_early_or_late && !supports_firing {
             self.config.reject_unless_restored(
+                WarningKind::NoEffect,
                 "'table.exec.emit.…' applies only to GROUP BY TUMBLE(…) and HOP(…); session windows and window \
                  table functions don't support early-fire and late-fire: RESET these keys, or use a group window",
             )?;

@@ -21,6 +21,7 @@ use streamkeeper_types::schema::Field;
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
 use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::mirrors::is_mirror;
 use crate::analysis::repeated_events::can_deduplicate;
 use crate::analysis::tables::{sink_accepts, tables};
 use crate::physical::kind::OperatorKind;
@@ -28,6 +29,15 @@ use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, PhysicalNode};
 use crate::physical::sink_results::undo_target;
 use crate::planner_config::WriteAheadMode;
+
+/// What reverts the changes that a failed attempt has written to a sink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rollback {
+    Transaction,
+    /// It works only if the job takes periodic checkpoints.
+    UndoLog,
+    Nothing,
+}
 
 impl Lowering<'_> {
     /// The changes that the undo log of a sink must revert, if the sink has one. The query must then emit its
@@ -71,13 +81,13 @@ impl Lowering<'_> {
         mut writer_keys: Option<Vec<usize>>,
         has_committer: bool,
     ) -> Stream {
-        let mut is_reverted = has_committer;
+        let mut rollback = if has_committer { Rollback::Transaction } else { Rollback::Nothing };
         if has_committer {
             self.align_commits(sink);
         }
         if let Some(spec) = self.write_ahead_spec(sink, delivery, has_committer) {
             let scope = self.undo_scope(sink, delivery);
-            is_reverted = scope.is_some();
+            rollback = if scope.is_some() { Rollback::UndoLog } else { Rollback::Nothing };
             if self.config.features.includes(PlanChange::UpsertWriteAhead) {
                 writer_keys.take_if(|keys| *keys == spec.primary_key);
                 if spec.has_merged_updates {
@@ -88,7 +98,8 @@ impl Lowering<'_> {
                 self.unlogged_sinks.push(sink.table.name());
             }
         }
-        self.plan.has_early_writes |= !is_reverted;
+        self.plan.has_early_writes |= rollback == Rollback::Nothing;
+        self.record_snapshot_rollback(sink, rollback);
 
         stream = self.hide_torn_rows(sink, delivery, stream, &mut writer_keys);
         writer_keys.take_if(|keys| self.can_chain_writer(sink, delivery, &stream, &writer, keys));
@@ -96,6 +107,28 @@ impl Lowering<'_> {
             Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
             None => self.chain(stream, writer),
         }
+    }
+
+    /// Records how a sink gets rid of the rows of a snapshot that starts over, unless the snapshot replaces them.
+    fn record_snapshot_rollback(&mut self, sink: &SinkPlan, rollback: Rollback) {
+        if !is_mirror(sink) || !is_changelog(&sink.plan) || self.replaces_contents(sink) {
+            return;
+        }
+
+        // Flink's Kafka sink has a committer even if it uses no transactions.
+        let sends_early = sink.table.jar.is_some()
+            && changes_by_format(&sink.table.options)
+            && !declares_exactly_once(&self.descriptor(&sink.table));
+        let rollback = if sends_early { Rollback::Nothing } else { rollback };
+        for table in tables(&sink.plan) {
+            self.snapshot_rollbacks.extend(self.readers.key(table, self.config).map(|key| (key, rollback)));
+        }
+    }
+
+    /// Whether a sink keeps the rows that a failed attempt has read from the snapshot of this reader.
+    pub(super) fn has_unreverted_sink(&self, reader: &str) -> bool {
+        let has = |rollback| self.snapshot_rollbacks.contains(&(reader.to_owned(), rollback));
+        has(Rollback::Nothing) || has(Rollback::UndoLog) && !self.plan.has_periodic_checkpoints
     }
 
     /// Enables the undo logs if the job takes periodic checkpoints. That is known only after all sinks are

@@ -6,8 +6,6 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::OperatorError;
-use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
 
 use super::binlog_position::{Gtids, encode_gtid_set};
 use super::cascades::Cascades;
@@ -107,26 +105,16 @@ impl<'a> Session<'a> {
 
         let mut progress: Vec<Progress> =
             (0..outputs.len()).map(|output| emitted.of_output(output)).collect();
-        if !sender.is_first_attempt
+        if sender.has_abandoned_rows
             && *startup_mode == MySqlStartupMode::Initial
             && outputs[0].spec.divergence != DivergenceMode::Suspend
             && !progress.iter().any(Progress::has_started)
         {
-            // With checkpoints, a keyed sink has an undo log by default. Without them, a job does not restart by default.
-            let option = if sender.can_resume {
-                "table.exec.sink.upsert-write-ahead"
-            } else {
-                "restart-strategy.type"
-            };
-            notice::warn(
-                WarningKind::Chosen(option),
-                format_args!(
-                    "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
-                 sink without an undo log may keep the rows that were deleted in the meantime, \
-                 unless the job was started with --resnapshot",
-                    outputs[0].names
-                ),
-            );
+            outputs[0].spec.divergence.report(format_args!(
+                "the job failed before its first checkpoint, and a new snapshot of {} does not retract the rows \
+                 that were deleted meanwhile from a sink without transactions or an undo log",
+                outputs[0].names
+            ))?;
         }
         prepare_outputs(outputs, &mut progress, &mut server)?;
 
