@@ -552,6 +552,7 @@ impl StreamExecutionEnvironment {
         }
         self.pace_operators(&mut graph);
         graph.set_state_limits(self.config.borrow().state_limits());
+        self.config.borrow().set_latency_budgets(&mut graph, true);
         Ok(graph)
     }
 

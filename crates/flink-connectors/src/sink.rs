@@ -430,6 +430,11 @@ fn decode_all(committables: &[Committable]) -> OperatorResult<Vec<PendingCommit>
 }
 
 impl Committer for JarCommitter {
+    /// A sink function may write at once, and listen to checkpoints only to clean up.
+    fn hides_uncommitted_rows(&self) -> bool {
+        false
+    }
+
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         let commits = decode_all(committables)?;
         match WRITERS.with_borrow(|writers| writers.get(&std::ptr::from_ref(self)).and_then(Weak::upgrade)) {

@@ -13,13 +13,14 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::udf::TaskWorkers;
 
+use crate::gather::{GatherLimits, Gatherer};
 use crate::input_screen::InputScreen;
 use crate::result_screen::{ResultScreen, ResultScreenSpec};
 
@@ -85,6 +86,8 @@ pub struct AccountedOperator {
     result_screen: Option<ResultScreen>,
     input_screens: Vec<InputScreen>,
     bad_rows: BadRows,
+    gatherer: Option<Gatherer>,
+    clock: Arc<dyn Clock>,
 }
 
 /// The output that a stateless operator gets outside of `on_batch`. It rejects all rows. The field is the
@@ -115,7 +118,15 @@ impl AccountedOperator {
             result_screen: None,
             input_screens: Vec::new(),
             bad_rows: BadRows::default(),
+            gatherer: None,
+            clock: Arc::new(SystemClock),
         }
+    }
+
+    /// Gathers the batches of an operator with one input into mini-batches.
+    #[must_use]
+    pub fn with_gathered_input(self, limits: Option<GatherLimits>) -> Self {
+        Self { gatherer: limits.map(Gatherer::new), ..self }
     }
 
     /// Applies the policy for bad rows to the results of the operator's aggregate functions.
@@ -158,7 +169,8 @@ impl AccountedOperator {
         }
     }
 
-    /// Calls the inner operator and charges its memory. Fails if a stateless operator emits rows in the call.
+    /// Calls the inner operator, after it has got all earlier rows, and charges its memory. Fails if a stateless
+    /// operator emits rows in the call.
     fn call_inner<T>(
         &mut self,
         out: &mut dyn Output<RecordBatch>,
@@ -167,6 +179,7 @@ impl AccountedOperator {
         if self.is_stateless() {
             return call(self.inner.as_mut(), &mut RejectingOutput(&self.name));
         }
+        self.process_gathered(out)?;
         self.call_emitting(out, call)
     }
 
@@ -184,7 +197,31 @@ impl AccountedOperator {
         Ok(result)
     }
 
+    fn gather(&mut self, batch: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        if self.gatherer.as_ref().is_some_and(|gatherer| !gatherer.fits(&batch)) {
+            self.process_gathered(out)?;
+        }
+        if let Some(gatherer) = &mut self.gatherer {
+            gatherer.push(batch, self.clock.now_ms());
+        }
+        if self.gatherer.as_ref().is_some_and(Gatherer::is_full) {
+            self.process_gathered(out)?;
+        }
+        Ok(())
+    }
+
+    fn process_gathered(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let Some(gatherer) = &mut self.gatherer else { return Ok(()) };
+        let Some(batch) = gatherer.take()? else { return Ok(()) };
+        self.call_emitting(out, |inner, out| inner.on_batch(0, batch, out))
+    }
+
+    fn gathered_due_at(&self) -> Option<Timestamp> {
+        self.gatherer.as_ref()?.due_at()
+    }
+
     fn check_snapshot(&self, has_state: bool) -> OperatorResult<()> {
+        debug_assert!(self.gathered_due_at().is_none(), "a barrier must flush the gathered rows");
         if has_state && self.is_stateless() { Err(not_stateless_error(&self.name)) } else { Ok(()) }
     }
 }
@@ -195,6 +232,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.name.clone_from(&context.name);
         self.memory = Some(Arc::clone(&context.memory));
+        self.clock = Arc::clone(&context.clock);
         self.udf_workers.replace(TaskWorkers::enter(context));
         self.set_bad_rows(context.bad_rows());
         self.inner.open(context).map_err(|error| context.bad_rows().with_remedy(error))?;
@@ -212,6 +250,10 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
             if batch.num_rows() == 0 {
                 return Ok(());
             }
+        }
+        if self.gatherer.is_some() {
+            debug_assert_eq!(input, 0);
+            return self.gather(batch, out);
         }
         self.call_emitting(out, |inner, out| inner.on_batch(input, batch, out))
     }
@@ -241,6 +283,10 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn take_watermark(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
+        // The task asks after every batch, so the call must not end a mini-batch.
+        if self.gathered_due_at().is_some() {
+            return Ok(None);
+        }
         self.call_inner(out, |inner, out| inner.take_watermark(out))
     }
 
@@ -253,7 +299,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.inner.next_processing_time()
+        self.inner.next_processing_time().into_iter().chain(self.gathered_due_at()).min()
     }
 
     fn on_processing_time(

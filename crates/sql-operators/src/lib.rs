@@ -21,6 +21,7 @@ mod early_retractions;
 pub mod exact_retractions;
 mod external_sort;
 pub mod first_rows;
+pub mod gather;
 pub mod group_aggregate;
 mod group_rows;
 pub mod harness;

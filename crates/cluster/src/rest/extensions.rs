@@ -118,6 +118,7 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "parallelism": view.parallelism,
         "error": error,
         "lag_ms": view.lag_ms(now_ms()),
+        "latency_budget": view.settings.as_ref().and_then(|settings| Some(settings.latency_budget?.to_string())),
         "can_rerun": view.can_rerun,
         "problems": problems,
         "is_pipeline": api.handle.runs_pipeline(id)?,

@@ -71,6 +71,11 @@ pub trait Committer: Send + Sync {
         false
     }
 
+    /// Whether readers see no row before its commit. Until then, the job may delay rows to form larger batches.
+    fn hides_uncommitted_rows(&self) -> bool {
+        true
+    }
+
     /// Cleans up after the job was canceled or has failed permanently.
     ///
     /// Commits `committables`, which belong to the last completed checkpoint. Aborts all other transactions,

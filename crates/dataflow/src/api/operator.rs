@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::bad_rows::BadRows;
 use super::side_output::SideOutputs;
@@ -145,6 +146,18 @@ impl OperatorContext {
         self
     }
 
+    /// How long a source may delay its rows to form larger batches: see [`latency`](crate::graph::latency).
+    pub fn latency_budget(&self) -> Duration {
+        self.restored.latency_budget
+    }
+
+    /// Sets the result of [`Self::latency_budget`].
+    #[must_use]
+    pub fn with_latency_budget(mut self, latency_budget: Duration) -> Self {
+        self.restored.latency_budget = latency_budget;
+        self
+    }
+
     /// Whether the first barrier may wait for a snapshot that replaces the contents of any sink, however long
     /// that takes.
     pub fn awaits_resnapshot(&self) -> bool {
@@ -230,6 +243,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.expects_checkpoints = self.expects_checkpoints();
+        restored.latency_budget = self.latency_budget();
         restored.awaits_resnapshot = self.awaits_resnapshot();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
         restored.uploader = self.restored.uploader();

@@ -246,7 +246,7 @@ pub trait WatermarkStrategy<B>: Send + Sync {
     }
 
     /// Whether any operator depends on the watermarks. If so, a split that holds them back is reported.
-    /// Otherwise, a busy source emits them only at intervals.
+    /// Otherwise, the source emits them only at intervals.
     fn is_waited_for(&self) -> bool {
         true
     }

@@ -32,6 +32,7 @@ use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::executor::cancellation::CancellationConfig;
 use crate::graph::JobGraph;
+use crate::graph::latency::LatencyBudget;
 use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 use crate::snapshot::event_time::EventTimeReset;
@@ -305,8 +306,9 @@ impl Config {
         let is_default = interval.is_none() || interval == self.entries.get(DEFAULT_CHECKPOINT_INTERVAL);
         let early_checkpoint_interval =
             (is_default && graph.needs_early_checkpoints()).then_some(EARLY_INTERVAL);
+        let latency_budget = graph.latency_budget();
         if self.get(CHECKPOINT_INTERVAL).is_some() || !graph.needs_checkpoints() {
-            return (JobSettings { early_checkpoint_interval, ..self.job() }, None);
+            return (JobSettings { early_checkpoint_interval, latency_budget, ..self.job() }, None);
         }
 
         let mut config = self.clone();
@@ -316,7 +318,18 @@ impl Config {
              so it takes one every {} s",
             early_checkpoint_interval.unwrap_or(IMPLIED_INTERVAL).as_secs()
         );
-        (JobSettings { early_checkpoint_interval, ..config.job() }, Some(note))
+        (JobSettings { early_checkpoint_interval, latency_budget, ..config.job() }, Some(note))
+    }
+
+    /// Gives a finished graph its [latency budgets](crate::graph::latency). `sees_processing_time` tells whether any
+    /// operator reads the clock, or runs code with unknown effects.
+    pub fn set_latency_budgets(&self, graph: &mut JobGraph, sees_processing_time: bool) {
+        let (settings, _) = self.job_of(graph);
+        // A buffer timeout of zero asks for the lowest latency.
+        if graph.is_unbounded() && !settings.buffer_timeout.is_zero() {
+            let interval = settings.early_checkpoint_interval.or(settings.checkpoint_interval);
+            graph.derive_latency_budgets(interval, sees_processing_time);
+        }
     }
 
     /// Returns the job's execution settings.
@@ -327,6 +340,7 @@ impl Config {
             name: self.get("pipeline.name").map(str::to_owned),
             checkpoint_interval: Some(interval).filter(|interval| !interval.is_zero()),
             early_checkpoint_interval: None,
+            latency_budget: None,
             checkpoint_timeout: self.duration("execution.checkpointing.timeout"),
             min_pause: self.duration("execution.checkpointing.min-pause"),
             tolerable_failures: self.integer("execution.checkpointing.tolerable-failed-checkpoints") as u32,
@@ -412,6 +426,8 @@ pub struct JobSettings {
     pub checkpoint_interval: Option<Duration>,
     /// A shorter interval that applies while checkpoints are cheap.
     pub early_checkpoint_interval: Option<Duration>,
+    /// How long the job's sources may delay rows.
+    pub latency_budget: Option<LatencyBudget>,
     /// `execution.checkpointing.timeout`.
     pub checkpoint_timeout: Duration,
     /// `execution.checkpointing.min-pause`.

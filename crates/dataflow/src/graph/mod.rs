@@ -7,6 +7,7 @@
 mod bad_rows;
 pub(crate) mod fence;
 pub(crate) mod input_order;
+pub mod latency;
 pub mod pacing;
 mod scaling;
 pub mod shared_source;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use self::latency::LatencyBudget;
 pub use self::scaling::Scaling;
 use crate::api::bad_rows::BadRowPolicy;
 use crate::api::committer::Committer;
@@ -186,6 +188,12 @@ pub struct Vertex {
     /// have no other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request
     /// applies only if all inputs are sources. It does not apply after a restore of input queues.
     pub reads_in_order: bool,
+    /// The delay of its input that one of its operators tolerates, whatever follows.
+    pub tolerated_delay: Option<LatencyBudget>,
+    /// Whether readers see the vertex's rows only as of a checkpoint, although it has no committer.
+    pub serves_checkpoints: bool,
+    /// How long its input may be delayed, given its own operators and all that follow.
+    latency_budget: Option<LatencyBudget>,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,
     /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
@@ -240,6 +248,9 @@ impl Vertex {
             parallelism,
             scaling: Scaling::default(),
             reads_in_order: false,
+            tolerated_delay: None,
+            serves_checkpoints: false,
+            latency_budget: None,
             first_input: None,
             aligns_transactions: false,
             cuts_frequently: false,

@@ -231,6 +231,7 @@ pub struct RestoredState {
     pub(crate) is_fresh_start: bool,
     /// Whether the job is unbounded, and takes periodic checkpoints.
     pub(crate) expects_checkpoints: bool,
+    pub(crate) latency_budget: std::time::Duration,
     /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
     pub(crate) awaits_resnapshot: bool,
     /// The undo logs that follow the restored checkpoint.
@@ -380,6 +381,7 @@ impl RestoredState {
         Self {
             is_fresh_start: self.is_fresh_start,
             expects_checkpoints: self.expects_checkpoints,
+            latency_budget: self.latency_budget,
             awaits_resnapshot: self.awaits_resnapshot,
             undo_logs: None,
             uploader: self.uploader.clone(),

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
@@ -153,6 +153,8 @@ pub(crate) struct TaskSetup {
     pub(crate) is_fresh_start: bool,
     /// Whether the job is unbounded, and takes periodic checkpoints.
     pub(crate) expects_checkpoints: bool,
+    /// How long a source may delay its rows.
+    pub(crate) latency_budget: Duration,
     /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
     pub(crate) awaits_resnapshot: bool,
     /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
@@ -251,6 +253,7 @@ impl TaskSetup {
         }
         .with_undo_logs(self.undo_logs.clone())
         .with_expected_checkpoints(self.expects_checkpoints)
+        .with_latency_budget(self.latency_budget)
         .with_awaited_resnapshot(self.awaits_resnapshot)
         .part(uid, name)
     }

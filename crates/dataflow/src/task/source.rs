@@ -115,6 +115,8 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     let watermarks = source.watermarks.clone();
     let is_waited_for = watermarks.as_ref().is_some_and(|strategy| strategy.is_waited_for());
     let idle_timeout = watermarks.as_ref().and_then(|strategy| strategy.idle_timeout());
+    // A reader that spends the latency budget sees a record that much later, and must not seem idle meanwhile.
+    let idle_timeout = idle_timeout.map(|timeout| timeout.saturating_add(setup.latency_budget));
     let alignment = source.watermark_alignment();
     Ok(Box::new(SourceTask {
         shared,
@@ -283,25 +285,20 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Waits until input may be available, a split becomes idle, or a report is due.
     fn wait(&mut self, until: Option<Timestamp>) -> OperatorResult<Step> {
+        let started_at = monotonic::now();
         if self.splits.has_timeout() {
-            self.check_idle(monotonic::now())?;
+            self.check_idle(started_at)?;
         }
-        if self.quiet_check_at.is_some() {
-            self.check_quiet_splits(monotonic::now());
-        }
+        self.check_quiet_splits(started_at);
         if let Some(position) = &mut self.checkpointed_position
-            && position.needs_checkpoint(&mut *self.reader, monotonic::now())
+            && position.needs_checkpoint(&mut *self.reader, started_at)
         {
             self.shared.note_change();
         }
         // Do not advance the watermark while the reader waits for a split (`until` is `None`): the new split
         // may lag in event time.
         if until.is_some() {
-            if self.next_watermark_at.is_some() && self.has_unread() {
-                self.advance_watermark_if_due()?;
-            } else {
-                self.advance_watermark()?;
-            }
+            self.advance_watermark_if_due()?;
             if !self.has_begun {
                 return self.begin().map(|()| Step::Continue);
             }
@@ -311,6 +308,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let own_deadline = idle_at
             .into_iter()
             .chain(self.quiet_check_at)
+            .chain(self.next_watermark_at.filter(|due| *due > started_at))
             .chain(self.checkpointed_position.as_ref().map(|position| position.check_at))
             .chain(self.next_boundary_at())
             .chain(self.report_at())

@@ -1,7 +1,8 @@
 //! Partitions the rows of a producer's subtasks among the consumer's subtasks, and implements one subtask's
 //! end of such an edge.
 //!
-//! Small batches are coalesced until the task's input runs dry, or at most for the buffer timeout.
+//! Small batches are coalesced until the task's input runs dry, or at most for the buffer timeout. With a
+//! [latency budget](crate::graph::latency), they wait for the timeout.
 //!
 //! Invariant: a watermark, barrier, idleness or end marker reaches a channel
 //! only after every row that was emitted before it, and before every row that is emitted after it.
@@ -121,6 +122,8 @@ pub(crate) struct EdgeSetup<'a> {
     pub(crate) max_parallelism: u16,
     pub(crate) capacity_bytes: usize,
     pub(crate) buffer_timeout: Duration,
+    /// Whether partial batches wait for the buffer timeout even if the input runs dry.
+    pub(crate) waits_for_full_batches: bool,
     /// Whether watermarks may be coalesced. False if any [input gate](crate::processing::gate) of the job reads in
     /// watermark order, because such a gate relies on prompt watermarks.
     pub(crate) may_delay_watermarks: bool,
@@ -246,6 +249,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             unpartitioned_rows: 0,
             key_group_owners: owners.clone(),
             buffer_timeout: setup.buffer_timeout,
+            waits_for_full_batches: setup.waits_for_full_batches,
             pending_since: None,
             unflushed_rows: 0,
             is_input_dry: false,
@@ -344,6 +348,7 @@ pub(crate) struct EdgeOutput<B> {
     /// The subtask that owns each key group.
     key_group_owners: Arc<[u32]>,
     buffer_timeout: Duration,
+    waits_for_full_batches: bool,
     /// When the first row since the last flush was emitted.
     pending_since: Option<Instant>,
     /// The number of rows that were emitted since the last flush, including those sent in full batches.
@@ -480,7 +485,7 @@ impl<B: Batch> EdgeOutput<B> {
     fn rows_deadline(&self) -> Option<Instant> {
         let pending_since = self.pending_since?;
         let timeout = pending_since + self.buffer_timeout;
-        Some(if self.is_input_dry {
+        Some(if self.is_input_dry && !self.waits_for_full_batches {
             timeout.min(self.flush_budget.next_flush_at(pending_since))
         } else {
             timeout

@@ -15,6 +15,7 @@ use streamkeeper_dataflow::snapshot::plan::{ChangelogConsumer, PlanInfo};
 use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 
 use super::kind::{RowKinds, StateKind};
+use super::latency::AllowedDelays;
 use super::node::{Edge, NodeId, PhysicalNode};
 
 /// Everything that the planner has decided about the job of a statement.
@@ -45,6 +46,7 @@ pub(crate) struct PhysicalPlan {
     pub(crate) has_periodic_checkpoints: bool,
     /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,
+    pub(crate) delays: AllowedDelays,
     /// The pacing options. `None` if the job is never paced.
     pub(crate) pacing: Option<PacingSettings>,
     /// Whether each checkpoint must reflect all input before its barrier.

@@ -16,6 +16,7 @@ mod hazards;
 mod in_order;
 mod instantiate;
 pub(crate) mod kind;
+pub(crate) mod latency;
 mod lineage;
 pub(crate) mod lower;
 mod meaning;

@@ -15,6 +15,7 @@ use super::added_columns::is_cdc;
 use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
 use super::lineage::{Lineage, table_definition};
+use super::latency::has_processing_time_window;
 use super::node::NodeId;
 use super::reproducibility::find_loss;
 use super::row_fingerprints::{RowContext, canonical};
@@ -180,10 +181,6 @@ fn obstacle(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> Opt
     };
     let table = tables(&sink.plan).into_iter().find(|table| !is_rereadable(table))?;
     Some(format!("{} cannot be read again from its beginning", table.name()))
-}
-
-fn has_processing_time_window(plan: &Plan) -> bool {
-    matches!(&plan.node, Node::WindowTvf { window, .. } | Node::WindowAggregate { window, .. } if window.proctime)
 }
 
 fn add_scanned_columns(result: &mut SinkResult, query: &Plan) {

@@ -38,6 +38,10 @@ impl Session {
 
         let is_select = matches!(statement, Statement::Query(_));
         let mut text = explain(&plan.bound, &plan.optimized, &plan.physical, is_select, details);
+        self.config.set_latency_budgets(&mut graph, plan.physical.delays.sees_processing_time);
+        if let Some(budget) = graph.latency_budget() {
+            text += &format!("\n\n== Latency Budget ==\n{budget}");
+        }
         if details.contains(&ExplainDetail::JsonExecutionPlan) {
             text += &format!("\n\n== Physical Execution Plan ==\n{}", json_execution_plan(&graph));
         }

@@ -157,6 +157,7 @@ impl Session {
         let mut graph = self.empty_graph();
         plan.physical.instantiate(&mut graph)?;
         graph.set_state_limits(self.config.state_limits());
+        self.config.set_latency_budgets(&mut graph, plan.physical.delays.sees_processing_time);
         max_parallelism::resolve(&mut graph, &self.config, None);
 
         let config_documents = plan.physical.config_documents.clone();

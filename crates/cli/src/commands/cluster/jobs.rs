@@ -159,6 +159,9 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
             str_field(upgrade, "state")
         ));
     }
+    if let Some(budget) = job["latency_budget"].as_str() {
+        lines.push_str(&format!("latency budget: {budget}\n"));
+    }
     if let Some(checkpoints) = job.get("checkpoints") {
         lines.push_str(&format_checkpoints(checkpoints));
     }

@@ -13,7 +13,7 @@ use crate::task::TaskEvent;
 use crate::task::aligned::Progress;
 use crate::task::splits::{EMPTY_SPLIT_TIMEOUT, QUIET_SPLIT_TIMEOUT};
 
-/// How often a busy source emits a watermark on which no result depends. Each one flushes the partial batches of
+/// How often a source emits a watermark on which no result depends. Each one flushes the partial batches of
 /// all downstream tasks.
 const UNUSED_WATERMARK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -73,7 +73,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         }
     }
 
-    /// Like [`Self::advance_watermark`], while more rows follow.
+    /// Like [`Self::advance_watermark`], but delays a watermark on which no result depends.
     pub(super) fn advance_watermark_if_due(&mut self) -> OperatorResult<()> {
         let Some(due) = &mut self.next_watermark_at else { return self.advance_watermark() };
         let now = monotonic::now();

@@ -1,0 +1,116 @@
+//! Derives how long each task may delay rows from what the readers of the job's results can observe.
+//!
+//! A live stream costs mostly wake-ups and system calls, which larger batches save. The budget is spent once, where
+//! rows enter the job: a source that has caught up fetches once per budget. Exchanges wait for fuller batches only
+//! if a barrier or a watermark pushes their rows along in time anyway.
+//!
+//! Invariant: the budget changes when rows are processed, and never which results they give.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{JobGraph, Vertex};
+
+/// Longer delays save little more, and make a source's metrics jump.
+const MAX_BUDGET: Duration = Duration::from_secs(1);
+
+/// The limit for a job that can notice when a row arrives. It is Flink's default buffer timeout.
+const MAX_BUDGET_WITH_PROCESSING_TIME: Duration = Duration::from_millis(100);
+
+/// A row that a source delays can miss a checkpoint, so the budget is only this fraction of the interval.
+const BUDGETS_PER_CHECKPOINT: u32 = 10;
+
+/// Why nobody notices a delay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DelayReason {
+    /// The results become visible at a checkpoint.
+    Checkpoint,
+    /// The results wait for the end of a window.
+    WindowEnd,
+    /// The user has allowed the delay.
+    MiniBatch,
+}
+
+/// How long the rows on their way to a task may be delayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LatencyBudget {
+    /// The delay.
+    pub duration: Duration,
+    /// What allows it.
+    pub reason: DelayReason,
+}
+
+impl fmt::Display for LatencyBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self.reason {
+            DelayReason::Checkpoint => "results become visible at checkpoints",
+            DelayReason::WindowEnd => "results wait for the end of a window",
+            DelayReason::MiniBatch => "'table.exec.mini-batch.allow-latency' allows it",
+        };
+        write!(f, "{} ms, because {reason}", self.duration.as_millis())
+    }
+}
+
+fn duration(budget: &Option<LatencyBudget>) -> Duration {
+    budget.map_or(Duration::ZERO, |budget| budget.duration)
+}
+
+impl Vertex {
+    /// How long a source may delay its rows.
+    pub(crate) fn source_delay(&self) -> Duration {
+        duration(&self.latency_budget)
+    }
+
+    /// Whether the exchanges into this vertex need not send partial batches when their input runs dry.
+    pub(crate) fn waits_for_full_batches(&self) -> bool {
+        self.latency_budget.is_some_and(|budget| budget.reason != DelayReason::MiniBatch)
+    }
+
+    /// Unlike [`Self::is_sink`], this ignores side outputs.
+    fn ends_in_sink(&self) -> bool {
+        self.ports[0].edges.is_empty()
+    }
+
+    fn has_output_at_checkpoints(&self) -> bool {
+        let mut committers = self.committers.iter();
+        self.serves_checkpoints || committers.any(|(_, committer)| committer.hides_uncommitted_rows())
+    }
+}
+
+impl JobGraph {
+    /// Gives each vertex of the finished graph its budget.
+    pub(crate) fn derive_latency_budgets(&mut self, interval: Option<Duration>, sees_processing_time: bool) {
+        debug_assert!(self.is_unbounded(), "a bounded job has no live input");
+        let limit = if sees_processing_time { MAX_BUDGET_WITH_PROCESSING_TIME } else { MAX_BUDGET };
+        let until_checkpoint = interval.map(|interval| LatencyBudget {
+            duration: interval / BUDGETS_PER_CHECKPOINT,
+            reason: DelayReason::Checkpoint,
+        });
+
+        for id in (0..self.vertices.len()).rev() {
+            let vertex = &self.vertices[id];
+            let mut observers = self.budgets_of_consumers(vertex);
+            if vertex.ends_in_sink() {
+                observers.push(if vertex.has_output_at_checkpoints() { until_checkpoint } else { None });
+            }
+            let downstream = observers.into_iter().min_by_key(duration).flatten();
+            let largest = [vertex.tolerated_delay, downstream].into_iter().max_by_key(duration).flatten();
+            self.vertices[id].latency_budget = largest
+                .filter(|budget| budget.duration >= Duration::from_millis(1))
+                .map(|budget| LatencyBudget { duration: budget.duration.min(limit), ..budget });
+        }
+    }
+
+    /// Omits the consumer of dead letters, for which nobody waits.
+    fn budgets_of_consumers(&self, vertex: &Vertex) -> Vec<Option<LatencyBudget>> {
+        let ports = vertex.ports.iter().enumerate().filter(|(port, _)| vertex.dead_letter_port != Some(*port));
+        let edges = ports.flat_map(|(_, port)| &port.edges);
+        edges.map(|edge| self.vertices[edge.to].latency_budget).collect()
+    }
+
+    /// The largest budget of the job's unbounded sources, or `None` if all rows are passed on at once.
+    pub fn latency_budget(&self) -> Option<LatencyBudget> {
+        let sources = self.vertices.iter().filter(|vertex| vertex.unbounded);
+        sources.map(|vertex| vertex.latency_budget).max_by_key(duration).flatten()
+    }
+}
