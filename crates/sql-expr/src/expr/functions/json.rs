@@ -3,16 +3,18 @@
 //! Invariant: numbers keep their original digits, and exponents are formatted as by Java's `BigDecimal`.
 
 use std::fmt::Write as _;
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListBuilder, StringBuilder};
+use arrow::buffer::BooleanBuffer;
 use arrow::datatypes::{Float32Type, Int32Type, Int64Type};
 use streamkeeper_text::base64;
 use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::zone::Zone;
 
-use super::json_index::{IndexedPath, Lookup};
+use super::json_index::{IndexedColumn, IndexedPath, Miss, NodeWriter};
 use super::json_path::Path;
 use super::json_text::{Json, format_number, utf16_order, write_text};
 use super::signature::ResultNullability::{Always, Never, OfArguments};
@@ -71,22 +73,30 @@ pub(crate) const TABLE: &[Function] = &[
 fn is_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let kind = args.str(1);
-    let eval_row = |i| {
-        let parsed = text.get(i).and_then(Json::parse);
-        Some(match (parsed, kind.get(i)) {
-            (None, _) => false,
-            (Some(Json::Array(_)), kind) => !matches!(kind, Some("SCALAR" | "OBJECT")),
-            (Some(Json::Object(_)), kind) => !matches!(kind, Some("SCALAR" | "ARRAY")),
-            (Some(_), kind) => !matches!(kind, Some("ARRAY" | "OBJECT")),
-        })
+    let indexed = IndexedColumn::new(args);
+    let kind_in = |i| match indexed.as_ref().and_then(|indexed| indexed.root(i)) {
+        Some(root) => Some(if root.is_array() { "ARRAY" } else { "OBJECT" }),
+        None => Some(match Json::parse(text.get(i)?)? {
+            Json::Array(_) => "ARRAY",
+            Json::Object(_) => "OBJECT",
+            _ => "SCALAR",
+        }),
     };
-    Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
+    let eval_row =
+        |i| kind_in(i).is_some_and(|found| kind.get(i).is_some_and(|kind| kind == "VALUE" || kind == found));
+    Ok(Arc::new(BooleanArray::new(BooleanBuffer::collect_bool(args.rows, eval_row), None)))
 }
 
 fn normalize_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let mut failed = None;
+    let indexed = IndexedColumn::new(args);
+    let mut writer = NodeWriter::default();
     let result = string_column(args, |i, out| {
+        if indexed.as_ref().and_then(|indexed| writer.write(indexed.root(i)?, out)).is_some() {
+            return Some(());
+        }
+        out.clear();
         let text = text.get(i).filter(|text| !text.trim().is_empty())?;
         match Json::parse(text) {
             Some(json) => json.write(out),
@@ -204,16 +214,16 @@ fn json_value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut paths = PathCache::default();
     let mut failed = None;
     let indexed = IndexedPath::new(args);
+    let mut writer = NodeWriter::default();
     let result = string_column(args, |i, out| {
         if let Some(indexed) = &indexed {
             let (behaviour, default) =
                 if indexed.lax { (&on_empty, &empty_default) } else { (&on_error, &error_default) };
-            match indexed.lookup(i) {
-                Lookup::Scalar(found) => {
-                    out.push_str(found);
+            match indexed.find(i) {
+                Ok(node) if !node.is_container() && writer.write_unquoted(node, out).is_some() => {
                     return Some(());
                 }
-                Lookup::Missing if behaviour.get(i) != Some("ERROR") => {
+                Err(Miss::NoMatch) if behaviour.get(i) != Some("ERROR") => {
                     let default = default.get(i)?;
                     if behaviour.get(i) != Some("DEFAULT") {
                         return None;
@@ -221,7 +231,7 @@ fn json_value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
                     out.push_str(default);
                     return Some(());
                 }
-                Lookup::Missing | Lookup::Unknown => {}
+                _ => {}
             }
         }
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
@@ -261,12 +271,9 @@ fn json_exists(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut paths = PathCache::default();
     let indexed = IndexedPath::new(args);
     let rows = (0..args.rows).map(|i| {
-        match indexed.as_ref().map(|indexed| (indexed.lookup(i), indexed.lax)) {
-            Some((Lookup::Unknown, _)) if indexed.as_ref().is_some_and(|indexed| indexed.is_container(i)) => {
-                return Ok(Some(true));
-            }
-            Some((Lookup::Scalar(_), _)) => return Ok(Some(true)),
-            Some((Lookup::Missing, lax)) if lax || on_error.get(i) == Some("FALSE") => {
+        match indexed.as_ref().map(|indexed| (indexed.find(i), indexed.lax)) {
+            Some((Ok(_), _)) => return Ok(Some(true)),
+            Some((Err(Miss::NoMatch), lax)) if lax || on_error.get(i) == Some("FALSE") => {
                 return Ok(Some(false));
             }
             _ => {}
@@ -290,48 +297,48 @@ fn json_query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut paths = PathCache::default();
     let mut failed = None;
     let indexed = IndexedPath::new(args);
+    let mut writer = NodeWriter::default();
     let result = string_column(args, |i, out| {
-        if let Some(indexed) = &indexed
-            && !matches!(wrapper.get(i), Some("UNCONDITIONAL" | "CONDITIONAL"))
-            && indexed.write_container(i, out).is_some()
-            && (out.starts_with('[') || returning.get(i) != Some("ARRAY"))
-        {
-            return Some(());
-        }
-        out.clear();
-        let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
-        let (behaviour, why) = match found {
-            PathResult::Value(value) => {
-                let is_array = matches!(value, Json::Array(_));
-                let value = match wrapper.get(i) {
-                    Some("UNCONDITIONAL") => Json::Array(vec![value]),
-                    Some("CONDITIONAL") if !is_array => Json::Array(vec![value]),
-                    _ => value,
-                };
-                match value {
-                    Json::Object(_) if returning.get(i) == Some("ARRAY") => {
-                        (on_error.get(i), "the result is an object, not an array".to_owned())
-                    }
-                    Json::Array(_) | Json::Object(_) => {
-                        value.write(out);
-                        return Some(());
-                    }
-                    _ => (
-                        if lax { on_empty.get(i) } else { on_error.get(i) },
-                        "the result is a scalar".to_owned(),
-                    ),
-                }
+        let no_match_behaviour = |lax: bool| if lax { on_empty.get(i) } else { on_error.get(i) };
+        let mut apply = |behaviour: Option<&str>, why: &str, out: &mut String| {
+            out.clear();
+            match behaviour {
+                Some("EMPTY ARRAY") => out.push_str("[]"),
+                Some("EMPTY OBJECT") => out.push_str("{}"),
+                Some("ERROR") => failed = Some(EvalError::new(why.to_owned())),
+                _ => return None,
             }
-            PathResult::Empty => (on_empty.get(i), "the result is empty".into()),
-            PathResult::Error(why) => (on_error.get(i), why),
+            Some(())
         };
-        match behaviour {
-            Some("EMPTY ARRAY") => out.push_str("[]"),
-            Some("EMPTY OBJECT") => out.push_str("{}"),
-            Some("ERROR") => failed = Some(EvalError::new(why)),
-            _ => return None,
+
+        let lax = match indexed.as_ref().map(|indexed| (indexed.write(i, &mut writer, out), indexed.lax)) {
+            Some((Ok(()), lax)) => lax,
+            Some((Err(Miss::NoMatch), lax)) if no_match_behaviour(lax) != Some("ERROR") => {
+                return apply(no_match_behaviour(lax), "", out);
+            }
+            _ => match paths.find(text.get(i)?, path.get(i)?) {
+                (PathResult::Value(value), lax) => {
+                    out.clear();
+                    value.write(out);
+                    lax
+                }
+                (PathResult::Empty, _) => return apply(on_empty.get(i), "the result is empty", out),
+                (PathResult::Error(why), _) => return apply(on_error.get(i), &why, out),
+            },
+        };
+
+        let wrapper = wrapper.get(i);
+        if wrapper == Some("UNCONDITIONAL") || (wrapper == Some("CONDITIONAL") && !out.starts_with('[')) {
+            out.insert(0, '[');
+            out.push(']');
         }
-        Some(())
+        match out.as_bytes() {
+            [b'{', ..] if returning.get(i) == Some("ARRAY") => {
+                apply(on_error.get(i), "the result is an object, not an array", out)
+            }
+            [b'{' | b'[', ..] => Some(()),
+            _ => apply(no_match_behaviour(lax), "the result is a scalar", out),
+        }
     });
     failed.map_or(result, Err)
 }
@@ -339,29 +346,46 @@ fn json_query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// Converts a JSON array to an array of strings. String elements are unquoted, and others are serialized.
 fn json_array_elements(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
+    let indexed = IndexedColumn::new(args);
+    let mut writer = NodeWriter::default();
     let mut lists = ListBuilder::new(StringBuilder::new());
+    // The elements of one row, as ranges of `texts`. They are buffered, because any of them may need the full parser.
+    let mut texts = String::new();
+    let mut elements: Vec<Option<Range<usize>>> = Vec::new();
     for i in 0..args.rows {
-        let items = match text.get(i).and_then(Json::parse) {
-            Some(Json::Array(items)) => items,
-            _ => {
-                lists.append(false);
-                continue;
-            }
-        };
-        for item in items {
-            match item {
-                Json::Null => lists.values().append_null(),
-                Json::Text(text) => lists.values().append_value(text),
-                item => {
-                    let mut text = String::new();
-                    item.write(&mut text);
-                    lists.values().append_value(text);
-                }
-            }
+        texts.clear();
+        elements.clear();
+        let array = indexed.as_ref().and_then(|indexed| indexed.root(i)).filter(|root| root.is_array());
+        let written = array.and_then(|array| {
+            array.children().try_for_each(|element| {
+                let start = texts.len();
+                writer.write_unquoted(element, &mut texts)?;
+                elements.push((!element.is_null()).then_some(start..texts.len()));
+                Some(())
+            })
+        });
+        if written.is_some() {
+            lists.append_value(elements.iter().map(|range| Some(&texts[range.clone()?])));
+        } else if let Some(Json::Array(items)) = text.get(i).and_then(Json::parse) {
+            lists.append_value(items.into_iter().map(unquoted));
+        } else {
+            lists.append_null();
         }
-        lists.append(true);
     }
     Ok(Arc::new(lists.finish()))
+}
+
+/// A string's value, or any other value as JSON. JSON null is NULL.
+fn unquoted(value: Json) -> Option<String> {
+    match value {
+        Json::Null => None,
+        Json::Text(text) => Some(text),
+        value => {
+            let mut text = String::new();
+            value.write(&mut text);
+            Some(text)
+        }
+    }
 }
 
 /// The indexes of `names`, sorted by UTF-16 code units. The fields of every object are written in this order.

@@ -93,14 +93,22 @@ impl Json {
 
 /// Compares strings by UTF-16 code units, as Java does.
 pub(crate) fn utf16_order(a: &str, b: &str) -> Ordering {
-    a.encode_utf16().cmp(b.encode_utf16())
+    // The order is that of UTF-8, except that U+E000 to U+FFFF sort after the surrogate pairs.
+    let rank = |byte: u8| if matches!(byte, 0xEE | 0xEF) { byte + 0x10 } else { byte };
+    match a.bytes().zip(b.bytes()).find(|(x, y)| x != y) {
+        Some((x, y)) => rank(x).cmp(&rank(y)),
+        None => a.len().cmp(&b.len()),
+    }
 }
 
 /// Whether [`format_number`] returns this valid JSON number unchanged. False negatives are rare.
 pub(super) fn is_canonical_number(text: &str) -> bool {
-    let is_plain =
-        matches!(text.trim_start_matches('-').as_bytes(), [b'1'..=b'9', ..] | [b'0', b'.', b'1'..=b'9', ..]);
-    text == "0" || (is_plain && !text.bytes().any(|byte| matches!(byte, b'e' | b'E')))
+    let is_plain = match text.strip_prefix('-').unwrap_or(text).as_bytes() {
+        // A number below 0.000001 gets an exponent.
+        [b'0', b'.', fraction @ ..] => fraction.iter().take(6).any(|digit| *digit != b'0'),
+        digits => matches!(digits, [b'1'..=b'9', ..]),
+    };
+    matches!(text, "0" | "0.0") || (is_plain && !text.bytes().any(|byte| matches!(byte, b'e' | b'E')))
 }
 
 /// Formats a number as Java's `BigDecimal.toString` does: `1e10` becomes `1E+10`, `0.0000001` becomes `1E-7`,
@@ -296,7 +304,16 @@ impl JsonParser<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::format_number;
+    use super::{format_number, utf16_order};
+
+    #[test]
+    fn strings_are_ordered_by_their_utf16_code_units() {
+        let texts =
+            ["", "a", "ab", "é", "\u{d7ff}", "\u{e000}", "\u{ffff}", "😀", "a😀", "a\u{f000}", "\u{10ffff}"];
+        for (a, b) in texts.iter().flat_map(|a| texts.map(|b| (a, b))) {
+            assert_eq!(utf16_order(a, b), a.encode_utf16().cmp(b.encode_utf16()), "{a} and {b}");
+        }
+    }
 
     #[test]
     fn numbers_are_formatted_like_java_big_decimal() {
@@ -307,6 +324,7 @@ mod tests {
             ("1.50", "1.50"),
             ("12345678901234567890", "12345678901234567890"),
             ("0.0000001", "1E-7"),
+            ("-0.0000010", "-0.0000010"),
             ("1.0E-5", "0.000010"),
             ("-0.0", "0.0"),
             ("-0", "0"),

@@ -12,7 +12,7 @@ mod hash;
 mod hash_code;
 mod java_math;
 mod json;
-mod json_index;
+pub(crate) mod json_index;
 
 mod json_path;
 pub(crate) mod json_text;

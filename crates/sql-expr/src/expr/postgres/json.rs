@@ -15,6 +15,7 @@ use super::kernel::{Column, Output, Result};
 use super::table::{Overload, ResultTypeRule, TEXT, call, overload};
 use super::types::{PgType, Target, kind_of};
 use crate::expr::eval::Args;
+use crate::expr::functions::json_index::{Miss, select_in_document};
 use crate::expr::functions::json_text::{Json, members};
 use crate::expr::{EvalContext, EvalError, ScalarExpr, budget};
 
@@ -62,6 +63,17 @@ pub(super) fn subscript(json: ScalarExpr, step: ScalarExpr, ctx: &EvalContext) -
 
 /// An object's last field with this name, or an array's element. A negative index counts from the end.
 fn member<'a>(json: &'a str, name: Option<&str>, index: Option<i64>) -> Result<Option<&'a str>> {
+    let indexed = select_in_document(json, |root| {
+        if !root.is_array() {
+            return root.field(name?);
+        }
+        let length = if index? < 0 { root.children().count() as i64 } else { 0 };
+        root.element(usize::try_from(length + index?).ok()?)
+    });
+    if indexed != Err(Miss::Unknown) {
+        return Ok(indexed.ok());
+    }
+
     let members = members(json).ok_or_else(invalid_json)?;
     let index = index.map(|index| if index < 0 { index + members.len() as i64 } else { index });
     let found = members.iter().enumerate().rfind(|(position, (field, _))| match field {

@@ -47,10 +47,13 @@ enum Step {
     Function(Function, Vec<Operand>),
 }
 
-/// A step that selects one field by its name, or one element counted from the start.
+/// A step that the [index](super::json_index) can evaluate.
 pub(super) enum SimpleStep {
     Field(String),
+    /// An element, counted from the start.
     Element(usize),
+    All,
+    RecursiveDescent,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +90,11 @@ impl Path {
 
     /// The path's steps, if each is a [`SimpleStep`].
     pub(super) fn simple_steps(&self) -> Option<Vec<SimpleStep>> {
+        // Nested descents take exponential time, and only the full evaluator can be cancelled.
+        let descent_count = self.steps.0.iter().filter(|step| matches!(step, Step::RecursiveDescent)).count();
         let simple = |step: &Step| match step {
+            Step::All => Some(SimpleStep::All),
+            Step::RecursiveDescent if descent_count == 1 => Some(SimpleStep::RecursiveDescent),
             Step::Fields(names) if names.len() == 1 => Some(SimpleStep::Field(names[0].clone())),
             Step::Elements(at) if at.len() == 1 => usize::try_from(at[0]).ok().map(SimpleStep::Element),
             _ => None,
