@@ -484,15 +484,17 @@ def test_opensearch_rejects_rows(binary, directory, opensearch):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("limited", ["client", "topic", "broker"])
-def test_kafka_rejects_rows(binary, directory, kafka, limited):
+@pytest.mark.parametrize("guarantee", ["at-least-once", "exactly-once"])
+def test_kafka_rejects_rows(binary, directory, kafka, limited, guarantee):
     # The sink does not check small records against the topic's limit.
     size = 400 if limited == "broker" else 1000
-    kafka.create(limited, **{"max.message.bytes": "100000" if limited == "client" else str(size)})
-    options = {"connector": "upsert-kafka", "topic": limited, "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
-               "properties.max.request.size": 1000 if limited == "client" else 100000}
+    topic = f"{limited}-{guarantee}"
+    kafka.create(topic, **{"max.message.bytes": "100000" if limited == "client" else str(size)})
+    options = {"connector": "upsert-kafka", "topic": topic, "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
+               "properties.max.request.size": 1000 if limited == "client" else 100000, "sink.delivery-guarantee": guarantee}
 
     def read():
-        values = {record.key(): record.value() for record in kafka.read(limited)}
+        values = {record.key(): record.value() for record in kafka.read(topic)}
         return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
 
     check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * size)

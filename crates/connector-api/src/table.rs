@@ -100,6 +100,8 @@ pub struct SinkRequest {
     pub unnamed: Vec<usize>,
     /// The job's checkpoint interval, if an appending sink should commit at checkpoints by default.
     pub commit_interval: Option<std::time::Duration>,
+    /// Whether the table declares a watermark, so that readers may use each version of a key.
+    pub has_watermark: bool,
 }
 
 impl SinkRequest {

@@ -3,13 +3,13 @@
 //! Invariant: a `-U` reaches the writer only if no later change of its key is in the same batch. The `-U`s at
 //! the end of a batch are deferred to the next batch, but never past a checkpoint or [`DEFERRAL_TIMEOUT_MS`].
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::{concat_batches, filter_record_batch};
 use arrow::datatypes::Int8Type;
 use arrow::row::{RowConverter, SortField};
+use foldhash::{HashSet, HashSetExt};
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
@@ -81,17 +81,31 @@ fn without_superseded(changes: RecordBatch, primary_key: &[usize]) -> OperatorRe
         return Ok(changes);
     }
 
-    let key_columns = changes.project(primary_key)?;
-    let key_types = key_columns.columns().iter().map(|column| SortField::new(column.data_type().clone()));
-    let keys = RowConverter::new(key_types.collect())?.convert_columns(key_columns.columns())?;
+    let is_last = is_last_of_key(std::slice::from_ref(&changes), primary_key)?;
+    let is_written = is_last.iter().zip(kinds).map(|(is_last, kind)| *is_last || *kind != UPDATE_BEFORE);
+    Ok(filter_record_batch(&changes, &BooleanArray::from(Vec::from_iter(is_written)))?)
+}
 
-    let mut later_keys = HashSet::with_capacity(kinds.len());
-    let mut is_written = vec![true; kinds.len()];
-    for (row, kind) in kinds.iter().enumerate().rev() {
-        let is_last_of_key = later_keys.insert(keys.row(row).data());
-        is_written[row] = is_last_of_key || *kind != UPDATE_BEFORE;
+/// For each row of consecutive batches, whether no later row has its key.
+pub(crate) fn is_last_of_key(batches: &[RecordBatch], primary_key: &[usize]) -> OperatorResult<Vec<bool>> {
+    let Some(first) = batches.first() else { return Ok(Vec::new()) };
+    let key_types =
+        primary_key.iter().map(|column| SortField::new(first.column(*column).data_type().clone()));
+    let converter = RowConverter::new(key_types.collect())?;
+
+    let row_count = batches.iter().map(RecordBatch::num_rows).sum();
+    let mut keys = converter.empty_rows(row_count, 0);
+    for batch in batches {
+        let key_columns = primary_key.iter().map(|column| Arc::clone(batch.column(*column)));
+        converter.append(&mut keys, &Vec::from_iter(key_columns))?;
     }
-    Ok(filter_record_batch(&changes, &BooleanArray::from(is_written))?)
+
+    let mut later_keys = HashSet::with_capacity(row_count);
+    let mut is_last = vec![true; row_count];
+    for row in (0..row_count).rev() {
+        is_last[row] = later_keys.insert(keys.row(row).data());
+    }
+    Ok(is_last)
 }
 
 impl UpsertWriter {

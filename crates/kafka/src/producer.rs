@@ -1,11 +1,12 @@
 //! An idempotent Kafka producer for one topic: retries do not duplicate records.
 //!
-//! This file collects records into batches, and tracks the leaders and the transaction. `queue` decides which
-//! of a partition's batches may be in flight, and `sender` pipelines the requests.
+//! This file tracks the leaders and the transaction. `batching` collects records into batches, `queue` decides
+//! which of a partition's batches may be in flight, and `sender` pipelines the requests.
 //!
 //! Invariants: a partition's records are appended in the order in which they were pushed. A partition that
 //! waits for a leader or a retry does not block the others until `buffer.memory` is full.
 
+mod batching;
 mod queue;
 mod rejections;
 mod sender;
@@ -20,7 +21,7 @@ use self::rejections::RejectedRecord;
 use self::sender::Pipeline;
 use self::topic_limit::TopicLimits;
 use crate::client::{BACKOFF, Client};
-use crate::records::{self, Builder, Header, ProducerId, advance_sequence};
+use crate::records::{Builder, ProducerId};
 use crate::settings::Settings;
 use crate::{Code, Error, TopicPartition};
 
@@ -30,8 +31,6 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 const PRODUCER_ID_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for aborting a transaction when its writer closes.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The age at which [`Producer::check`] blocks on a request's response, to detect an unresponsive broker.
-const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// Identifies a non-empty transaction, so that any process can commit or abort it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +41,8 @@ pub struct Transaction {
     pub producer: ProducerId,
     /// The records that the brokers have acknowledged.
     pub written: WrittenRecords,
+    /// When the first batch was sent, which starts the broker's transaction timeout.
+    pub began_at: Instant,
 }
 
 /// Locates a transaction's records in their topic.
@@ -66,14 +67,18 @@ pub struct Producer {
     transactional_id: Option<String>,
     /// The partitions that are registered with the transaction coordinator.
     in_transaction: BTreeSet<i32>,
+    /// When the first of these partitions was registered.
+    transaction_began_at: Option<Instant>,
     /// The acknowledged records of the current transaction.
     written: WrittenRecords,
     /// The maximum size of a batch of several records. It shrinks when the broker rejects a batch as too
     /// large.
     batch_size: usize,
     topic_limits: TopicLimits,
-    /// The estimated size of the records that were pushed since the last [`Producer::send`].
-    buffered_bytes: usize,
+    /// The size of the records in all open batches.
+    open_bytes: usize,
+    /// When [`Producer::poll`] last sealed the open batches.
+    lingered_at: Instant,
     /// Bytes of records that were sealed into batches since `buffer.memory` was last enforced.
     sealed_bytes: usize,
     /// When to refresh the partitions and their leaders.
@@ -88,8 +93,10 @@ pub struct Producer {
 
 #[derive(Default)]
 struct Partition {
-    /// The records of the next batch.
+    /// The open batch.
     records: Builder,
+    /// When the open batch got its first record. `None` while it is empty.
+    opened_at: Option<Instant>,
     queue: BatchQueue,
     /// The base sequence number of the next batch.
     sequence: i32,
@@ -120,7 +127,8 @@ impl Producer {
     pub fn of(mut client: Client, topic: &str) -> Result<Self, Error> {
         let now = Instant::now();
         let settings = &client.settings;
-        let batch_size = settings.batch_size.unwrap_or(usize::MAX).min(settings.max_request_size);
+        let batch_size =
+            settings.batch_size.unwrap_or(settings.max_request_size / 2).min(settings.max_request_size);
         client.creates_topics = true;
         let mut producer = Self {
             client,
@@ -130,10 +138,12 @@ impl Producer {
             id_last_used: now,
             transactional_id: None,
             in_transaction: BTreeSet::new(),
+            transaction_began_at: None,
             written: WrittenRecords::default(),
             batch_size,
             topic_limits: TopicLimits::default(),
-            buffered_bytes: 0,
+            open_bytes: 0,
+            lingered_at: now,
             sealed_bytes: 0,
             refresh_at: now,
             backoff: BACKOFF,
@@ -213,6 +223,7 @@ impl Producer {
 
     fn clear_transaction(&mut self) {
         self.in_transaction.clear();
+        self.transaction_began_at = None;
         self.written = WrittenRecords::default();
     }
 
@@ -234,7 +245,8 @@ impl Producer {
     pub fn transaction(&self) -> Option<Transaction> {
         let id = self.transactional_id.clone()?;
         let producer = self.producer?;
-        (!self.in_transaction.is_empty()).then(|| Transaction { id, producer, written: self.written.clone() })
+        let began_at = self.transaction_began_at?;
+        Some(Transaction { id, producer, written: self.written.clone(), began_at })
     }
 
     /// Flushes and commits the transaction. Further records form a new one with the same id and epoch, so the
@@ -268,110 +280,13 @@ impl Producer {
         }
     }
 
-    /// The estimated size of the records that were pushed since the last send.
-    pub fn num_bytes(&self) -> usize {
-        self.buffered_bytes
-    }
-
     /// Whether the brokers have acknowledged all batches.
-    pub fn is_settled(&self) -> bool {
+    fn is_settled(&self) -> bool {
         self.unacknowledged_bytes() == 0
     }
 
     fn unacknowledged_bytes(&self) -> usize {
         self.partitions.iter().map(|partition| partition.queue.num_bytes()).sum()
-    }
-
-    /// Appends a record to a partition. It is sent when enough records are buffered, or by
-    /// [`Producer::send`].
-    ///
-    /// # Errors
-    /// If the record is too large, or earlier records could not be written.
-    pub fn push(
-        &mut self,
-        partition: usize,
-        timestamp: i64,
-        (key, value): (Option<&[u8]>, Option<&[u8]>),
-        headers: &[Header<'_>],
-    ) -> Result<(), Error> {
-        let size = self.record_size((key, value), headers)?;
-        self.seal_if_full(partition, size)?;
-        self.partitions[partition].records.push(timestamp, key, value, headers);
-        self.partitions[partition].pushed_records += 1;
-        self.buffered_bytes += size;
-        Ok(())
-    }
-
-    /// Like [`Producer::push`], for a record that may go to any partition. When the batch of `partition` is
-    /// full, the record starts a batch in the next partition. Returns the record's partition.
-    ///
-    /// # Errors
-    /// As [`Producer::push`].
-    pub fn push_rotating(
-        &mut self,
-        mut partition: usize,
-        timestamp: i64,
-        record: (Option<&[u8]>, Option<&[u8]>),
-        headers: &[Header<'_>],
-    ) -> Result<usize, Error> {
-        let size = self.record_size(record, headers)?;
-        if self.seal_if_full(partition, size)? {
-            partition = self.available((partition + 1) % self.partitions.len());
-        }
-        self.push(partition, timestamp, record, headers)?;
-        Ok(partition)
-    }
-
-    /// An upper bound of a record's size in a batch. Fails if that exceeds `max.request.size`.
-    fn record_size(
-        &self,
-        (key, value): (Option<&[u8]>, Option<&[u8]>),
-        headers: &[Header<'_>],
-    ) -> Result<usize, Error> {
-        let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
-        let header_bytes: usize =
-            headers.iter().map(|(name, value)| name.len() + length(*value) + MAX_RECORD_OVERHEAD).sum();
-        let size = length(key) + length(value) + header_bytes + MAX_RECORD_OVERHEAD;
-        if size > self.client.settings.max_request_size {
-            let record = records::describe_record(key, value);
-            let action = format!("write {record} ({size} bytes) to topic '{}'", self.topic);
-            return Err(Error::rejected(action, Code::MESSAGE_TOO_LARGE));
-        }
-        Ok(size)
-    }
-
-    /// Seals a partition's batch if it has no room for `size` more bytes. Returns whether it did.
-    fn seal_if_full(&mut self, partition: usize, size: usize) -> Result<bool, Error> {
-        let records = &self.partitions[partition].records;
-        if records.count() == 0 || records.num_bytes() + size <= self.batch_size {
-            return Ok(false);
-        }
-
-        self.seal_batch(partition)?;
-        // Wait for half a request's worth of bytes, so that small batches of several partitions are sent
-        // together.
-        if self.sealed_bytes >= self.client.settings.max_request_size / 2 {
-            self.dispatch_within_memory()?;
-        }
-        Ok(true)
-    }
-
-    /// Seals a partition's buffered records into a batch.
-    fn seal_batch(&mut self, number: usize) -> Result<(), Error> {
-        let count = self.partitions[number].records.count();
-        if count == 0 {
-            return Ok(());
-        }
-
-        let producer = self.identify()?;
-        let is_transactional = self.transactional_id.is_some();
-        let partition = &mut self.partitions[number];
-        let compression = self.client.settings.compression;
-        self.sealed_bytes += partition.records.num_bytes();
-        let batch = partition.records.finish(compression, producer, partition.sequence, is_transactional)?;
-        partition.sequence = advance_sequence(partition.sequence, count);
-        partition.queue.push(batch);
-        Ok(())
     }
 
     /// Returns the producer id, and requests one if necessary. The request fences all earlier producers with
@@ -405,60 +320,7 @@ impl Producer {
         for number in 0..self.partitions.len() {
             self.seal_batch(number)?;
         }
-        self.buffered_bytes = 0;
         self.dispatch_within_memory()
-    }
-
-    /// Sends the records that can go without waiting for a response. Other records stay buffered, so that
-    /// their batches can grow. Returns whether all records were sent.
-    ///
-    /// # Errors
-    /// If a batch is rejected, or exceeds the delivery timeout.
-    pub fn try_send(&mut self) -> Result<bool, Error> {
-        self.receive_arrived()?;
-
-        let now = Instant::now();
-        for number in 0..self.partitions.len() {
-            let partition = &self.partitions[number];
-            // Also seal a batch for a partition without a leader, because that starts its delivery timeout.
-            let is_ready = partition.leader.is_none_or(|leader| {
-                self.has_capacity(leader) && partition.queue.can_send(leader, self.is_idempotent(), now)
-            });
-            if is_ready && !partition.queue.has_unsent() {
-                self.seal_batch(number)?;
-            }
-        }
-        self.fill_pipelines()?;
-
-        let has_unsent =
-            |partition: &Partition| partition.records.count() > 0 || partition.queue.has_unsent();
-        if self.partitions.iter().any(has_unsent) {
-            return Ok(false);
-        }
-        self.buffered_bytes = 0;
-        Ok(true)
-    }
-
-    /// Sends the sealed batches, and waits if the unacknowledged ones exceed `buffer.memory`.
-    fn dispatch_within_memory(&mut self) -> Result<(), Error> {
-        self.sealed_bytes = 0;
-        self.dispatch()?;
-        self.await_acknowledgements(self.client.settings.buffer_memory)
-    }
-
-    /// Handles the responses that have arrived or are overdue, and retries failed batches. Call it regularly
-    /// until the producer [is settled](Self::is_settled).
-    ///
-    /// # Errors
-    /// If a batch is rejected, or exceeds the delivery timeout.
-    pub fn check(&mut self) -> Result<(), Error> {
-        let now = Instant::now();
-        while let Some((sent_at, broker)) = self.oldest_in_flight()
-            && sent_at + RESPONSE_OVERDUE_AFTER <= now
-        {
-            self.receive_response(broker)?;
-        }
-        self.dispatch()
     }
 
     /// Sends all buffered records, and waits until the brokers have acknowledged them.

@@ -2,10 +2,13 @@
 //!
 //! Invariant: a corrupt batch yields an error, never wrong records.
 
+mod builder;
+
 use std::borrow::Cow;
 
+pub use self::builder::Builder;
 use crate::compression::Compression;
-use crate::wire::{Reader, Writer, put_varint, varint_len};
+use crate::wire::Reader;
 use crate::{Code, Error};
 
 /// The offset at which a batch's length field ends. The length counts only the bytes after it.
@@ -391,142 +394,6 @@ fn describe_batch_records(batch: &[u8], code: Code) -> Option<String> {
         text += &format!(", such as {}", describe_record(None, record.value));
     }
     Some(text)
-}
-
-/// Collects the records of a batch. They are encoded in place, so an uncompressed batch is never copied.
-#[derive(Debug, Default)]
-pub struct Builder {
-    /// Room for the batch's header, and then the records. Empty before the first record.
-    bytes: Vec<u8>,
-    /// The uncompressed size of the previous batch, which predicts that of the next one.
-    previous_bytes: usize,
-    count: i32,
-    base_timestamp: i64,
-    max_timestamp: i64,
-}
-
-impl Builder {
-    /// Appends a record.
-    pub fn push(&mut self, timestamp: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[Header<'_>]) {
-        if self.count == 0 {
-            (self.base_timestamp, self.max_timestamp) = (timestamp, timestamp);
-            self.bytes.reserve(self.previous_bytes + self.previous_bytes / 8);
-            self.bytes.resize(HEADER_BYTES, 0);
-        }
-
-        // Let the delta wrap on overflow, because the decoder also adds it with wrapping.
-        let timestamp_delta = timestamp.wrapping_sub(self.base_timestamp);
-        let offset_delta = i64::from(self.count);
-        let header_count = headers.len() as i64;
-        let header_bytes: usize =
-            headers.iter().map(|(name, value)| bytes_len(Some(name.as_bytes())) + bytes_len(*value)).sum();
-        let varint_bytes = varint_len(timestamp_delta) + varint_len(offset_delta) + varint_len(header_count);
-        let length = 1 + varint_bytes + bytes_len(key) + bytes_len(value) + header_bytes;
-
-        let out = &mut self.bytes;
-        put_varint(out, length as i64);
-        let start = out.len();
-        out.push(0); // Attributes.
-        put_varint(out, timestamp_delta);
-        put_varint(out, offset_delta);
-        put_bytes(out, key);
-        put_bytes(out, value);
-        put_varint(out, header_count);
-        for (name, value) in headers {
-            put_bytes(out, Some(name.as_bytes()));
-            put_bytes(out, *value);
-        }
-        debug_assert_eq!(out.len() - start, length);
-
-        self.max_timestamp = self.max_timestamp.max(timestamp);
-        self.count += 1;
-    }
-
-    /// The number of buffered records.
-    pub fn count(&self) -> i32 {
-        self.count
-    }
-
-    /// The uncompressed size of the buffered records.
-    pub(crate) fn num_bytes(&self) -> usize {
-        self.bytes.len().saturating_sub(HEADER_BYTES)
-    }
-
-    /// Encodes the batch with the base sequence number `sequence`, and empties the builder.
-    ///
-    /// # Errors
-    /// If compression fails.
-    pub fn finish(
-        &mut self,
-        compression: Compression,
-        producer: ProducerId,
-        sequence: i32,
-        transactional: bool,
-    ) -> Result<Vec<u8>, Error> {
-        let mut batch = std::mem::take(&mut self.bytes);
-        batch.resize(batch.len().max(HEADER_BYTES), 0);
-        self.previous_bytes = batch.len();
-        let compression = compress_records(&mut batch, compression)?;
-        // Free excess capacity, because the producer accounts for memory by the lengths of its batches.
-        if batch.capacity() > 2 * batch.len() {
-            batch.shrink_to_fit();
-        }
-
-        let sequence = if producer == ProducerId::NONE { -1 } else { sequence };
-        let count = std::mem::take(&mut self.count);
-        let attributes = compression.attributes() | if transactional { TRANSACTIONAL } else { 0 };
-
-        let header = Writer(Vec::with_capacity(HEADER_BYTES))
-            .i64(0) // Base offset.
-            .i32((batch.len() - LENGTH_END) as i32)
-            .i32(-1) // Leader epoch.
-            .i8(2) // Magic.
-            .i32(0) // Checksum.
-            .i16(attributes)
-            .i32(count - 1)
-            .i64(self.base_timestamp)
-            .i64(self.max_timestamp)
-            .i64(producer.id)
-            .i16(producer.epoch)
-            .i32(sequence)
-            .i32(count);
-        batch[..HEADER_BYTES].copy_from_slice(&header.0);
-
-        let checksum = crc32c::crc32c(&batch[CHECKSUMMED_START..]);
-        batch[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
-        Ok(batch)
-    }
-}
-
-/// Compresses the records after a batch's header, and returns the codec. Incompressible records stay as they
-/// are, so that compression never enlarges a batch.
-fn compress_records(batch: &mut Vec<u8>, compression: Compression) -> Result<Compression, Error> {
-    if compression == Compression::None {
-        return Ok(compression);
-    }
-
-    let compressed = compression.compress(&batch[HEADER_BYTES..])?;
-    if HEADER_BYTES + compressed.len() >= batch.len() {
-        return Ok(Compression::None);
-    }
-    batch.truncate(HEADER_BYTES);
-    batch.extend_from_slice(&compressed);
-    Ok(compression)
-}
-
-/// The number of bytes that [`put_bytes`] appends.
-fn bytes_len(bytes: Option<&[u8]>) -> usize {
-    bytes.map_or(1, |bytes| varint_len(bytes.len() as i64) + bytes.len())
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
-    match bytes {
-        None => put_varint(out, -1),
-        Some(bytes) => {
-            put_varint(out, bytes.len() as i64);
-            out.extend_from_slice(bytes);
-        }
-    }
 }
 
 #[cfg(test)]

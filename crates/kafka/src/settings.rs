@@ -39,6 +39,10 @@ pub struct Settings {
     pub fetch_min_bytes: i32,
     /// `fetch.max.wait.ms`.
     pub fetch_max_wait: Duration,
+    /// Whether `fetch.min.bytes` or `fetch.max.wait.ms` is set. Fetches are then not paced.
+    pub(crate) has_fetch_timing: bool,
+    /// How long a consumer that has caught up may delay records, to fetch them together. Zero by default.
+    pub latency_budget: Duration,
     /// `fetch.max.bytes`.
     pub fetch_max_bytes: i32,
     /// `max.partition.fetch.bytes`.
@@ -49,14 +53,15 @@ pub struct Settings {
     pub acks: i16,
     /// `compression.type`.
     pub compression: Compression,
-    /// `linger.ms`.
-    pub linger: Duration,
+    /// `linger.ms`: how long a batch waits for more records. `None` lets the
+    /// [producer](crate::producer::Producer::poll) decide.
+    pub linger: Option<Duration>,
     /// `enable.idempotence`: whether the broker deduplicates retried records.
     pub idempotent: bool,
-    /// `batch.size`: the maximum size of a batch of several records. `None` allows as much as the topic
-    /// accepts.
+    /// `batch.size`: the maximum size of a batch of several records. `None` means half of
+    /// `max.request.size`.
     pub batch_size: Option<usize>,
-    /// `buffer.memory`: the maximum bytes of unacknowledged batches.
+    /// `buffer.memory`: the maximum bytes of open and unacknowledged batches.
     pub buffer_memory: usize,
     /// `metadata.max.age.ms`: how often the producer refreshes the partitions and their leaders.
     pub metadata_max_age: Duration,
@@ -107,11 +112,13 @@ impl<'a> Properties<'a> {
         self.configured.get(name).map(|value| value.trim())
     }
 
+    fn optional_number<T: std::str::FromStr>(&mut self, name: &'static str) -> Result<Option<T>, Error> {
+        let parse = |text: &str| text.parse().map_err(|_| invalid_property(name, text, "a number in range"));
+        self.get(name).map(parse).transpose()
+    }
+
     fn number<T: std::str::FromStr>(&mut self, name: &'static str, default: T) -> Result<T, Error> {
-        match self.get(name) {
-            None => Ok(default),
-            Some(text) => text.parse().map_err(|_| invalid_property(name, text, "a number in range")),
-        }
+        Ok(self.optional_number(name)?.unwrap_or(default))
     }
 
     fn flag(&mut self, name: &'static str, default: bool) -> Result<bool, Error> {
@@ -228,17 +235,17 @@ impl Settings {
             read_committed,
             fetch_min_bytes: p.number("fetch.min.bytes", 1)?,
             fetch_max_wait: p.millis("fetch.max.wait.ms", 500)?,
+            has_fetch_timing: configured.contains_key("fetch.min.bytes")
+                || configured.contains_key("fetch.max.wait.ms"),
+            latency_budget: Duration::ZERO,
             fetch_max_bytes: p.number("fetch.max.bytes", 50 << 20)?,
             has_partition_fetch_limit: configured.contains_key("max.partition.fetch.bytes"),
             partition_max_bytes: p.number("max.partition.fetch.bytes", 1 << 20)?,
             acks,
             compression,
-            linger: p.millis("linger.ms", 5)?,
+            linger: p.optional_number("linger.ms")?.map(Duration::from_millis),
             idempotent: p.flag("enable.idempotence", true)?,
-            batch_size: match p.get("batch.size") {
-                None => None,
-                Some(_) => Some(p.number("batch.size", 0)?),
-            },
+            batch_size: p.optional_number("batch.size")?,
             buffer_memory: p.number("buffer.memory", 32 << 20)?,
             metadata_max_age: p.millis("metadata.max.age.ms", 5 * 60_000)?,
             max_request_size: p.number("max.request.size", 1 << 20)?,

@@ -101,16 +101,19 @@ impl Writer {
     }
 }
 
+#[inline(always)]
 fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
 /// The number of bytes that [`put_varint`] appends.
+#[inline(always)]
 pub(crate) fn varint_len(value: i64) -> usize {
     (zigzag(value) | 1).ilog2() as usize / 7 + 1
 }
 
 /// Appends a zigzag-encoded varint.
+#[inline(always)]
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: i64) {
     let mut rest = zigzag(value);
     while rest >= 0x80 {

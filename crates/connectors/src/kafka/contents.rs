@@ -63,13 +63,8 @@ impl StaleKeys {
         self.added_bytes >= MAX_KEY_BYTES
     }
 
-    /// Empties the set by writing a tombstone for each key. Returns the number of tombstones.
-    pub(super) fn write_tombstones(
-        &mut self,
-        producer: &mut Producer,
-        now: Timestamp,
-    ) -> OperatorResult<u64> {
-        let mut count = 0;
+    /// Empties the set by writing a tombstone for each key.
+    pub(super) fn write_tombstones(&mut self, producer: &mut Producer, now: Timestamp) -> OperatorResult<()> {
         for (partition, keys) in std::mem::take(self).by_partition {
             if partition >= producer.partitions() {
                 return Err(OperatorError::recoverable(
@@ -78,10 +73,9 @@ impl StaleKeys {
             }
             for key in keys {
                 producer.push(partition, now, (Some(&key), None), &[]).map_err(to_operator_error)?;
-                count += 1;
             }
         }
-        Ok(count)
+        Ok(())
     }
 }
 

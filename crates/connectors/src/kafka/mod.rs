@@ -5,7 +5,9 @@
 //! - `splits`: topic partitions and their assignment to readers; `flink`: offsets from Flink's savepoints
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
-//! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids;
+//! - `sink`: writes rows as records; `encoding`: their keys and values; `partitioner`: their partitions;
+//!   `upsert_buffer`: the last change of each key
+//! - `commit`: exactly-once transactions; `ids`: transactional ids;
 //!   `pending`: the committable; `resend`: repeats a transaction that has timed out;
 //!   `withheld`: the records that wait for a resnapshot outside a transaction
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
@@ -20,11 +22,13 @@ mod columns;
 mod commit;
 mod contents;
 mod dead_letters;
+mod encoding;
 mod flink;
 mod ids;
 mod inference;
 mod metadata;
 mod options;
+mod partitioner;
 mod pending;
 mod reader;
 mod resend;
@@ -36,6 +40,7 @@ mod source_options;
 mod splits;
 mod typed;
 mod unacknowledged;
+mod upsert_buffer;
 mod withheld;
 
 pub use admin::TopicAdmin;

@@ -27,6 +27,7 @@ use super::sink::KafkaSink;
 use super::sink_options::{retracting_sink, sink_topic, table_sink, upsert_kafka_sink, upsert_sink};
 use super::source_options::{table_source, upsert_source};
 use super::splits::Topics;
+use super::upsert_buffer;
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -44,6 +45,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.operational_options = &[
         "properties.*",
         "scan.topic-partition-discovery.interval",
+        "sink.buffer-flush.*",
         "sink.delivery-guarantee",
         COMMIT_IN_PARTS_OPTION,
         "sink.semantic",
@@ -210,8 +212,18 @@ const PLAIN_OPTIONS: &[OptionSpec] = &[
 ];
 
 /// The options that only the `upsert-kafka` connector has.
-const UPSERT_OPTIONS: &[OptionSpec] =
-    &[ignored("sink.buffer-flush.interval"), ignored("sink.buffer-flush.max-rows")];
+const UPSERT_OPTIONS: &[OptionSpec] = &[
+    text(
+        upsert_buffer::MAX_ROWS_OPTION,
+        "none",
+        "[buffers](#buffering) up to this many changes per subtask; 0 sends every change",
+    ),
+    text(
+        upsert_buffer::INTERVAL_OPTION,
+        "1 s with `max-rows`",
+        "buffers changes for up to this time; 0 sends every change",
+    ),
+];
 
 pub(super) fn parse_topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics, ConnectorError> {
     match (options.get("topic"), options.get("topic-pattern")) {

@@ -5,12 +5,12 @@
 //! another process.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use arrow::array::{Array, AsArray, BooleanArray, Int8Array, RecordBatch};
-use arrow::compute::filter_record_batch;
+use arrow::array::{Array, AsArray, BooleanArray, MapArray, RecordBatch};
+use arrow::compute::{filter_record_batch, not};
 use arrow::datatypes::{Int8Type, TimestampMillisecondType};
-use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
+use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -19,41 +19,30 @@ use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
-use streamkeeper_formats::codec::Encoder;
-use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
+use streamkeeper_kafka::records::Header;
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::map_entries::reject_null_keys;
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, TransactionalIdPool, abort_orphaned_transactions};
 use super::contents::{StaleKeys, TopicContents};
+use super::encoding::{EncodedRows, PartEncoder};
+use super::partitioner::{Partitioner, partition_of_key};
 use super::pending::{Location, PendingTransaction};
 use super::retractions::retract_all;
 use super::unacknowledged::UnacknowledgedRows;
+use super::upsert_buffer::{BufferOptions, UpsertBuffer};
 use super::withheld::{Contents, WithheldRecord, WithheldRecords};
 use super::{ids, to_operator_error};
 
-/// Buffered records are sent immediately when they reach this size.
-const SEND_THRESHOLD_BYTES: usize = 512 << 10;
-/// Rows of this size are encoded at a time, so that they are still in the CPU cache when they are copied.
+/// Rows of this size are encoded at a time, so that they are read from the CPU cache after the first pass.
 const ENCODED_SLICE_BYTES: usize = 96 << 10;
-/// How often to try to send records that wait for a busy broker.
-const SEND_RETRY_INTERVAL_MS: i64 = 5;
-/// How often to poll for the brokers' acknowledgements.
-const ACK_POLL_INTERVAL_MS: i64 = 1_000;
-
-/// Which partition a record goes to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Partitioner {
-    /// Hashes the key, as other Kafka producers do. Records without a key rotate through the partitions, one
-    /// record batch each.
-    Default,
-    /// Each subtask writes to one partition.
-    Fixed,
-    RoundRobin,
-}
+/// The default `linger.ms` of a transaction in a job with dead letters. A source retains the positions of its
+/// latest rows only, so a broker must reject a record soon.
+const DEAD_LETTER_LINGER: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(super) struct KafkaSink {
@@ -72,6 +61,8 @@ pub(super) struct KafkaSink {
     pub(super) headers_column: Option<usize>,
     /// Whether a delete is written as a tombstone.
     pub(super) is_upsert: bool,
+    /// Set if only the last buffered change of a key is written.
+    pub(super) buffer: Option<BufferOptions>,
     /// Whether the rows before the first barrier after a start without a checkpoint replace those of the topic.
     pub(super) is_resnapshot: bool,
     /// Whether such a replacement may take several transactions.
@@ -105,19 +96,26 @@ impl Sink<RecordBatch> for KafkaSink {
             );
         }
 
-        let client =
-            Client::new(self.settings.clone()).on_wait(|reason| notice::warn(WarningKind::Retry, reason));
+        let mut settings = self.settings.clone();
+        let has_dead_letters = context.bad_rows().has_dead_letters();
+        if has_dead_letters && self.transactional_id_prefix.is_some() {
+            settings.linger.get_or_insert(DEAD_LETTER_LINGER);
+        }
+        // A change that becomes a dead letter must not have replaced a valid one.
+        let buffer = self.buffer.clone().filter(|buffer| buffer.is_requested() || !has_dead_letters);
+
+        let client = Client::new(settings).on_wait(|reason| notice::warn(WarningKind::Retry, reason));
         let producer = Producer::of(client, &self.topic).map_err(to_operator_error)?;
         let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
             abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);
             let run = ids::run_prefix(prefix, &context.lineage, &self.uid);
             ids::writer_prefix(&run, context.attempt, context.subtask, context.clock.now_ms())
         });
-        let encoded_rows = |part: &RecordPart| EncodedRows::new(part);
         let mut writer = Writer {
-            key: self.columns.key.as_ref().map(encoded_rows),
-            partition_key: self.partition_key.as_ref().map(encoded_rows),
-            value: encoded_rows(&self.columns.value),
+            key: self.columns.key.as_ref().map(PartEncoder::new),
+            partition_key: self.partition_key.as_ref().map(PartEncoder::new),
+            value: PartEncoder::new(&self.columns.value),
+            buffer: buffer.map(UpsertBuffer::new),
             sink: Self { screen: self.screen.reporting_to(context.bad_rows()), ..self.clone() },
             producer,
             subtask: context.subtask,
@@ -125,10 +123,8 @@ impl Sink<RecordBatch> for KafkaSink {
             transactional_id_prefix,
             id_count: 0,
             uncommitted: Vec::new(),
-            first_row_at: None,
             clock: Arc::clone(&context.clock),
-            send_deadline: None,
-            ack_check_deadline: None,
+            poll_at: None,
             stale_keys: None,
             unacknowledged: None,
             withheld: None,
@@ -164,70 +160,25 @@ impl Sink<RecordBatch> for KafkaSink {
     }
 }
 
-/// The rows of a batch, serialized back to back in one format.
-struct EncodedRows {
-    columns: Vec<usize>,
-    /// The encoder, or `None` for the `raw` format, whose single column is written as it is.
-    encoder: Option<Box<dyn Encoder>>,
-    bytes: Vec<u8>,
-    row_ends: Vec<usize>,
-}
-
-impl EncodedRows {
-    fn new(part: &RecordPart) -> Self {
-        let encoder = match &part.format {
-            Format::Raw(_) => None,
-            format => Some(format.encoder(&part.fields)),
-        };
-        Self { columns: part.columns.clone(), encoder, bytes: Vec::new(), row_ends: Vec::new() }
-    }
-
-    fn encode(&mut self, batch: &RecordBatch, row_kind_column: Option<usize>) -> OperatorResult<()> {
-        self.bytes.clear();
-        self.row_ends.clear();
-        let Some(encoder) = &mut self.encoder else { return Ok(()) };
-        let mut columns = self.columns.clone();
-        columns.extend(row_kind_column);
-        encode_rows(&mut **encoder, &batch.project(&columns)?, &mut self.bytes, &mut self.row_ends)
-    }
-
-    /// A row's encoded bytes, or `None` for a NULL in the `raw` format.
-    fn row<'a>(&'a self, batch: &'a RecordBatch, row: usize) -> Option<&'a [u8]> {
-        if self.encoder.is_some() {
-            let start = row.checked_sub(1).map_or(0, |before| self.row_ends[before] + 1);
-            return Some(&self.bytes[start..self.row_ends[row]]);
-        }
-        let column = batch.column(self.columns[0]);
-        match column.as_string_opt::<i32>() {
-            _ if column.is_null(row) => None,
-            Some(texts) => Some(texts.value(row).as_bytes()),
-            None => column.as_binary_opt::<i32>().map(|bytes| bytes.value(row)),
-        }
-    }
-}
-
 struct Writer {
     sink: KafkaSink,
-    key: Option<EncodedRows>,
-    partition_key: Option<EncodedRows>,
-    value: EncodedRows,
+    key: Option<PartEncoder>,
+    partition_key: Option<PartEncoder>,
+    value: PartEncoder,
+    buffer: Option<UpsertBuffer>,
     producer: Producer,
     subtask: usize,
-    /// The current partition of the round-robin rotation.
+    /// The partition of the latest record that may go to any partition.
     next_partition: usize,
     /// This writer's unique transactional id prefix.
     transactional_id_prefix: Option<String>,
     /// The number of transactional ids that this writer has created.
     id_count: u64,
-    /// Ids of transactions that wait for their checkpoint, with the times of their first rows.
-    uncommitted: Vec<(String, Timestamp)>,
-    /// When the transaction got its first row.
-    first_row_at: Option<Timestamp>,
+    /// Ids of transactions that wait for their checkpoint, with the times at which they began.
+    uncommitted: Vec<(String, Instant)>,
     clock: Arc<dyn Clock>,
-    /// When the buffered records must be sent.
-    send_deadline: Option<Timestamp>,
-    /// When to check for the brokers' acknowledgements.
-    ack_check_deadline: Option<Timestamp>,
+    /// When to poll the producer.
+    poll_at: Option<Timestamp>,
     /// During a resnapshot, the topic's existing keys that have not been written again yet.
     stale_keys: Option<StaleKeys>,
     /// Set if the job can continue after a bad row.
@@ -264,7 +215,8 @@ impl Writer {
         let max_age = self.sink.settings.transaction_timeout / 2;
         let mut began_at = Instant::now();
         withheld.drain(|record| {
-            if self.send_withheld(&record)? && began_at.elapsed() > max_age {
+            record.push_to(&mut self.producer).map_err(to_operator_error)?;
+            if began_at.elapsed() > max_age {
                 self.producer.commit().map_err(to_operator_error)?;
                 began_at = Instant::now();
             }
@@ -279,10 +231,9 @@ impl Writer {
     /// Sends the withheld records in a transaction that belongs to the next checkpoint.
     fn release(&mut self, mut withheld: WithheldRecords, deadline: Option<Instant>) -> OperatorResult<()> {
         self.begin_transaction();
-        let now = self.clock.now_ms();
         withheld.drain(|record| {
-            self.first_row_at.get_or_insert(now);
-            if self.send_withheld(&record)? && deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            record.push_to(&mut self.producer).map_err(to_operator_error)?;
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(OperatorError::recoverable(format!(
                     "cannot send the records of topic '{}' that have waited for a resnapshot within half of \
                      'properties.transaction.timeout.ms': raise that timeout",
@@ -291,17 +242,6 @@ impl Writer {
             }
             Ok(())
         })
-    }
-
-    /// Passes a record to the producer. Returns whether that has sent its buffer.
-    fn send_withheld(&mut self, record: &WithheldRecord<'_>) -> OperatorResult<bool> {
-        record.push_to(&mut self.producer).map_err(to_operator_error)?;
-
-        let is_due = self.producer.num_bytes() >= SEND_THRESHOLD_BYTES;
-        if is_due {
-            self.send(self.clock.now_ms())?;
-        }
-        Ok(is_due)
     }
 }
 
@@ -329,9 +269,7 @@ impl Writer {
                 return self.release_if_full();
             }
 
-            self.first_row_at.get_or_insert(now);
-            self.producer.push(partition, now, (Some(key), Some(delete)), &[]).map_err(to_operator_error)?;
-            if self.producer.num_bytes() >= SEND_THRESHOLD_BYTES { self.send(now) } else { Ok(()) }
+            self.producer.push(partition, now, (Some(key), Some(delete)), &[]).map_err(to_operator_error)
         })
     }
 
@@ -354,11 +292,7 @@ impl Writer {
     }
 
     fn write_tombstones(&mut self, keys: &mut StaleKeys) -> OperatorResult<()> {
-        let now = self.clock.now_ms();
-        if keys.write_tombstones(&mut self.producer, now)? > 0 {
-            self.first_row_at.get_or_insert(now);
-        }
-        Ok(())
+        keys.write_tombstones(&mut self.producer, self.clock.now_ms())
     }
 
     /// Begins a transaction, and fails before the first row if the brokers do not permit that.
@@ -388,21 +322,19 @@ impl Writer {
             });
             self.producer.begin(id);
         }
-        self.first_row_at = None;
     }
 
     /// Fails if a transaction is older than `transaction.timeout.ms`, because the broker then aborts it. Failing
     /// restores the previous checkpoint, which replays the rows.
     fn check_transaction_age(&mut self) -> OperatorResult<()> {
         self.uncommitted.retain(|(id, _)| !self.sink.id_pool.was_committed(id));
-        let Some(oldest) =
-            self.uncommitted.iter().map(|(_, first_row_at)| *first_row_at).chain(self.first_row_at).min()
-        else {
+        let current = self.producer.transaction().map(|transaction| transaction.began_at);
+        let Some(oldest) = self.uncommitted.iter().map(|(_, began_at)| *began_at).chain(current).min() else {
             return Ok(());
         };
-        let age = self.clock.now_ms() - oldest;
+        let age = oldest.elapsed().as_millis();
         let limit = self.sink.settings.transaction_timeout.as_millis();
-        if i128::from(age) < limit as i128 {
+        if age < limit {
             return Ok(());
         }
         Err(OperatorError::recoverable(format!(
@@ -414,15 +346,8 @@ impl Writer {
         )))
     }
 
-    fn send(&mut self, now: Timestamp) -> OperatorResult<()> {
-        self.send_deadline = None;
-        self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
-        self.producer.send().map_err(to_operator_error)
-    }
-
     fn flush(&mut self) -> OperatorResult<()> {
-        self.send_deadline = None;
-        self.ack_check_deadline = None;
+        self.poll_at = None;
         self.producer.flush().map_err(to_operator_error)?;
         self.report_rejected_rows()
     }
@@ -432,13 +357,27 @@ impl Writer {
         unacknowledged.settle(&mut self.producer, &self.sink.screen)
     }
 
-    /// Sends the records whose linger time has passed. Records for a busy broker stay buffered, so the task
-    /// does not block.
-    fn send_lingering(&mut self, now: Timestamp) -> OperatorResult<()> {
-        self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
-        let has_sent_all = self.producer.try_send().map_err(to_operator_error)?;
-        self.send_deadline = (!has_sent_all).then_some(now + SEND_RETRY_INTERVAL_MS);
-        Ok(())
+    /// Sends the records that are due.
+    fn poll(&mut self, now: Timestamp) -> OperatorResult<()> {
+        if self.buffer_deadline().is_some_and(|deadline| deadline <= now) {
+            self.flush_buffer()?;
+        }
+
+        let delay = self.producer.poll().map_err(to_operator_error)?;
+        let delay_ms = delay.and_then(|delay| i64::try_from(delay.as_micros().div_ceil(1000)).ok());
+        self.poll_at = delay_ms.map(|delay_ms| self.clock.now_ms().saturating_add(delay_ms));
+        self.report_rejected_rows()
+    }
+
+    /// When to flush the upsert buffer. That is at once while a bad row waits for its correction.
+    fn buffer_deadline(&self) -> Option<Timestamp> {
+        let buffer = self.buffer.as_ref().filter(|buffer| !buffer.is_empty())?;
+        if self.sink.screen.bad_rows().has_pending() { Some(0) } else { buffer.flush_at() }
+    }
+
+    fn flush_buffer(&mut self) -> OperatorResult<()> {
+        let Some(buffer) = &mut self.buffer else { return Ok(()) };
+        buffer.flush()?.iter().try_for_each(|batch| self.write_rows(batch))
     }
 }
 
@@ -458,54 +397,55 @@ impl Drop for Writer {
     }
 }
 
-fn partition_of_key(key: &[u8], partitions: usize) -> usize {
-    (murmur2(key) & 0x7fff_ffff) as usize % partitions
+/// Replaces `headers` with those of a row.
+fn read_headers<'a>(column: Option<&'a MapArray>, row: usize, headers: &mut Vec<Header<'a>>) {
+    headers.clear();
+    let Some(column) = column.filter(|column| column.is_valid(row)) else { return };
+    let names = column.keys().as_string::<i32>();
+    let values = column.values().as_binary::<i32>();
+    let entries = column.value_offsets()[row] as usize..column.value_offsets()[row + 1] as usize;
+    headers.extend(entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))));
 }
 
-/// Kafka's key hash (MurmurHash2), so that all producers assign a key to the same partition.
-fn murmur2(bytes: &[u8]) -> u32 {
-    const M: u32 = 0x5bd1_e995;
-    let mut hash = 0x9747_b28c_u32 ^ bytes.len() as u32;
-    let (words, rest) = bytes.as_chunks::<4>();
-    for word in words {
-        let mut k = u32::from_le_bytes(*word).wrapping_mul(M);
-        k ^= k >> 24;
-        hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
-    }
-    if !rest.is_empty() {
-        hash ^= rest.iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte));
-        hash = hash.wrapping_mul(M);
-    }
-    hash ^= hash >> 13;
-    hash = hash.wrapping_mul(M);
-    hash ^ hash >> 15
+/// Whether an upsert sink deletes the key. An `UPDATE_BEFORE` arrives only if the new row may be missing, as
+/// after a filter.
+fn is_delete(kind: i8) -> bool {
+    matches!(kind, UPDATE_BEFORE | DELETE)
 }
 
 impl Writer {
+    /// Passes the valid rows to the producer, and reports the others.
+    fn write_rows(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let row_count = batch.num_rows();
+        let slice_rows = (ENCODED_SLICE_BYTES * row_count / batch.num_bytes().max(1)).max(1);
+        let screen = self.sink.screen.clone();
+        for start in (0..row_count).step_by(slice_rows) {
+            let slice =
+                (slice_rows < row_count).then(|| batch.slice(start, slice_rows.min(row_count - start)));
+            screen.write(slice.as_ref().unwrap_or(batch), &mut |rows| self.produce(rows))?;
+        }
+        self.release_if_full()
+    }
+
     /// Passes the rows to the producer, or none if any cannot be encoded.
     fn produce(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
-        let changelog = self.sink.row_kind_column;
-        let kinds: Option<Int8Array> =
-            changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
-        let row_kind_column = if self.sink.is_upsert { None } else { changelog };
+        let kinds = self.sink.row_kind_column.map(|at| batch.column(at).as_primitive::<Int8Type>());
+        let tombstones = kinds
+            .filter(|kinds| self.sink.is_upsert && kinds.values().iter().any(|kind| is_delete(*kind)))
+            .map(|kinds| BooleanArray::from_unary(kinds, is_delete));
         // A tombstone's value is not encoded, because its row may have only the key.
-        let values = match &kinds {
-            Some(kinds) if self.sink.is_upsert => {
-                filter_record_batch(batch, &BooleanArray::from_unary(kinds, |kind| matches!(kind, 0 | 2)))?
-            }
-            _ => batch.clone(),
+        let without_tombstones = match &tombstones {
+            Some(tombstones) => Some(filter_record_batch(batch, &not(tombstones)?)?),
+            None => None,
         };
-        self.value.encode(&values, row_kind_column)?;
-        if let Some(key) = self.key.as_mut().or(self.partition_key.as_mut()) {
-            key.encode(batch, None)?;
-        }
+        let row_kind_column = self.sink.row_kind_column.filter(|_| !self.sink.is_upsert);
+        let mut values = self.value.values(without_tombstones.as_ref().unwrap_or(batch), row_kind_column)?;
 
-        let now = self.clock.now_ms();
-        let partition_count = self.producer.partitions();
-        self.next_partition = self.producer.available((self.next_partition + 1) % partition_count);
-        if batch.num_rows() > 0 && self.withheld.is_none() {
-            self.first_row_at.get_or_insert(now);
-        }
+        let has_keys = self.key.is_some();
+        let hashed_keys = match self.key.as_mut().or(self.partition_key.as_mut()) {
+            Some(encoder) => encoder.encode(batch, None)?,
+            None => EncodedRows::Null,
+        };
 
         let times =
             self.sink.timestamp_column.map(|at| batch.column(at).as_primitive::<TimestampMillisecondType>());
@@ -519,20 +459,27 @@ impl Writer {
             unacknowledged.push_batch(batch);
         }
 
+        let now = self.clock.now_ms();
+        let partition_count = self.producer.partitions();
+        let fixed_partition = self.subtask % partition_count;
+        if self.sink.partitioner == Partitioner::Default {
+            self.next_partition = self.producer.sticky_partition(self.next_partition);
+        }
+
         let has_dead_letters = self.sink.screen.bad_rows().has_dead_letters();
+        let writes_in_place =
+            headers.is_none() && !has_dead_letters && self.stale_keys.is_none() && self.withheld.is_none();
         let mut record_headers = Vec::new();
-        let mut value_row = 0;
+        let mut next_value_row = 0;
         for row in 0..batch.num_rows() {
-            let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
-            let key = self.key.as_ref().and_then(|key| key.row(batch, row));
-            // An `UPDATE_BEFORE` arrives only if the new row may be missing, as after a filter, so it is a
-            // tombstone too.
-            let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
-            let value = if is_tombstone { None } else { self.value.row(&values, value_row) };
-            value_row += usize::from(!is_tombstone);
-            let hashed_key = key.or_else(|| self.partition_key.as_ref()?.row(batch, row));
+            let is_tombstone = tombstones.as_ref().is_some_and(|tombstones| tombstones.value(row));
+            let value_row = next_value_row;
+            next_value_row += usize::from(!is_tombstone);
+
+            let hashed_key = hashed_keys.get(row);
+            let key = hashed_key.filter(|_| has_keys);
             let mut partition = match (self.sink.partitioner, hashed_key) {
-                (Partitioner::Fixed, _) => self.subtask % partition_count,
+                (Partitioner::Fixed, _) => fixed_partition,
                 (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),
                 (Partitioner::Default, None) => self.next_partition,
                 (Partitioner::RoundRobin, _) => {
@@ -541,19 +488,20 @@ impl Writer {
                     self.next_partition
                 }
             };
-
             let mut time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
-            record_headers.clear();
-            if let Some(headers) = headers.filter(|headers| headers.is_valid(row)) {
-                let names = headers.keys().as_string::<i32>();
-                let values = headers.values().as_binary::<i32>();
-                let entries =
-                    headers.value_offsets()[row] as usize..headers.value_offsets()[row + 1] as usize;
-                record_headers.extend(
-                    entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
-                );
+
+            if writes_in_place
+                && !is_tombstone
+                && self.producer.try_push_with(partition, time, key, |out| values.append_to(value_row, out))
+            {
+                if let Some(unacknowledged) = &mut self.unacknowledged {
+                    unacknowledged.push_record(self.producer.last_record(partition), row);
+                }
+                continue;
             }
 
+            let value = if is_tombstone { None } else { values.get(value_row)? };
+            read_headers(headers, row, &mut record_headers);
             let mut checked = self.producer.check_record_size((key, value), &record_headers);
             if (has_dead_letters || is_tombstone) && checked.is_ok() {
                 checked = self.producer.check_key_and_age(key, now.saturating_sub(time));
@@ -591,39 +539,30 @@ impl Writer {
                     .map_err(to_operator_error)?;
             }
             if let Some(unacknowledged) = &mut self.unacknowledged {
-                let bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
-                unacknowledged.push_record(self.producer.last_record(partition), row, bytes);
+                unacknowledged.push_record(self.producer.last_record(partition), row);
             }
         }
-
-        if self.producer.num_bytes() >= SEND_THRESHOLD_BYTES {
-            return self.send(now);
-        }
-        let linger = self.sink.settings.linger.as_millis() as i64;
-        self.send_deadline.get_or_insert(now + linger);
         Ok(())
     }
 }
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let row_count = batch.num_rows();
-        let slice_rows = (ENCODED_SLICE_BYTES * row_count / batch.num_bytes().max(1)).max(1);
-        let screen = self.sink.screen.clone();
-        for start in (0..row_count).step_by(slice_rows) {
-            let slice = batch.slice(start, slice_rows.min(row_count - start));
-            screen.write(&slice, &mut |rows| self.produce(rows))?;
+        let now = self.clock.now_ms();
+        match &mut self.buffer {
+            Some(buffer) => buffer.push(batch, now)?.iter().try_for_each(|batch| self.write_rows(batch))?,
+            None => self.write_rows(&batch)?,
         }
-
-        self.release_if_full()?;
-        self.report_rejected_rows()
+        self.poll(now)
     }
 
     fn before_finish(&mut self) -> OperatorResult<()> {
+        self.flush_buffer()?;
         self.flush()
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        self.flush_buffer()?;
         if let Some(withheld) = self.withheld.take() {
             let deadline = withheld.barrier_deadline();
             self.release(withheld, Some(deadline))?;
@@ -642,7 +581,7 @@ impl SinkWriter<RecordBatch> for Writer {
 
         // Leave an empty transaction open for the next checkpoint.
         let Some(transaction) = self.producer.transaction() else { return Ok(Vec::new()) };
-        self.uncommitted.extend(self.first_row_at.map(|first_row_at| (transaction.id.clone(), first_row_at)));
+        self.uncommitted.push((transaction.id.clone(), transaction.began_at));
         let pending = PendingTransaction {
             checkpoint,
             id: transaction.id,
@@ -662,37 +601,10 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.send_deadline.into_iter().chain(self.ack_check_deadline).min()
+        self.poll_at.into_iter().chain(self.buffer_deadline()).min()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.send_deadline.is_some_and(|send_deadline| send_deadline <= now_ms) {
-            self.send_lingering(now_ms)?;
-        }
-        if self.ack_check_deadline.is_some_and(|deadline| deadline <= now_ms) {
-            self.producer.check().map_err(to_operator_error)?;
-            self.ack_check_deadline = (!self.producer.is_settled()).then_some(now_ms + ACK_POLL_INTERVAL_MS);
-        }
-        self.report_rejected_rows()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn key_hash_matches_the_java_client() {
-        // From the tests of Kafka's `Utils.murmur2`.
-        for (key, hash) in [
-            ("21", -973_932_308_i32),
-            ("foobar", -790_332_482),
-            ("a-little-bit-long-string", -985_981_536),
-            ("a-little-bit-longer-string", -1_486_304_829),
-            ("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971),
-            ("abc", 479_470_107),
-        ] {
-            assert_eq!(murmur2(key.as_bytes()) as i32, hash, "{key}");
-        }
+        self.poll(now_ms)
     }
 }

@@ -14,9 +14,11 @@ use streamkeeper_types::ConnectorError;
 use super::client_settings::client_settings;
 use super::columns::{Columns, RecordPart};
 use super::options::{COMMIT_IN_PARTS_OPTION, parse_topics};
+use super::partitioner::Partitioner;
 use super::retractions;
-use super::sink::{KafkaSink, Partitioner};
+use super::sink::KafkaSink;
 use super::splits::Topics;
+use super::upsert_buffer::BufferOptions;
 use crate::upsert::merging_updates;
 
 pub(super) fn upsert_sink(
@@ -34,7 +36,14 @@ pub(super) fn upsert_kafka_sink(
     options: &Options<'_>,
 ) -> Result<(KafkaSink, String), ConnectorError> {
     request.warn_of_emptied(table, options);
-    build_sink(table, request, options, Columns::by_primary_key(table, options)?, true)
+    let (mut sink, description) =
+        build_sink(table, request, options, Columns::by_primary_key(table, options)?, true)?;
+
+    // A temporal join reads each version of a key, even if a later one has the same commit.
+    let is_versioned = request.has_watermark || sink.timestamp_column.is_some();
+    sink.buffer =
+        BufferOptions::parse(table, options, sink.transactional_id_prefix.is_some() && !is_versioned)?;
+    Ok((sink, description))
 }
 
 pub(super) fn table_sink(
@@ -226,6 +235,7 @@ fn build_sink(
         timestamp_column: written_column("timestamp"),
         headers_column: written_column("headers"),
         is_upsert,
+        buffer: None,
         is_resnapshot: false,
         commits_in_parts: !is_upsert && options.bool(COMMIT_IN_PARTS_OPTION, false)?,
         uid: request.uid.clone(),

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_kafka::producer::{Producer, RecordId};
 
 use super::to_operator_error;
@@ -32,16 +33,16 @@ impl UnacknowledgedRows {
     /// Adds a batch, whose records follow through [`Self::push_record`].
     pub(super) fn push_batch(&mut self, rows: &RecordBatch) {
         let records = Vec::with_capacity(rows.num_rows());
-        self.batches.push_back(SentBatch { rows: rows.clone(), records, num_bytes: MIN_BATCH_BYTES });
-        self.num_bytes += MIN_BATCH_BYTES;
+        let num_bytes = MIN_BATCH_BYTES + rows.num_bytes() + rows.num_rows() * size_of::<(RecordId, usize)>();
+        self.batches.push_back(SentBatch { rows: rows.clone(), records, num_bytes });
+        self.num_bytes += num_bytes;
     }
 
-    pub(super) fn push_record(&mut self, record: RecordId, row: usize, record_bytes: usize) {
-        let Some(batch) = self.batches.back_mut() else { return };
-        let num_bytes = record_bytes + size_of::<(RecordId, usize)>();
-        batch.records.push((record, row));
-        batch.num_bytes += num_bytes;
-        self.num_bytes += num_bytes;
+    #[inline]
+    pub(super) fn push_record(&mut self, record: RecordId, row: usize) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.records.push((record, row));
+        }
     }
 
     /// Reports the rows that the brokers have rejected, and drops the batches that are settled.

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use arrow::array::{Array, RecordBatch};
+use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::datatypes::FieldRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::base64;
@@ -38,6 +38,17 @@ impl JsonEncoder {
     pub fn new(options: JsonOptions, columns: &[Field]) -> Self {
         Self { options, keys: PaddedText::keys(columns) }
     }
+
+    /// A writer of single rows of these arrays, one for each column.
+    ///
+    /// # Errors
+    /// When an array has no SQL type.
+    pub fn object_writer<'a>(
+        &'a self,
+        arrays: impl IntoIterator<Item = &'a ArrayRef>,
+    ) -> OperatorResult<ObjectWriter<'a>> {
+        ObjectWriter::new(&self.options, &self.keys, arrays)
+    }
 }
 
 impl Encoder for JsonEncoder {
@@ -47,7 +58,7 @@ impl Encoder for JsonEncoder {
         out: &mut Vec<u8>,
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
-        let mut writer = ObjectWriter::new(&self.options, &self.keys, batch)?;
+        let mut writer = self.object_writer(batch.columns())?;
         for row in 0..batch.num_rows() {
             writer.write(row, out)?;
             ends.push(out.len());

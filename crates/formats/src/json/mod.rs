@@ -31,6 +31,7 @@ pub(crate) use changes::{
 pub(crate) use decode::JsonDecoder;
 pub(crate) use encode::write_array;
 pub use encode::{JsonEncoder, write_string};
+pub use object_writer::ObjectWriter;
 pub use origin::metadata_type;
 pub(crate) use shape::{Shape, ShapeError};
 

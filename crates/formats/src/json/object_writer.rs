@@ -6,7 +6,7 @@
 //!
 //! Invariant: the output equals that of [`write_value`], which writes all other values.
 
-use arrow::array::RecordBatch;
+use arrow::array::{Array, ArrayRef};
 use arrow::buffer::NullBuffer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::Field;
@@ -46,8 +46,8 @@ impl PaddedText {
     }
 }
 
-/// Writes the rows of one batch.
-pub(super) struct ObjectWriter<'a> {
+/// Writes the rows of one batch as JSON objects, one at a time.
+pub struct ObjectWriter<'a> {
     options: &'a JsonOptions,
     members: Vec<Member<'a>>,
 }
@@ -94,14 +94,14 @@ impl<'a> Values<'a> {
 }
 
 impl<'a> ObjectWriter<'a> {
-    /// A writer of the batch's first columns, one for each of the `keys`.
+    /// A writer of the first `arrays`, one for each of the `keys`.
     pub(super) fn new(
         options: &'a JsonOptions,
         keys: &'a [PaddedText],
-        batch: &'a RecordBatch,
+        arrays: impl IntoIterator<Item = &'a ArrayRef>,
     ) -> OperatorResult<Self> {
         let mut members = Vec::with_capacity(keys.len());
-        for (key, array) in keys.iter().zip(batch.columns()) {
+        for (key, array) in keys.iter().zip(arrays) {
             let values = Values::new(options, Column::new(array.as_ref())?.cells);
             members.push(Member { key, nulls: array.logical_nulls(), values });
         }
@@ -109,8 +109,11 @@ impl<'a> ObjectWriter<'a> {
     }
 
     /// Appends one row.
+    ///
+    /// # Errors
+    /// When a map has a key that JSON cannot represent.
     #[inline]
-    pub(super) fn write(&mut self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+    pub fn write(&mut self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
         let start = out.len();
         for member in &mut self.members {
             if member.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {

@@ -35,11 +35,13 @@ impl Producer {
     }
 
     /// The id of the record that was just pushed to `partition`.
+    #[inline]
     pub fn last_record(&self, partition: usize) -> RecordId {
         RecordId { partition, index: self.partitions[partition].pushed_records - 1 }
     }
 
     /// Whether a record was acknowledged or skipped.
+    #[inline]
     pub fn has_settled(&self, record: RecordId) -> bool {
         record.index < self.partitions[record.partition].queue.settled_records()
     }

@@ -10,8 +10,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
-use super::Producer;
 use super::queue::Outcome;
+use super::{Partition, Producer};
 use crate::api::Api;
 use crate::connection::Connection;
 use crate::{Code, Error, TopicPartition, messages};
@@ -93,14 +93,24 @@ impl Producer {
     /// Registers partitions with the transaction coordinator before their first batch in the transaction.
     fn add_partitions_to_transaction(&mut self) -> Result<(), Error> {
         let (Some(id), Some(producer)) = (&self.transactional_id, self.producer) else { return Ok(()) };
+        let is_blocked = |(number, partition): (i32, &Partition)| {
+            partition.queue.has_unsent() && !self.in_transaction.contains(&number)
+        };
+        if !(0..).zip(&self.partitions).any(is_blocked) {
+            return Ok(());
+        }
+
+        // Include the partitions with open batches, each of which would otherwise cost a round trip later.
         let mut added = Vec::new();
-        for (number, partition) in self.partitions.iter().enumerate() {
+        for (number, partition) in (0..).zip(&self.partitions) {
+            let has_records = partition.queue.has_unsent() || partition.opened_at.is_some();
             // Record the partition first: the coordinator may add it even if the call fails.
-            if partition.queue.has_unsent() && self.in_transaction.insert(number as i32) {
-                added.push((TopicPartition::new(&self.topic, number as i32), ()));
+            if has_records && self.in_transaction.insert(number) {
+                added.push((TopicPartition::new(&self.topic, number), ()));
             }
         }
-        if added.is_empty() { Ok(()) } else { self.client.add_partitions(id, producer, &added) }
+        self.transaction_began_at.get_or_insert_with(Instant::now);
+        self.client.add_partitions(id, producer, &added)
     }
 
     /// Selects the partitions whose next batches fit into one request to `leader`.

@@ -4,6 +4,7 @@
 //! Invariant: the log holds each record once, in the order in which it was pushed.
 
 use std::collections::VecDeque;
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use streamkeeper_test_rounds::{Random64, seeds};
@@ -185,6 +186,7 @@ fn producer_writes_each_record_once_and_in_order_under_faults() {
         let max_in_flight = ["1", "3", "5", "100"][random.below(4) as usize];
         let settings = mock.settings(&[
             ("batch.size", "100"),
+            ("linger.ms", ["0", "60000"][random.below(2) as usize]),
             ("max.request.size", "400"),
             ("buffer.memory", "3000"),
             ("max.in.flight.requests.per.connection", max_in_flight),
@@ -200,12 +202,14 @@ fn producer_writes_each_record_once_and_in_order_under_faults() {
             for row in 0..300 {
                 let partition = random.below(3) as usize;
                 let value = format!("{checkpoint}-{row}");
-                producer.push(partition, 0, (None, Some(value.as_bytes())), &[]).unwrap();
+                let write_value = |out: &mut Vec<u8>| out.write_all(value.as_bytes()).is_ok();
+                if !producer.try_push_with(partition, 0, None, write_value) {
+                    producer.push(partition, 0, (None, Some(value.as_bytes())), &[]).unwrap();
+                }
                 pushed[partition].push(value);
                 match random.below(30) {
                     0 => producer.send().unwrap(),
-                    1 => producer.check().unwrap(),
-                    2 | 3 => _ = producer.try_send().unwrap(),
+                    1..=3 => _ = producer.poll().unwrap(),
                     _ => {}
                 }
                 assert!(producer.unacknowledged_bytes() < 5_000, "seed {seed}: unbounded memory");

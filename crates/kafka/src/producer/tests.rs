@@ -128,7 +128,8 @@ fn write_errors_name_the_rejected_record_or_the_cause() {
 /// the number of requests in flight.
 fn requests_in_flight(properties: &[(&str, &str)]) -> usize {
     let mock = Mock::start(&[1]);
-    let mut producer = Producer::open(mock.settings(properties), "t").unwrap();
+    let mut producer =
+        Producer::open(mock.settings(&[properties, &[("linger.ms", "0")]].concat()), "t").unwrap();
     push(&mut producer, 0, "0");
     producer.flush().unwrap();
 
@@ -136,7 +137,8 @@ fn requests_in_flight(properties: &[(&str, &str)]) -> usize {
     let mut requests = 0;
     for row in 1..20 {
         push(&mut producer, 0, &row.to_string());
-        requests += usize::from(producer.try_send().unwrap());
+        producer.poll().unwrap();
+        requests += usize::from(producer.open_bytes == 0);
     }
 
     mock.with_state(|state| state.is_paused = false);
@@ -191,4 +193,64 @@ fn keyless_records_move_to_the_next_available_partition_after_each_batch() {
     producer.flush().unwrap();
     assert_eq!(mock.values(0), ["a", "b", "e"]);
     assert_eq!(mock.values(2), ["c", "d"]);
+}
+
+/// The number of records in each partition's open batch.
+fn open_records(producer: &Producer) -> Vec<i32> {
+    producer.partitions.iter().map(|partition| partition.records.count()).collect()
+}
+
+#[test]
+fn full_batch_is_sent_while_other_partitions_linger() {
+    let mock = Mock::start(&[1, 1]);
+    let settings = mock.settings(&[("batch.size", "75"), ("linger.ms", "600000")]);
+    let mut producer = Producer::open(settings, "t").unwrap();
+    push(&mut producer, 1, "x");
+    ["a", "b", "c"].iter().for_each(|row| push(&mut producer, 0, row));
+    producer.poll().unwrap();
+    assert_eq!((open_records(&producer), producer.oldest_in_flight().is_some()), (vec![1, 1], true));
+    assert_eq!(producer.sticky_partition(1), 1);
+
+    producer.await_acknowledgements(0).unwrap();
+    assert_eq!(mock.values(0), ["a", "b"]);
+    assert!(producer.poll().unwrap().unwrap() > Duration::from_secs(500));
+}
+
+#[test]
+fn only_a_transaction_without_a_linger_time_retains_its_records_until_the_flush() {
+    let is_sent = |properties: &[(&str, &str)], is_transactional: bool| {
+        let mock = Mock::start(&[1]);
+        let mut producer = Producer::open(mock.settings(properties), "t").unwrap();
+        if is_transactional {
+            producer.begin("transaction".to_owned());
+        }
+        push(&mut producer, 0, "a");
+        std::thread::sleep(Duration::from_millis(10));
+        let is_sent = producer.poll().unwrap().is_some();
+        assert_eq!(open_records(&producer), [i32::from(!is_sent)]);
+        assert_eq!(producer.transaction().is_some(), is_sent && is_transactional);
+
+        producer.flush().unwrap();
+        assert_eq!(mock.values(0), ["a"]);
+        is_sent
+    };
+    assert!(is_sent(&[], false));
+    assert!(is_sent(&[("linger.ms", "5")], true));
+    assert!(!is_sent(&[], true));
+}
+
+#[test]
+fn largest_open_batches_are_sent_when_memory_is_full() {
+    let mock = Mock::start(&[1; 10]);
+    let mut producer = Producer::open(mock.settings(&[("buffer.memory", "2000")]), "t").unwrap();
+    push(&mut producer, 0, "rare");
+    for row in 0..900 {
+        push(&mut producer, 1 + row % 9, "some value");
+        assert!(producer.open_bytes + producer.unacknowledged_bytes() < 3_100);
+        assert!(producer.open_bytes < 1_100);
+    }
+    assert_eq!(open_records(&producer)[0], 1);
+
+    producer.flush().unwrap();
+    assert!((1..10).all(|partition| mock.values(partition).len() == 100));
 }

@@ -26,6 +26,15 @@ enum Limit {
 #[derive(Default)]
 pub(super) struct TopicLimits([Option<(i64, Instant)>; 4]);
 
+impl TopicLimits {
+    /// The record size up to which [`Producer::check_record_size`] succeeds without asking the broker.
+    #[inline]
+    pub(super) fn max_accepted_bytes(&self) -> usize {
+        let limit = self.0[Limit::BatchBytes as usize].map_or(0, |(maximum, _)| maximum as usize);
+        limit.saturating_sub(MAX_RECORD_OVERHEAD).max(MIN_CHECKED_BYTES - 1)
+    }
+}
+
 impl Producer {
     /// Fails if a record is too large for the client or for the topic.
     pub fn check_record_size(

@@ -649,7 +649,7 @@ impl Encoder for ChangeEncoder {
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
         let kinds = batch.column_by_name(ROW_KIND_COLUMN).map(|kinds| kinds.as_primitive::<Int8Type>());
-        let mut writer = ObjectWriter::new(&self.options.json, &self.keys, batch)?;
+        let mut writer = ObjectWriter::new(&self.options.json, &self.keys, batch.columns())?;
         for row in 0..batch.num_rows() {
             let is_addition = kinds.is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
             let (prefix, suffix): (&str, &str) = match (&self.options.dialect, is_addition) {

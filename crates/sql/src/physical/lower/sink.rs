@@ -369,6 +369,7 @@ impl Lowering<'_> {
                     static_partition: sink.partition_values.clone(),
                     unnamed: sink.unnamed.clone(),
                     commit_interval: self.commit_interval,
+                    has_watermark: sink.table.watermark.is_some(),
                 };
                 let invalid = |error: ConnectorError| {
                     SqlError::new(ErrorKind::Configuration, error.to_string()).at(sink.span)
