@@ -224,9 +224,15 @@ impl Connection {
 
     /// Receives the response to the oldest request in flight.
     pub(crate) fn receive(&mut self) -> Result<Response, Error> {
+        self.receive_into(Vec::new())
+    }
+
+    /// Like [`Self::receive`], and reuses the memory of `body`.
+    pub(crate) fn receive_into(&mut self, mut body: Vec<u8>) -> Result<Response, Error> {
         while self.pause_if_throttled()? && !self.has_response() {}
 
-        let head = self.read(8)?;
+        let mut head = [0; 8];
+        self.read(|stream| stream.read_exact(&mut head))?;
         let mut head = Reader(&head);
         let length = usize::try_from(head.i32()?).ok().and_then(|length| length.checked_sub(4));
         let correlation_id = head.i32()?;
@@ -235,7 +241,8 @@ impl Connection {
             (Some(length), Some((expected, api, version)))
                 if length <= MAX_RESPONSE_BYTES && correlation_id == expected =>
             {
-                let response = Response { version, body: self.read(length)? };
+                self.read(|stream| read_body(stream, &mut body, length))?;
+                let response = Response { version, body };
                 let throttle_time = api.throttle_time(&response)?;
                 if !throttle_time.is_zero() {
                     tracing::debug!("Kafka at {} throttles this client for {throttle_time:?}", self.address);
@@ -253,8 +260,8 @@ impl Connection {
         }
     }
 
-    fn read(&mut self, length: usize) -> Result<Vec<u8>, Error> {
-        read_vec(&mut self.stream, length).map_err(|e| {
+    fn read(&mut self, operation: impl FnOnce(&mut Stream) -> io::Result<()>) -> Result<(), Error> {
+        operation(&mut self.stream).map_err(|e| {
             let reason = match e.kind() {
                 io::ErrorKind::WouldBlock => {
                     io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")
@@ -274,17 +281,25 @@ impl Connection {
     }
 }
 
-/// Like `read_exact`, but a plaintext socket fills the buffer without zeroing it first.
-fn read_vec(stream: &mut Stream, length: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(length);
-    let count = match stream {
-        Stream::Plain(socket) => socket.take(length as u64).read_to_end(&mut bytes)?,
-        Stream::Tls(session) => session.take(length as u64).read_to_end(&mut bytes)?,
-    };
-    if count < length {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+/// Replaces the content of `body` with the next `length` bytes. Zeroes as little of it as possible.
+fn read_body(stream: &mut Stream, body: &mut Vec<u8>, length: usize) -> io::Result<()> {
+    if body.capacity() < length {
+        // Do not grow the old buffer, which would copy its content. The margin lets similar responses fit.
+        *body = Vec::with_capacity(length + length / 4);
     }
-    Ok(bytes)
+
+    match stream {
+        // Only a socket can read into uninitialized memory.
+        Stream::Plain(socket) if body.len() < length => {
+            body.clear();
+            let count = socket.take(length as u64).read_to_end(body)?;
+            if count < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+        }
+        _ => {
+            body.resize(length, 0);
+            stream.read_exact(body)
+        }
+    }
 }
 
 fn socket_error(address: &str, error: io::Error) -> Error {

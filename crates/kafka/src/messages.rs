@@ -2,8 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::ops::{Deref, Range};
-use std::sync::Arc;
+use std::ops::Range;
 
 use crate::api::{Api, BrokerVersions, Request, Response};
 use crate::records::ProducerId;
@@ -313,35 +312,21 @@ pub(crate) struct FetchedPartition {
     pub(crate) end: i64,
     /// The producer id and first offset of each aborted transaction.
     pub(crate) aborted: Vec<(i64, i64)>,
-    pub(crate) records: ResponseSlice,
-}
-
-/// A zero-copy slice of a response.
-#[derive(Debug, Clone)]
-pub struct ResponseSlice {
-    response: Arc<Vec<u8>>,
-    range: Range<usize>,
-}
-
-impl Deref for ResponseSlice {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.response[self.range.clone()]
-    }
+    /// The position of the record batches in the response.
+    pub(crate) records: Range<usize>,
 }
 
 /// Decodes each partition's result, together with its index in `requested`.
 pub(crate) fn decode_fetch(
-    Response { version, body }: Response,
+    version: i16,
+    bytes: &[u8],
     requested: &[FetchPartition],
     limits: &FetchLimits,
 ) -> Result<Vec<(usize, FetchedPartition)>, Error> {
     let by_id = version >= 13;
     let is_flexible = Api::Fetch.is_flexible(version);
-    let bytes = Arc::new(body);
 
-    let mut reader = Reader(&bytes);
+    let mut reader = Reader(bytes);
     reader.skip_tags(is_flexible)?;
     reader.i32()?;
     if version >= 7 {
@@ -370,8 +355,7 @@ pub(crate) fn decode_fetch(
             let length = reader.count(is_flexible)?.unwrap_or(0);
             reader.take(length)?;
             let records_end = bytes.len() - reader.0.len();
-            let records =
-                ResponseSlice { response: Arc::clone(&bytes), range: records_end - length..records_end };
+            let records = records_end - length..records_end;
 
             let is_match = |at: &usize| {
                 let FetchPartition { topic_partition, topic_id, .. } = &requested[*at];

@@ -376,6 +376,7 @@ fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPa
             }
         }
     }
+    shared.changed.notify_all();
 }
 
 impl Shared {
@@ -388,7 +389,7 @@ impl Shared {
 
     /// Reports the reason for a wait, unless the event queue is full.
     fn report_wait(&self, text: String) {
-        if self.events.try_send(Event::Waits(text)).is_ok() {
+        if self.events.try_send(vec![Event::Waits(text)]).is_ok() {
             (self.wake)();
         }
     }

@@ -3,16 +3,24 @@
 //! A broker fills its response in request order, up to a size limit, and returns a batch above the
 //! per-partition limit only if it comes first. So the partitions that have waited longest are requested
 //! first, which keeps reading fair.
+//!
+//! With a latency budget, a fetcher that has caught up pauses until the clock's next multiple of the budget. All
+//! readers of a job then deliver at the same moment, and wake the downstream tasks once. The pause is not left to
+//! `fetch.min.bytes`, with which the broker would check the waiting fetch after every produce request.
 
-use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant, SystemTime};
 
+use super::buffers::{BufferPool, ResponseSlice};
 use super::{Event, FetchedBatches, Position, Shared, State};
-use crate::api::Api;
+use crate::api::{Api, Response};
 use crate::connection::Connection;
 use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
+
+/// Maximum pause between fetches. A longer one would save nothing, and leave the lag stale.
+const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While the caller keeps up, its partitions may return this much in all per round trip. A slower caller would only
 /// buffer the larger responses.
@@ -33,10 +41,71 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 }
 
 impl Shared {
-    fn min_fetch_bytes(&self) -> usize {
-        // The latest response has only just been queued.
-        let is_reader_behind = self.queued_fetch_count.load(Ordering::Relaxed) > 1;
-        if is_reader_behind || self.settings.has_partition_fetch_limit { 0 } else { FAST_READER_FETCH_BYTES }
+    /// Pauses until the next paced fetch is due, unless one of the broker's partitions has a backlog.
+    fn pace(&self, broker: i32) {
+        let interval = self.settings.latency_budget.min(MAX_FETCH_INTERVAL);
+        if interval.is_zero() || self.settings.has_fetch_timing {
+            return;
+        }
+
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let pause =
+            interval.saturating_sub(Duration::from_nanos((now.as_nanos() % interval.as_nanos()) as u64));
+        let may_pause = |state: &mut State| {
+            let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
+            !state.closed && assigned.all(Position::has_caught_up)
+        };
+        let waited = self.changed.wait_timeout_while(self.state(), pause, may_pause);
+        drop(waited.unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Applies a fetch response to the positions, and adds an event for each partition with records.
+    fn on_response(
+        &self,
+        response: &ResponseSlice,
+        requested: &[FetchPartition],
+        results: Vec<(usize, FetchedPartition)>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), Error> {
+        let mut state = self.state();
+        state.end_offsets_updated_at = Some(Instant::now());
+
+        for (at, fetched) in results {
+            let FetchPartition { topic_partition, offset, .. } = &requested[at];
+            if fetched.code != Code::NONE {
+                let error = Error::rejected(format!("read {topic_partition}"), fetched.code);
+                let is_out_of_range = fetched.code == Code::OFFSET_OUT_OF_RANGE;
+                if !is_out_of_range && !error.is_transient() {
+                    return Err(error);
+                }
+                state.last_error = Some(error);
+                if let Some(position) = state.partitions.get_mut(topic_partition) {
+                    position.is_out_of_range = is_out_of_range;
+                    position.invalidate_leader();
+                }
+                self.changed.notify_all();
+                continue;
+            }
+
+            let records = &response[fetched.records.clone()];
+            let next = match records.is_empty() {
+                true => None,
+                false => Some(next_offset(records).ok_or_else(|| {
+                    Error::Malformed(format!(
+                        "{topic_partition}, offset {offset}: a batch does not fit into a fetch response"
+                    ))
+                })?),
+            };
+            if state.apply_response(&requested[at], next, last_leader_epoch(records), &fetched) {
+                events.push(Event::Fetched(FetchedBatches {
+                    partition: topic_partition.clone(),
+                    offset: *offset,
+                    records: response.with_range(fetched.records),
+                    aborted: fetched.aborted,
+                }));
+            }
+        }
+        Ok(())
     }
 
     /// Marks a broker's partitions for a new leader lookup.
@@ -80,10 +149,14 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
     };
     let mut connection = Connection::open(address, settings)?;
     let supports_topic_ids = connection.supports(Api::FetchById);
+    let mut buffers = BufferPool::new();
     loop {
+        let buffer = buffers.take();
+        let is_limited = buffers.was_exhausted || settings.has_partition_fetch_limit;
+        let min_bytes = if is_limited { 0 } else { FAST_READER_FETCH_BYTES };
         let requested = {
             let mut state = shared.state();
-            let requested = state.partitions_to_fetch(broker, shared.min_fetch_bytes());
+            let requested = state.partitions_to_fetch(broker, min_bytes);
             if state.closed || requested.is_empty() {
                 state.active_fetchers.remove(&broker);
                 return Ok(());
@@ -92,60 +165,34 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         };
 
         let by_id = supports_topic_ids && requested.iter().all(|requested| requested.topic_id.is_some());
-        let response = connection.call(messages::fetch(&requested, &limits, by_id))?;
-        shared.state().end_offsets_updated_at = Some(Instant::now());
+        connection.send(messages::fetch(&requested, &limits, by_id))?;
+        let Response { version, body } = connection.receive_into(buffer)?;
+        let results = messages::decode_fetch(version, &body, &requested, &limits)?;
 
-        let mut has_lost_leader = false;
-        for (at, fetched) in messages::decode_fetch(response, &requested, &limits)? {
-            let FetchPartition { topic_partition, offset, .. } = &requested[at];
-            if fetched.code != Code::NONE {
-                let error = Error::rejected(format!("read {topic_partition}"), fetched.code);
-                let is_out_of_range = fetched.code == Code::OFFSET_OUT_OF_RANGE;
-                if !is_out_of_range && !error.is_transient() {
-                    return Err(error);
-                }
-                let mut state = shared.state();
-                state.last_error = Some(error);
-                if let Some(position) = state.partitions.get_mut(topic_partition) {
-                    position.is_out_of_range = is_out_of_range;
-                    position.invalidate_leader();
-                }
-                has_lost_leader = true;
-                continue;
-            }
-
-            let next = match fetched.records.is_empty() {
-                true => None,
-                false => Some(next_offset(&fetched.records).ok_or_else(|| {
-                    Error::Malformed(format!(
-                        "{topic_partition}, offset {offset}: a batch does not fit into a fetch response"
-                    ))
-                })?),
-            };
-            if !shared.state().apply_response(&requested[at], next, &fetched) {
-                continue;
-            }
-
-            let FetchedPartition { records, aborted, .. } = fetched;
-            let event =
-                FetchedBatches { partition: topic_partition.clone(), offset: *offset, records, aborted };
-            if !shared.send_event(Event::Fetched(event)) {
-                return Ok(());
-            }
+        // Deliver the records even after an error, because their positions have advanced.
+        let mut events = Vec::new();
+        let applied = shared.on_response(&buffers.share(body), &requested, results, &mut events);
+        let has_records = !events.is_empty();
+        if has_records && !shared.send_events(events) {
+            return Ok(());
         }
-        if has_lost_leader {
-            shared.changed.notify_all();
+        applied?;
+
+        // The next fetch of a quiet partition waits at the broker, so that its first record is not delayed.
+        if has_records {
+            shared.pace(broker);
         }
     }
 }
 
 impl State {
-    /// Updates a position from a fetch response whose records, if any, end at `next`. Returns whether there
-    /// are records to deliver.
+    /// Updates a position from a fetch response whose records, if any, end at `next` and in the leader
+    /// epoch `epoch`. Returns whether there are records to deliver.
     fn apply_response(
         &mut self,
         requested: &FetchPartition,
         next: Option<i64>,
+        epoch: Option<i32>,
         fetched: &FetchedPartition,
     ) -> bool {
         self.fetch_count += 1;
@@ -153,7 +200,7 @@ impl State {
         let Some(position) = self.partitions.get_mut(&requested.topic_partition) else { return false };
         position.unavailable_since = None;
         position.end = Some(fetched.end);
-        position.epoch = last_leader_epoch(&fetched.records).or(position.epoch).or(requested.current_epoch);
+        position.epoch = epoch.or(position.epoch).or(requested.current_epoch);
 
         let Some(next) = next else { return false };
         position.next = next.max(requested.offset);
@@ -214,10 +261,10 @@ mod tests {
     fn fetch(state: &mut State, batch: impl Fn(&FetchPartition) -> i32) -> Vec<i32> {
         let requested = state.partitions_to_fetch(1, 0);
         let mut served = Vec::new();
-        let response = crate::api::Response { version: 10, body: fetch_response(&requested, batch) };
-        for (at, fetched) in decode_fetch(response, &requested, &LIMITS).unwrap() {
+        let response = fetch_response(&requested, batch);
+        for (at, fetched) in decode_fetch(10, &response, &requested, &LIMITS).unwrap() {
             let next = (!fetched.records.is_empty()).then_some(requested[at].offset + 1);
-            if state.apply_response(&requested[at], next, &fetched) {
+            if state.apply_response(&requested[at], next, None, &fetched) {
                 served.push(requested[at].topic_partition.partition);
             }
         }
@@ -237,10 +284,10 @@ mod tests {
     fn fast_reader_gets_larger_responses_only_while_it_keeps_up() {
         let mut state = state_with_partitions(2);
         let requested = state.partitions_to_fetch(1, 80);
-        let response = crate::api::Response { version: 10, body: fetch_response(&requested, |_| 40) };
-        for (at, fetched) in decode_fetch(response, &requested, &LIMITS).unwrap() {
+        let response = fetch_response(&requested, |_| 40);
+        for (at, fetched) in decode_fetch(10, &response, &requested, &LIMITS).unwrap() {
             assert_eq!(fetched.records.len(), 40);
-            state.apply_response(&requested[at], Some(1), &fetched);
+            state.apply_response(&requested[at], Some(1), None, &fetched);
         }
         assert!(state.partitions_to_fetch(1, 0).iter().all(|requested| requested.max_bytes == 10));
     }

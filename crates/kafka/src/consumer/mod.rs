@@ -1,7 +1,7 @@
 //! A Kafka consumer that fetches partitions on background threads.
 //!
 //! - `control`: the control thread, which resolves partition leaders and start offsets
-//! - `fetch`: one fetcher thread per leader
+//! - `fetch`: one fetcher thread per leader, with its reused `buffers`
 //! - `truncation`: validates positions by leader epoch
 //!
 //! Invariants: a partition's records arrive in order and exactly once, and those of a recreated topic arrive
@@ -9,24 +9,26 @@
 //! An unavailable partition does not block the others. All threads exit soon after the [`Consumer`] is
 //! dropped.
 
+mod buffers;
 mod control;
 mod fetch;
 #[cfg(test)]
 mod tests;
 mod truncation;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+pub use self::buffers::ResponseSlice;
 use crate::client::Client;
-use crate::messages::{CommittedOffset, ResponseSlice};
+use crate::messages::CommittedOffset;
 use crate::settings::Settings;
 use crate::{Error, TopicId, TopicPartition};
 
-/// Maximum number of prefetched responses.
+/// Maximum number of queued lists of events. Each fetch response is one list.
 const EVENT_QUEUE_CAPACITY: usize = 8;
 
 /// How often the end offsets are listed while a slow caller blocks the fetches that would report them.
@@ -90,16 +92,17 @@ pub type Discover = Box<dyn Fn(&mut Client) -> Result<Vec<(TopicPartition, i64)>
 /// Consumes a set of partitions.
 pub struct Consumer {
     shared: Arc<Shared>,
-    events: Receiver<Event>,
+    events: Receiver<Vec<Event>>,
+    /// The rest of the list that was received last.
+    received_events: RefCell<std::vec::IntoIter<Event>>,
 }
 
 struct Shared {
     settings: Settings,
     state: Mutex<State>,
-    /// Wakes the control thread.
+    /// Wakes the control thread, and the fetchers that wait for their next turn.
     changed: Condvar,
-    events: SyncSender<Event>,
-    queued_fetch_count: AtomicUsize,
+    events: SyncSender<Vec<Event>>,
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -201,6 +204,11 @@ impl Position {
         self.unavailable_since.get_or_insert_with(Instant::now);
     }
 
+    /// Whether the last fetch has reached the partition's end.
+    fn has_caught_up(&self) -> bool {
+        self.unavailable_since.is_none() && self.end.is_some_and(|end| self.next >= end)
+    }
+
     fn unavailable_time(&self) -> Duration {
         self.unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -214,8 +222,8 @@ impl Drop for Consumer {
 }
 
 impl Consumer {
-    /// Starts a consumer without partitions. It calls `wake` for each event, and `discover` at the given
-    /// interval.
+    /// Starts a consumer without partitions. It calls `wake` after queueing events, and `discover` at the
+    /// given interval.
     ///
     /// # Errors
     /// If the control thread cannot be spawned.
@@ -230,14 +238,13 @@ impl Consumer {
             state: Mutex::default(),
             changed: Condvar::new(),
             events,
-            queued_fetch_count: AtomicUsize::new(0),
             wake: Box::new(wake),
         });
         let thread_state = shared.clone();
         std::thread::Builder::new()
             .name("kafka".into())
             .spawn(move || control::run_control_loop(&thread_state, discover.as_ref()))?;
-        Ok(Self { shared, events: received })
+        Ok(Self { shared, events: received, received_events: RefCell::default() })
     }
 
     /// Starts reading a partition at an offset, which may be [`EARLIEST`] or [`LATEST`].
@@ -279,10 +286,7 @@ impl Consumer {
     /// confirms that it has none.
     pub fn has_unread(&self, partition: &TopicPartition, read: i64) -> bool {
         let state = self.shared.state();
-        let has_unread = |position: &Position| {
-            let is_read = position.end.is_some_and(|end| position.next >= end);
-            read < position.delivered_offset || position.unavailable_since.is_some() || !is_read
-        };
+        let has_unread = |position: &Position| read < position.delivered_offset || !position.has_caught_up();
         state.partitions.get(partition).is_some_and(has_unread)
     }
 
@@ -344,12 +348,14 @@ impl Consumer {
 
     /// The next event, if there is one.
     pub fn event(&self) -> Option<Event> {
+        let mut received = self.received_events.borrow_mut();
+        if let Some(event) = received.next() {
+            return Some(event);
+        }
         match self.events.try_recv() {
-            Ok(event) => {
-                if matches!(event, Event::Fetched(_)) {
-                    self.shared.queued_fetch_count.fetch_sub(1, Ordering::Relaxed);
-                }
-                Some(event)
+            Ok(events) => {
+                *received = events.into_iter();
+                received.next()
             }
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => {
@@ -366,12 +372,13 @@ impl Shared {
 
     /// Queues an event. Returns false if the consumer was dropped.
     fn send_event(&self, event: Event) -> bool {
-        // Wake the reader first, because `send` blocks until the reader drains a full queue.
-        (self.wake)();
-        if matches!(event, Event::Fetched(_)) {
-            self.queued_fetch_count.fetch_add(1, Ordering::Relaxed);
-        }
-        let is_sent = self.events.send(event).is_ok();
+        self.send_events(vec![event])
+    }
+
+    /// Queues events together, so that the caller wakes once and finds them all.
+    fn send_events(&self, events: Vec<Event>) -> bool {
+        debug_assert!(!events.is_empty(), "an empty list would hide the lists after it");
+        let is_sent = self.events.send(events).is_ok();
         (self.wake)();
         is_sent
     }

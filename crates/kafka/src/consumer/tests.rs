@@ -64,13 +64,18 @@ impl Broker {
     }
 
     fn consumer(&self, properties: &[(&str, &str)]) -> Consumer {
+        self.paced_consumer(properties, Duration::ZERO)
+    }
+
+    fn paced_consumer(&self, properties: &[(&str, &str)], latency_budget: Duration) -> Consumer {
         let servers = ("bootstrap.servers", self.address.as_str());
         let all_properties: BTreeMap<String, String> = properties
             .iter()
             .chain([&servers])
             .map(|(name, value)| ((*name).into(), (*value).into()))
             .collect();
-        Consumer::start(Settings::from_properties(&all_properties).unwrap(), None, || {}).unwrap()
+        let settings = Settings { latency_budget, ..Settings::from_properties(&all_properties).unwrap() };
+        Consumer::start(settings, None, || {}).unwrap()
     }
 }
 
@@ -374,6 +379,51 @@ fn truncated_log_is_read_from_the_divergent_offset_only_with_a_reset_policy() {
     restored.resume(topic_partition(0), 4, Some(TopicId(7)), None, epoch);
     let failed = describe_next_event(&restored);
     assert!(failed.contains("log truncation detected at offset 3"), "{failed}");
+}
+
+/// Appends each record once the previous one has arrived, and returns the time that they took in all.
+fn relay_records(broker: &Broker, consumer: &Consumer, count: usize) -> Duration {
+    let start = Instant::now();
+    consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
+    for offset in 0..count {
+        broker.topic_state().partitions[0].records.push("a");
+        assert_eq!(describe_next_event(consumer), format!("0:{offset} a"));
+    }
+    start.elapsed()
+}
+
+#[test]
+fn consumer_that_has_caught_up_fetches_records_once_per_budget() {
+    let budget = Duration::from_millis(50);
+    let broker = Broker::start(7, vec![MockPartition { leader: 1, ..MockPartition::default() }]);
+    assert!(relay_records(&broker, &broker.paced_consumer(&[], budget), 8) >= 5 * budget);
+}
+
+#[test]
+fn backlog_and_explicit_fetch_timing_are_not_paced() {
+    // If they were, 60 fetches would take a minute.
+    let (budget, count, limit) = (Duration::from_secs(1), 60, Duration::from_secs(30));
+    for timing in [("fetch.min.bytes", "1"), ("fetch.max.wait.ms", "500")] {
+        let broker = Broker::start(7, vec![MockPartition { leader: 1, ..MockPartition::default() }]);
+        assert!(relay_records(&broker, &broker.paced_consumer(&[timing], budget), count) < limit);
+    }
+
+    let backlog = MockPartition { leader: 1, records: vec!["a"; count], ..MockPartition::default() };
+    let broker = Broker::start(7, vec![backlog]);
+    assert!(relay_records(&broker, &broker.paced_consumer(&[], budget), count) < limit);
+}
+
+#[test]
+fn slow_caller_limits_the_prefetched_responses() {
+    let backlog = MockPartition { leader: 1, records: vec!["a"; 20], ..MockPartition::default() };
+    let broker = Broker::start(7, vec![backlog]);
+    let consumer = broker.consumer(&[]);
+    consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
+    for offset in 0..20 {
+        std::thread::sleep(Duration::from_millis(10));
+        assert!(consumer.shared.state().partitions[&topic_partition(0)].next <= offset + 3);
+        assert_eq!(describe_next_event(&consumer), format!("0:{offset} a"));
+    }
 }
 
 #[test]
