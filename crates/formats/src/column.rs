@@ -298,7 +298,10 @@ impl Column {
     /// Whether a value from `first_row` on has a string that is not UTF-8.
     pub(crate) fn has_invalid_text(&self, first_row: usize) -> bool {
         match self {
-            Self::Text(c) => (first_row..c.rows()).any(|row| std::str::from_utf8(c.value(row)).is_err()),
+            Self::Text(c) => {
+                !c.values[c.offsets[first_row] as usize..].is_ascii()
+                    && (first_row..c.rows()).any(|row| std::str::from_utf8(c.value(row)).is_err())
+            }
             Self::List { rows, item, .. } => item.has_invalid_text(rows.offsets[first_row] as usize),
             Self::Map { rows, key, value, .. } => {
                 let first_entry = rows.offsets[first_row] as usize;

@@ -24,7 +24,7 @@ pub(crate) fn count_regular_records(count: usize) {
     REGULAR_RECORDS.set(REGULAR_RECORDS.get() + count);
 }
 
-/// Counts the changelog records that were decoded in groups.
+/// Counts the records that were decoded in groups.
 pub(crate) fn count_grouped_records(count: usize) {
     GROUPED_RECORDS.set(GROUPED_RECORDS.get() + count);
 }
@@ -383,17 +383,35 @@ impl Case {
     }
 
     /// Decodes each record as a message, and returns everything that the decoder reports. Most messages lack
-    /// their line end.
-    fn message_transcript(&self) -> Transcript {
-        let mut decoder = DocumentDecoder::new(&self.format, &self.columns, &self.projection);
-        let mut transcript = Transcript::default();
+    /// their line end, and the bytes between them look like the rest of a truncated one.
+    fn message_transcript(&self, decodes_runs: bool, is_checked: bool) -> Transcript {
+        const GAPS: [&[u8]; 9] =
+            [b"", b"\0\x02\xff", b"}", b"\"}", b"1}", b"]}", b"\n", b"}\n", b",\"a\":1}"];
+
+        let mut bytes = Vec::new();
+        let mut documents = Vec::new();
         for (index, record) in self.records.iter().enumerate() {
-            let pushed = decoder.push(if index.is_multiple_of(4) { record } else { record.trim_ascii_end() });
-            transcript.events.push(format!(
-                "{pushed:?} {:?} {}",
-                decoder.take_doubts(),
-                decoder.take_skipped()
-            ));
+            let start = bytes.len();
+            bytes.extend(if index.is_multiple_of(4) { record } else { record.trim_ascii_end() });
+            documents.push(start..bytes.len());
+            bytes.extend(GAPS[record.len() % GAPS.len()]);
+        }
+
+        let decoder = DocumentDecoder::new(&self.format, &self.columns, &self.projection);
+        let mut decoder = if is_checked { decoder.checked() } else { decoder };
+        let mut transcript = Transcript::default();
+        let mut index = 0;
+        while index < documents.len() {
+            let run = &documents[index..documents.len().min(index + 1 + index % 7)];
+            let pushed = match if decodes_runs { decoder.push_run(&bytes, run) } else { 0 } {
+                0 => vec![decoder.push(&bytes[run[0].clone()])],
+                count => (0..count).map(|_| Ok(1)).collect(),
+            };
+            for pushed in pushed {
+                let reports = (decoder.take_doubts(), decoder.take_skipped());
+                transcript.events.push(format!("{pushed:?} {reports:?}"));
+                index += 1;
+            }
         }
         match decoder.finish() {
             Ok(columns) => transcript.columns.extend(columns),
@@ -438,8 +456,10 @@ fn compare_with_general_parser(generate: impl Fn(&mut Generator) -> Case) {
             split_end: generator.pick(&[1_000, usize::MAX, usize::MAX, usize::MAX]),
             max_rows: generator.pick(&[1, 13, usize::MAX, usize::MAX]),
         };
-        let transcripts =
-            |paths| fast_paths::with(paths, || [case.file_transcript(reading), case.message_transcript()]);
+        let is_checked = seed % 5 == 0;
+        let messages = |decodes_runs| case.message_transcript(decodes_runs, is_checked);
+        let decode = || [case.file_transcript(reading), messages(false), messages(true)];
+        let transcripts = |paths| fast_paths::with(paths, decode);
 
         let expected = transcripts(FastPaths::Disabled);
         for paths in [FastPaths::All, FastPaths::Baseline] {
@@ -489,6 +509,8 @@ fn json_is_decoded_as_by_the_general_parser() {
         let table = g.random_format_and_projection("json", &[], &optional, columns.len());
         Case::new(g, table, columns, records)
     });
+    let grouped_count = GROUPED_RECORDS.take();
+    assert!(grouped_count > 1_000, "runs had only {grouped_count} records");
 }
 
 /// A Kafka Connect schema that gives all columns one logical type.

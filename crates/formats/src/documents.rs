@@ -1,5 +1,7 @@
 //! Decodes rows from standalone documents, such as a Kafka message or a znode, as opposed to lines of a file.
 
+use std::ops::Range;
+
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_text::Charset;
@@ -10,6 +12,9 @@ use super::raw::{self, RawOptions};
 use crate::codec::{Decoder, DocumentError, ParseWarning, RowEvent, invalid_text_reason};
 use crate::format::Format;
 use crate::unmatched::{ColumnWatch, UnmatchedColumns};
+
+/// The number of documents that [`DocumentDecoder::push_run`] decodes most efficiently in one call.
+pub const RUN_DOCUMENTS: usize = 64;
 
 /// Decodes documents in one format, and buffers their rows.
 pub struct DocumentDecoder {
@@ -103,6 +108,37 @@ impl DocumentDecoder {
         let decoded = self.decode_text(&text);
         self.transcoded = text;
         decoded
+    }
+
+    /// Appends the leading `documents`, which are ranges of `bytes`, and returns their number. Each has
+    /// exactly one row, and nothing to report, so [`Self::take_back`] undoes the call. It may stop at any
+    /// document, which the caller must then [push](Self::push).
+    pub fn push_run(&mut self, bytes: &[u8], documents: &[Range<usize>]) -> usize {
+        let decoder = match &mut self.values {
+            Values::Raw { .. } => {
+                let is_decoded = |document: &&Range<usize>| self.decode(&bytes[(*document).clone()]).is_ok();
+                return documents.iter().take_while(is_decoded).count();
+            }
+            Values::Records(decoder) => decoder,
+        };
+        if self.watch.is_sampling() || (self.is_text && self.charset != Charset::UTF_8) {
+            return 0;
+        }
+
+        let first_row = decoder.rows();
+        let count = decoder.decode_document_run(bytes, documents);
+        // The new strings are contiguous in their columns, so they are validated faster than the documents.
+        let may_be_invalid = count > 0
+            && self.is_text
+            && (self.validates_unread_fields || decoder.invalid_text_column(first_row).is_some());
+        if !may_be_invalid {
+            return count;
+        }
+
+        let is_utf8 = |document: &&Range<usize>| std::str::from_utf8(&bytes[(*document).clone()]).is_ok();
+        let valid_count = documents[..count].iter().take_while(is_utf8).count();
+        decoder.take_back(first_row + valid_count);
+        valid_count
     }
 
     /// Validates and decodes a document that should be UTF-8.

@@ -193,10 +193,16 @@ pub struct ColumnWatch {
 }
 
 impl ColumnWatch {
+    /// Whether [`ColumnWatch::sample`] needs more input.
+    #[inline]
+    pub(crate) fn is_sampling(&self) -> bool {
+        !self.is_done && self.remaining_samples > 0
+    }
+
     /// Lets `add` record the field names of some input, unless there are enough samples.
     #[inline]
     pub fn sample(&mut self, add: impl FnOnce(&mut FieldNames)) {
-        if self.is_done || self.remaining_samples == 0 {
+        if !self.is_sampling() {
             return;
         }
         self.remaining_samples -= 1;

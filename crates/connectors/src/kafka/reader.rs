@@ -259,6 +259,9 @@ impl Reader {
             });
             let mut settings = self.source.settings.clone();
             settings.reset = self.source.reset_policy();
+            if !self.source.is_bounded() {
+                settings.latency_budget = self.context.latency_budget();
+            }
             let consumer = Consumer::start(settings, discover, move || waker.notify())
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
             self.consumer = Some(consumer);
@@ -462,15 +465,8 @@ impl Reader {
                 Some(committed) => committed.shows(&batch).map_err(to_operator_error)?,
             };
             if is_visible {
-                let payload = batch.payload().map_err(to_operator_error)?;
-                for record in batch.records(&payload) {
-                    let record = record.map_err(to_operator_error)?;
-                    if record.offset >= partition.next
-                        && partition.stop.is_none_or(|stop| record.offset < stop)
-                    {
-                        self.rows.push(topic_partition, &batch, &record)?;
-                    }
-                }
+                let offsets = partition.next..partition.stop.unwrap_or(i64::MAX);
+                self.rows.push_batch(topic_partition, &batch, offsets)?;
             }
 
             if batch.next_offset() > partition.next {

@@ -1,5 +1,6 @@
 //! Decodes Kafka records into batches with the table's columns.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, UInt32Array};
@@ -11,7 +12,7 @@ use streamkeeper_dataflow::data::key_group::hash_bytes;
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
-use streamkeeper_formats::documents::DocumentDecoder;
+use streamkeeper_formats::documents::{DocumentDecoder, RUN_DOCUMENTS};
 use streamkeeper_formats::unmatched::UnmatchedColumns;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::records::{Batch, Record};
@@ -22,6 +23,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::columns::{Columns, RecordPart};
 use super::dead_letters::{DeadLetterProducer, DeadLetterTopic, MalformedRecord, Stage};
 use super::metadata::{FORMAT_KEY_PREFIX, Metadata, RecordMetadataBuilder};
+use super::to_operator_error;
 
 /// The origin of an output column: an index into the key, value or metadata columns that are read.
 #[derive(Debug, Clone, Copy)]
@@ -152,6 +154,8 @@ pub(super) struct KafkaBatchBuilder {
     value_rows: Vec<Option<u32>>,
     value_count: u32,
     row_count: usize,
+    /// The positions of a run's keys or values in their record batch.
+    documents: Vec<Range<usize>>,
     schema: SchemaRef,
 }
 
@@ -182,6 +186,7 @@ impl KafkaBatchBuilder {
             value_rows: Vec::new(),
             value_count: 0,
             row_count: 0,
+            documents: Vec::new(),
             schema: Arc::new(Schema::new(fields)),
             offsets: bad_rows.has_dead_letters().then(RowNumbers::default),
             bad_rows,
@@ -201,9 +206,88 @@ impl KafkaBatchBuilder {
         self.value.num_bytes()
     }
 
+    /// Appends the rows of a batch's records within a range of offsets.
+    pub(super) fn push_batch(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &Batch<'_>,
+        offsets: Range<i64>,
+    ) -> OperatorResult<()> {
+        let payload = batch.payload().map_err(to_operator_error)?;
+        let mut records = Vec::with_capacity(RUN_DOCUMENTS.min(batch.count().unsigned_abs() as usize));
+        for record in batch.records(&payload) {
+            let record = record.map_err(to_operator_error)?;
+            if offsets.contains(&record.offset) {
+                records.push(record);
+            }
+            if records.len() == RUN_DOCUMENTS {
+                self.push_records(partition, batch, &payload, &records)?;
+                records.clear();
+            }
+        }
+        self.push_records(partition, batch, &payload, &records)
+    }
+
+    /// Appends runs of regular records together, and all others one at a time.
+    fn push_records(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &Batch<'_>,
+        payload: &[u8],
+        records: &[Record<'_>],
+    ) -> OperatorResult<()> {
+        let reads_keys = self.key.is_some();
+        let is_complete =
+            |record: &Record<'_>| record.value.is_some() && (record.key.is_some() || !reads_keys);
+        for run in records.chunk_by(|a, b| is_complete(a) && is_complete(b)) {
+            // An upsert may correct the malformed record of its key, which `push` checks.
+            let may_correct = self.projection.is_upsert && self.bad_rows.has_pending();
+            let count = if run.len() > 1 && !may_correct { self.decode_run(payload, run) } else { 0 };
+
+            let (decoded, rest) = run.split_at(count);
+            if self.offsets.is_none() && self.projection.metadata.is_empty() {
+                self.row_count += count;
+            } else {
+                decoded.iter().try_for_each(|record| self.end_record(partition, batch, record, 1))?;
+            }
+            // Do not start another run, which bounds the work that mismatches waste.
+            rest.iter().try_for_each(|record| self.push(partition, batch, record))?;
+        }
+        Ok(())
+    }
+
+    /// Decodes the leading records that have exactly one row and nothing to report, and returns their number.
+    fn decode_run(&mut self, payload: &[u8], mut records: &[Record<'_>]) -> usize {
+        let range_of = |part: Option<&[u8]>| {
+            let part = part.unwrap_or(&payload[..0]);
+            let start = part.as_ptr().addr() - payload.as_ptr().addr();
+            start..start + part.len()
+        };
+        if let Some(key) = &mut self.key {
+            self.documents.clear();
+            self.documents.extend(records.iter().map(|record| range_of(record.key)));
+            records = &records[..key.push_run(payload, &self.documents)];
+        }
+
+        self.documents.clear();
+        self.documents.extend(records.iter().map(|record| range_of(record.value)));
+        let count = self.value.push_run(payload, &self.documents);
+
+        if let Some(key) = &mut self.key {
+            key.take_back(key.rows() - (records.len() - count));
+            self.key_rows.extend((self.key_count..).take(count).map(Some));
+            self.key_count += count as u32;
+        }
+        if self.projection.is_upsert {
+            self.value_rows.extend((self.value_count..).take(count).map(Some));
+            self.value_count += count as u32;
+        }
+        count
+    }
+
     /// Appends the rows of a record. A tombstone yields a delete in upsert mode, and otherwise nothing. A
     /// malformed record goes to the dead letter topic, if there is one.
-    pub(super) fn push(
+    fn push(
         &mut self,
         partition: &TopicPartition,
         batch: &Batch<'_>,

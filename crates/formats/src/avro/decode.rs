@@ -1,5 +1,7 @@
 //! Decodes Avro messages into rows or changes, each with the writer schema that its header names.
 
+use std::ops::Range;
+
 use arrow::array::RecordBatch;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
@@ -152,6 +154,20 @@ impl Decoder for AvroDecoder {
             return Err(RecordError { offset: 0, end: bytes.len(), reason });
         }
         Ok(bytes.len())
+    }
+
+    fn decode_document_run(&mut self, bytes: &[u8], documents: &[Range<usize>]) -> usize {
+        let first_row = self.rows.len();
+        let warning_count = self.rows.parse_warnings.pending.len();
+        for (count, document) in documents.iter().enumerate() {
+            let is_decoded = self.decode_record(&bytes[document.clone()]).is_ok();
+            let has_warned = self.rows.parse_warnings.discard_after(warning_count);
+            if !is_decoded || has_warned || self.rows.len() != first_row + count + 1 {
+                self.rows.truncate(first_row + count);
+                return count;
+            }
+        }
+        documents.len()
     }
 
     fn split_event(&self, message: &[u8]) -> Option<Vec<RowEvent>> {

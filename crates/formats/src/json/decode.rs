@@ -4,6 +4,8 @@
 //!
 //! Invariant: a record is accepted only if it is complete, however few of its fields are projected.
 
+use std::ops::Range;
+
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -12,11 +14,13 @@ use streamkeeper_types::schema::Field;
 use super::fast::FastPath;
 use super::layout::Layout;
 use super::parser::Parser;
-use super::template::{Matcher, Template, TemplateDecoder, after_line_end, padded_document};
+use super::template::{
+    MAX_GROUP_OBJECTS, Matcher, Template, TemplateDecoder, after_line_end, padded_document,
+};
 use super::{JsonOptions, advice};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::column::Column;
-use crate::simd::with_simd;
+use crate::simd::{BLOCK_BYTES, with_simd};
 use crate::unmatched::FieldNames;
 
 /// The position in a line at which the next record is expected.
@@ -360,6 +364,44 @@ impl Decoder for JsonDecoder {
         self.skipped += matcher.skipped;
         self.rows += 1;
         true
+    }
+
+    fn decode_document_run(&mut self, bytes: &[u8], documents: &[Range<usize>]) -> usize {
+        let Some(template_decoder) = &mut self.template_decoder else { return 0 };
+        if self.line_position != JsonLinePosition::Start || !template_decoder.group_backoff.should_attempt() {
+            return 0;
+        }
+
+        // A document is matched in place only if any part of it can be read as a block.
+        let mut objects = [const { 0..0 }; MAX_GROUP_OBJECTS];
+        let mut object_count = 0;
+        for (object, &Range { start, end }) in objects.iter_mut().zip(documents) {
+            if start == end || end + BLOCK_BYTES > bytes.len() || bytes[start] != b'{' {
+                break;
+            }
+            *object = start..end - usize::from(bytes[end - 1] == b'\n');
+            object_count += 1;
+        }
+        if object_count == 0 {
+            return 0;
+        }
+
+        let mut matcher = Matcher::new(bytes, &self.options, &mut self.scratch, &mut self.parse_warnings);
+        let template = &mut template_decoder.template;
+        let count = with_simd!(template_decoder.instruction_set, |simd| {
+            matcher.group_of_documents(simd, template, &mut self.columns, &objects[..object_count], self.rows)
+        });
+        #[cfg(test)]
+        crate::differential::count_grouped_records(count);
+
+        self.rows += count;
+        template_decoder.backoff.record_successes(count);
+        template_decoder.group_backoff.record_successes(count);
+        if count < object_count {
+            template_decoder.group_backoff.record_failure();
+            self.take_back(self.rows);
+        }
+        count
     }
 
     fn at_line_start(&self) -> bool {

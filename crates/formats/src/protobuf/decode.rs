@@ -55,8 +55,9 @@ impl ProtobufDecoder {
     }
 }
 
-impl Decoder for ProtobufDecoder {
-    fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
+impl ProtobufDecoder {
+    /// Appends a message as a row, or nothing if it is malformed.
+    fn push_message(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.occurrences.clear();
         self.occurrences.push(FieldOccurrence {
             member: 0,
@@ -65,20 +66,30 @@ impl Decoder for ProtobufDecoder {
         });
         let mut reader =
             Reader { bytes, occurrences: &mut self.occurrences, reads_defaults: self.reads_defaults };
-        match reader.read_message(&self.plan, 0..1, &mut self.columns) {
-            Ok(()) => self.rows += 1,
-            Err(reason) => {
-                self.take_back(self.rows);
-                if !self.ignores_errors {
-                    return Err(RecordError { offset: 0, end: bytes.len(), reason });
-                }
-                self.skipped += 1;
-                self.parse_warnings.add(ParseWarning::Ignored, 0, bytes.len(), || {
-                    format!("{reason}; such messages are skipped")
-                });
+        reader
+            .read_message(&self.plan, 0..1, &mut self.columns)
+            .inspect_err(|_| self.take_back(self.rows))?;
+        self.rows += 1;
+        Ok(())
+    }
+}
+
+impl Decoder for ProtobufDecoder {
+    fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
+        if let Err(reason) = self.push_message(bytes) {
+            if !self.ignores_errors {
+                return Err(RecordError { offset: 0, end: bytes.len(), reason });
             }
+            self.skipped += 1;
+            self.parse_warnings.add(ParseWarning::Ignored, 0, bytes.len(), || {
+                format!("{reason}; such messages are skipped")
+            });
         }
         Ok(bytes.len())
+    }
+
+    fn decode_document_run(&mut self, bytes: &[u8], documents: &[Range<usize>]) -> usize {
+        documents.iter().take_while(|&document| self.push_message(&bytes[document.clone()]).is_ok()).count()
     }
 
     fn rows(&self) -> usize {

@@ -4,13 +4,14 @@
 //! mispredicts its length. The same field in different objects has no such dependency, and has the same name
 //! and type, so a tight loop matches it at full speed. This needs the start of each object before the
 //! previous object is parsed: the caller [guesses](guess_object_end) the ends, and the match verifies them.
+//! The records of a message broker have known ends.
 //!
 //! Invariant: the objects that match append exactly what [`Matcher::push_object`] would, and skip no
 //! malformed field.
 
 use std::ops::Range;
 
-use super::matcher::{push_integer, push_quoted, push_string, push_unquoted};
+use super::matcher::{are_flat_fields, push_integer, push_quoted, push_string, push_unquoted};
 use super::pattern::PatternLearner;
 use super::{Matcher, Step, Template, skip, skip_closing_brace};
 use crate::column::Column;
@@ -49,8 +50,22 @@ pub(in crate::json) fn guess_object_end(simd: impl Simd, bytes: &[u8], start: us
 }
 
 impl Matcher<'_> {
+    /// Like [`Matcher::group`], for top-level objects between which there may be any bytes.
+    #[inline(always)]
+    pub(in crate::json) fn group_of_documents(
+        &mut self,
+        simd: impl Simd,
+        template: &mut Template,
+        columns: &mut [Column],
+        documents: &[Range<usize>],
+        first_row: usize,
+    ) -> usize {
+        self.document_end = Some(0);
+        self.group(simd, template, columns, documents, first_row, 1)
+    }
+
     /// Appends the `objects` from row `first_row` on, and returns the number of leading objects that match.
-    /// The caller must truncate the columns to those rows.
+    /// Each must start with a brace. The caller must truncate the columns to those rows.
     #[inline(always)]
     pub(in crate::json) fn group(
         &mut self,
@@ -67,7 +82,16 @@ impl Matcher<'_> {
         offsets.iter_mut().zip(objects).for_each(|(at, object)| *at = object.start);
 
         let mut count = objects.len();
+        // As in `push_object`, the rest of a record is skipped only after a value for every column.
+        let mut may_skip_rest = self.document_end.is_some();
         for (position, step) in template.steps.iter_mut().enumerate() {
+            if step.may_skip_rest
+                && std::mem::take(&mut may_skip_rest)
+                && self.have_flat_rests(simd, step, &objects[..count], &offsets)
+            {
+                return count;
+            }
+
             let mut column = columns.get_mut(step.column);
             let mut next = 0;
             while next < count {
@@ -79,9 +103,13 @@ impl Matcher<'_> {
                 }
 
                 self.line_end = line_ends[next];
+                self.document_end = self.document_end.and(Some(objects[next].end));
                 let done = objects[next].start..offsets[next];
                 match self.match_any_field(simd, step, column.as_deref_mut(), done, first_row + next, depth) {
-                    Some(end) if self.skipped == 0 => offsets[next] = end,
+                    Some(end) if self.skipped == 0 => {
+                        may_skip_rest &= end != offsets[next] || column.is_none();
+                        offsets[next] = end;
+                    }
                     _ => count = next,
                 }
                 line_ends[next] = std::mem::take(&mut self.line_end);
@@ -94,6 +122,25 @@ impl Matcher<'_> {
             skip_closing_brace(self.bytes, object.start, **at) == Some(object.end)
         };
         objects[..count].iter().zip(&offsets).take_while(ends_as_guessed).count()
+    }
+
+    /// Whether every document continues with the step's field at its offset, and is flat from there on.
+    #[inline(always)]
+    fn have_flat_rests(
+        &self,
+        simd: impl Simd,
+        step: &Step,
+        documents: &[Range<usize>],
+        offsets: &[usize],
+    ) -> bool {
+        for (document, &at) in documents.iter().zip(offsets) {
+            let is_flat = step.find_value(simd, self.bytes, document.start, at).is_some()
+                && are_flat_fields(simd, self.bytes, at + 1..document.end - 1);
+            if !is_flat {
+                return false;
+            }
+        }
+        true
     }
 
     /// Matches the step's field at each of the `offsets`, and advances the offset. Stops at the first field

@@ -6,6 +6,8 @@
 //! Invariant: a match appends exactly what the general parser would, and contains no line end. After a
 //! mismatch, the caller must truncate the columns.
 
+use std::ops::Range;
+
 use super::{Step, Template, skip, skip_closing_brace};
 use crate::codec::ParseWarnings;
 use crate::column::{Bytes, Column, Fixed};
@@ -30,6 +32,8 @@ pub(in crate::json) struct Matcher<'a> {
     parse_warnings: &'a mut ParseWarnings,
     /// The end of the last line on which the general parser was used.
     pub(super) line_end: usize,
+    /// The end of the current record, if the bytes between records are arbitrary instead of line ends.
+    pub(super) document_end: Option<usize>,
 }
 
 impl<'a> Matcher<'a> {
@@ -50,6 +54,7 @@ impl<'a> Matcher<'a> {
             scratch,
             parse_warnings,
             line_end: 0,
+            document_end: None,
         }
     }
 
@@ -212,13 +217,15 @@ impl<'a> Matcher<'a> {
         row: usize,
         depth: usize,
     ) -> Option<usize> {
+        let bytes = &self.bytes[..self.document_end.unwrap_or(self.bytes.len())];
         if at >= self.line_end {
-            self.line_end = at + memchr::memchr2(b'\n', b'\r', &self.bytes[at..])?;
+            let line_length = memchr::memchr2(b'\n', b'\r', bytes.get(at..)?);
+            self.line_end = line_length.map(|length| at + length).or(self.document_end)?;
         }
         let warning_count = self.parse_warnings.pending.len();
         let mut parser = Parser {
-            bytes: &self.bytes[..self.line_end],
-            fast_path: FastPath::unpadded(self.options, self.bytes, self.line_end),
+            bytes: &bytes[..self.line_end],
+            fast_path: FastPath::unpadded(self.options, bytes, self.line_end),
             at,
             options: self.options,
             scratch: self.scratch,
@@ -345,6 +352,26 @@ fn push_escaped_string(column: &mut Bytes, bytes: &[u8], mut at: usize, mut stop
     None
 }
 
+/// Whether the `fields` that end a document, without its closing brace, pass the test of [`Parser::skip_flat`].
+#[inline(always)]
+pub(super) fn are_flat_fields(simd: impl Simd, bytes: &[u8], fields: Range<usize>) -> bool {
+    if fields.is_empty() || bytes[fields.end] != b'}' || bytes[fields.end - 1] == b'}' {
+        return false;
+    }
+
+    let mut quotes = 0;
+    let mut stops = 0;
+    let mut at = fields.start;
+    while at < fields.end {
+        let Some(block) = simd::block_at(bytes, at) else { return false };
+        let within = u32::MAX >> BLOCK_BYTES.saturating_sub(fields.end - at);
+        stops |= simd.needle_mask(block, *b"{\\\n\r") & within;
+        quotes ^= simd.needle_mask(block, *b"\"") & within;
+        at += BLOCK_BYTES;
+    }
+    stops == 0 && quotes.count_ones().is_multiple_of(2)
+}
+
 /// The end of the line, if its fields from `at` on pass the test of [`Parser::skip_flat`].
 #[inline(always)]
 fn flat_record_end(simd: impl Simd, bytes: &[u8], mut at: usize) -> Option<usize> {
@@ -357,7 +384,8 @@ fn flat_record_end(simd: impl Simd, bytes: &[u8], mut at: usize) -> Option<usize
         if stops != 0 {
             let end = at + stops.trailing_zeros() as usize;
             let is_line_end = matches!(bytes[end - 1..], [b'}', b'\n', ..] | [b'}', b'\r', b'\n', ..]);
-            return (is_line_end && quotes.count_ones().is_multiple_of(2)).then_some(end);
+            let is_flat = is_line_end && bytes[end - 2] != b'}' && quotes.count_ones().is_multiple_of(2);
+            return is_flat.then_some(end);
         }
         at += BLOCK_BYTES;
     }
