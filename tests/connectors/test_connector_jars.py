@@ -270,6 +270,51 @@ def test_kafka_is_exactly_once(binary: str, directory: str, kafka: "Broker", par
 
 @pytest.mark.nightly
 @pytest.mark.needs("kafka-jar")
+@pytest.mark.parametrize("naming", ["INCREMENTING", "POOLING"])
+def test_kafka_restore_fails_only_if_its_transaction_timed_out(binary: str, directory: str, kafka: "Broker", naming: str,
+                                                               cleanup: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    from confluent_kafka import IsolationLevel
+
+    def crashed_job(topic: str, fault: str, timeout_ms: int) -> Job:
+        kafka.create(topic, partitions=1)
+        Path(directory, topic).mkdir()
+        script = settings(*downloaded("kafka"), forced="kafka") + KEYS.format(directory=f"{directory}/{topic}") + "SET 'parallelism.default' = '1';"
+        script += table("numbers", "n INT", "datagen", rows_per_second=100, fields__n__kind="sequence", fields__n__start=0, fields__n__end=10**6)
+        script += kafka_table(kafka, topic, "n INT", format="csv", sink__delivery_guarantee="exactly-once", sink__transactional_id_prefix=topic,
+                              sink__transaction_naming_strategy=naming, **{"properties.transaction.timeout.ms": timeout_ms})
+        job = Job(binary, script + f"INSERT INTO {topic} TABLE numbers;", f"{directory}/{topic}")
+        cleanup.callback(job.kill)
+        with monkeypatch.context() as patch:
+            patch.setenv("STREAMKEEPER_FAULT", fault)
+            job.start()
+        assert exit_code(job) < 0 and job.has_checkpoint(), Path(job.log).read_text()
+        return job
+
+    def exit_code(job: Job) -> int:
+        assert job.process is not None
+        return job.process.wait(timeout=300)
+
+    # The restore repeats a successful commit, which usually fences it.
+    topic = f"committed_{naming}"
+    job = crashed_job(topic, "after-commit:2", 900_000)
+    job.start()
+    await_checkpoints(job, 3)
+    job.kill()
+    ids = [int(message.value()) for message in kafka.read(topic)]
+    assert ids and ids == list(range(len(ids)))
+
+    topic = f"expired_{naming}"
+    job = crashed_job(topic, "before-commit:2", 15_000)
+    until("the transaction times out",
+          lambda: kafka.ends(topic, 1, IsolationLevel.READ_COMMITTED) == kafka.ends(topic, 1, IsolationLevel.READ_UNCOMMITTED), 120)
+    for _ in range(2):
+        job.start()
+        assert exit_code(job) == 1
+    assert "whose rows may be lost" in (log := Path(job.log).read_text()) and "--allow-non-restored-state" in log, log
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("kafka-jar")
 def test_kafka_types_metadata_and_upserts(binary: str, directory: str, kafka: "Broker") -> None:
     kafka.create("everything", "totals", partitions=2)
     bounded = {"scan__bounded__mode": "latest-offset"}

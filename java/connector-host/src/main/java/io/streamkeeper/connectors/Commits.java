@@ -50,18 +50,14 @@ final class Commits extends TaskContext implements SinkCommitter, CommitterInitC
 
         // Fail only now, so that a restore which accepts the loss still commits the others.
         for (Request request : all) {
-            if (request.failure != null && !mayBeCommitted(request.failure)) {
+            if (request.failure != null && !wasCommitted(request)) {
                 throw new OutputLostException(request.committable, request.failure);
             }
         }
     }
 
-    /**
-     * Flink's Kafka connector is fenced when a restore repeats a successful commit on Kafka 4, exactly as after a
-     * timeout. Failing would reject every restore, so only the connector's own log message remains.
-     */
-    private boolean mayBeCommitted(Throwable failure) {
-        return isRecovery && failure.getClass().getSimpleName().equals("ProducerFencedException");
+    private boolean wasCommitted(Request failed) throws IOException, InterruptedException {
+        return isRecovery && KafkaTransactions.wasCommitted(committer, failed.committable, failed.failure);
     }
 
     @Override

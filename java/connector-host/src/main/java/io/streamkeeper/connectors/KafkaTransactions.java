@@ -1,0 +1,83 @@
+package io.streamkeeper.connectors;
+
+import java.io.IOException;
+import java.lang.reflect.Field;
+import java.util.Collection;
+import java.util.List;
+import java.util.Properties;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
+
+/**
+ * Asks Kafka how a transaction of Flink's Kafka connector has ended. The connector is fenced when a restore repeats a
+ * successful commit, exactly as after a timeout.
+ *
+ * <p>It uses reflection, because the connector's JAR has its own, relocated Kafka client.
+ */
+final class KafkaTransactions {
+    private static final String FENCED = "common.errors.ProducerFencedException";
+    private static final List<String> COMMITTED_STATES = List.of("PREPARE_COMMIT", "COMPLETE_COMMIT", "EMPTY", "ONGOING");
+
+    private KafkaTransactions() {}
+
+    /** Whether a commit was fenced because its transaction had been committed before. */
+    static boolean wasCommitted(Object committer, Object committable, Throwable failure) throws InterruptedException,
+            IOException {
+        if (!failure.getClass().getName().endsWith(FENCED)) {
+            return false;
+        }
+
+        try {
+            Object transaction = describe(committer, (String) call(committable, "getTransactionalId"), failure.getClass());
+            // A timeout raises the epoch by one and leaves an abort, which only a further epoch replaces. A commit,
+            // or the client after it, may also raise the epoch by one.
+            if (call(transaction, "producerId").equals(call(committable, "getProducerId"))
+                    && (Integer) call(transaction, "producerEpoch") <= (Short) call(committable, "getEpoch") + 1) {
+                return COMMITTED_STATES.contains(((Enum<?>) call(transaction, "state")).name());
+            }
+            // The connector reuses an id only after its commit.
+            return (Boolean) field(committer, "reusesTransactionalIds");
+        } catch (ExecutionException error) {
+            if (isRetriable(error.getCause())) {
+                throw new IOException("cannot ask Kafka for the outcome of " + committable, error.getCause());
+            }
+            failure.addSuppressed(error.getCause());
+            return false;
+        } catch (ReflectiveOperationException error) {
+            failure.addSuppressed(error);
+            return false;
+        }
+    }
+
+    private static Object describe(Object committer, String id, Class<?> fenced)
+            throws ReflectiveOperationException, ExecutionException, InterruptedException {
+        String adminName = fenced.getName().replace(FENCED, "clients.admin.Admin");
+        Class<?> adminType = Class.forName(adminName, true, fenced.getClassLoader());
+        Object admin = adminType.getMethod("create", Properties.class).invoke(null, field(committer, "kafkaProducerConfig"));
+        try {
+            Object result = adminType.getMethod("describeTransactions", Collection.class).invoke(admin, List.of(id));
+            return ((Future<?>) result.getClass().getMethod("description", String.class).invoke(result, id)).get();
+        } finally {
+            adminType.getMethod("close").invoke(admin);
+        }
+    }
+
+    private static boolean isRetriable(Throwable error) {
+        for (Class<?> type = error.getClass(); type != null; type = type.getSuperclass()) {
+            if (type.getSimpleName().equals("RetriableException")) {
+                return true;
+            }
+        }
+        return false;
+    }
+
+    private static Object call(Object target, String method) throws ReflectiveOperationException {
+        return target.getClass().getMethod(method).invoke(target);
+    }
+
+    private static Object field(Object target, String name) throws ReflectiveOperationException {
+        Field field = target.getClass().getDeclaredField(name);
+        field.setAccessible(true);
+        return field.get(target);
+    }
+}
