@@ -220,9 +220,54 @@ def test_appends_report_bad_rows_before_their_checkpoint(runner, opensearch, dir
     same(search.documents("streamkeeper-staging-typed"), {})
 
 
+def test_immense_term_is_a_bad_row_exactly_if_the_server_rejects_it(runner, opensearch):
+    search = opensearch
+    keyword = {"type": "keyword"}
+    mappings = [keyword, keyword | {"ignore_above": 256}, keyword | {"ignore_above": 20000}, keyword | {"index": False},
+                keyword | {"index": False, "doc_values": False}, {"type": "text"}, {"type": "text", "analyzer": "keyword"},
+                {"type": "text", "fields": {"raw": keyword}}, None]
+    fields = {f"f{at}": mapping for at, mapping in enumerate(mappings) if mapping}
+    values = ["REPEAT('x', 32766)", "REPEAT('x', 32767)", "REPEAT('é', 16384)"]
+    cases = [(at, value) for at in range(len(mappings)) for value in values]
+    inserts = "INSERT INTO t " + " UNION ALL ".join(f"SELECT {n}, MAP['f{at}', ARRAY[{value}]]" for n, (at, value) in enumerate(cases)) + ";"
+
+    stored = {}
+    for guarantee in ("at-least-once", "exactly-once"):
+        search.ask("PUT", f"/{guarantee}", {"mappings": {"properties": {"m": {"properties": fields}}}})
+        script = table(search.url, "letters", "error_message STRING", {"index": f"letters-{guarantee}"}) + "SET 'table.exec.dead-letter-table' = 'letters';"
+        script += table(search.url, "t", "n INT, m MAP<STRING, ARRAY<STRING>>", {"index": guarantee, "sink.delivery-guarantee": guarantee})
+        runner.succeeds("SET 'execution.checkpointing.interval' = '1 min';" + script + inserts)
+        stored[guarantee] = sorted(document["n"] for document in search.documents(guarantee).values())
+        same(len(search.documents(f"letters-{guarantee}")), 9)
+    same(stored["exactly-once"], stored["at-least-once"])
+
+
+def test_commit_that_is_repeated_after_a_rollover_adds_no_row(binary, opensearch, directory, monkeypatch):
+    search = opensearch
+    search.ask("PUT", "/_index_template/resumed", {"index_patterns": ["resumed"], "data_stream": {}})
+    script = KEYS.format(directory=directory).replace("150 ms", "1 h") + numbers(10) + table(search.url, "resumed", "`@timestamp` STRING, n INT")
+    job = Job(binary, script + "SET 'parallelism.default' = '1'; INSERT INTO resumed SELECT '2024-01-01', n FROM numbers;", directory)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("STREAMKEEPER_FAULT", "before-commit:1")
+            job.start()
+        job.process.wait(120)
+        # Write what a commit that crashes after four rows leaves.
+        [(name, chunk)] = search.documents("streamkeeper-staging-resumed").items()
+        for position, document in enumerate(chunk["rows"].splitlines()[1::2][:4]):
+            search.ask("PUT", f"/resumed/_create/{name.split('/')[1]}-{position:x}", json.loads(document))
+        search.ask("POST", "/resumed/_rollover")
+        job.start()
+        check(job.process.wait(120) == 0, f"see {job.log}")
+    finally:
+        job.kill()
+    same(sorted(document["n"] for document in search.documents("resumed").values()), list(range(1, 11)))
+
+
 def test_row_that_only_the_commit_rejects_is_written_after_a_change_of_the_mapping(binary, opensearch, directory):
     search = opensearch
-    search.ask("PUT", "/terms", {"mappings": {"properties": {"v": {"type": "keyword"}}}})
+    # The sink does not follow `copy_to`.
+    search.ask("PUT", "/terms", {"mappings": {"properties": {"v": {"type": "keyword", "ignore_above": 256, "copy_to": "all"}, "all": {"type": "keyword"}}}})
     script = KEYS.format(directory=directory) + numbers(3) + table(search.url, "terms", "n INT, v STRING")
     job = Job(binary, script + "INSERT INTO terms SELECT n, REPEAT('x', n * 15000) FROM numbers;", directory)
     try:
@@ -230,7 +275,7 @@ def test_row_that_only_the_commit_rejects_is_written_after_a_change_of_the_mappi
         check(job.process.wait(120) == 1, "the server takes an immense term")
         with open(job.log, encoding="utf-8") as log:
             check("change the mapping" in log.read(), f"see {job.log}")
-        search.ask("PUT", "/terms/_mapping", {"properties": {"v": {"type": "keyword", "ignore_above": 256}}})
+        search.ask("PUT", "/terms/_mapping", {"properties": {"all": {"type": "keyword", "ignore_above": 256}}})
         job.start()
         check(job.process.wait(120) == 0, f"see {job.log}")
     finally:

@@ -8,6 +8,9 @@ use std::collections::hash_map::Entry;
 use std::io::Write as _;
 use std::ops::Range;
 
+use serde::Deserialize;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
 /// Replaces the row's top-level fields. A partial update would merge maps, and so retain their removed keys.
 const REPLACE_FIELDS_SCRIPT: &str = "ctx._source.putAll(params.row)";
 
@@ -57,6 +60,21 @@ impl Action {
     }
 }
 
+/// The parsed target of an action.
+#[derive(Deserialize)]
+pub(super) struct DocumentAddress {
+    #[serde(rename = "_index")]
+    pub(super) index: String,
+    #[serde(rename = "_id", default)]
+    pub(super) id: String,
+}
+
+impl DocumentAddress {
+    pub(super) fn parse(target: &[u8]) -> OperatorResult<Self> {
+        serde_json::from_slice(&[b"{", target, b"}"].concat()).map_err(OperatorError::fatal)
+    }
+}
+
 /// How a table's actions are written in a request.
 #[derive(Clone, Default)]
 pub(super) struct BulkSyntax {
@@ -82,6 +100,10 @@ impl Bulk {
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.actions.clear();
+    }
+
+    pub(super) fn address(&self, action: &Action) -> OperatorResult<DocumentAddress> {
+        DocumentAddress::parse(&self.bytes[action.target.clone()])
     }
 
     /// Merges the actions on each key into one equivalent action.

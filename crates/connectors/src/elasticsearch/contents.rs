@@ -1,6 +1,8 @@
-//! Counts and deletes the documents of an index. Its mappings, settings and aliases remain.
+//! Inspects an index, and counts and deletes its documents. Its mappings, settings and aliases remain.
 
-use serde_json::{Value, json};
+use std::collections::HashSet;
+
+use serde_json::{Map, Value, json};
 use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Method, Server};
@@ -10,10 +12,20 @@ use streamkeeper_net::response::ResponseClass;
 /// Maximum attempts of a deletion that conflicts with concurrent writes.
 const MAX_DELETE_ROUNDS: usize = 5;
 
+/// Maximum number of ids in one search.
+const MAX_SEARCHED_IDS: usize = 1000;
+
+const CREATION_DATE: &str = "index.creation_date";
+
 #[derive(Clone)]
 pub(super) struct IndexContents {
     pub(super) servers: Vec<Server>,
     pub(super) index: String,
+}
+
+/// The latest of the indexes that [`IndexContents::settings`] has returned.
+pub(super) fn newest(indexes: &Map<String, Value>) -> Option<(&String, &Value)> {
+    indexes.iter().max_by_key(|(_, index)| index["settings"][CREATION_DATE].as_str()?.parse::<i64>().ok())
 }
 
 impl IndexContents {
@@ -34,16 +46,43 @@ impl IndexContents {
         }
     }
 
+    /// The creation date and these settings of each index that the name stands for.
+    pub(super) fn settings(&self, names: &[&str]) -> OperatorResult<Map<String, Value>> {
+        let endpoint =
+            format!("_settings/{}?flat_settings=true", [&[CREATION_DATE], names].concat().join(","));
+        match self.request(&Method::GET, &endpoint, "")? {
+            Some(Value::Object(indexes)) => Ok(indexes),
+            _ => Ok(Map::new()),
+        }
+    }
+
     /// The name of a data stream's newest backing index.
     pub(super) fn newest_index(&self) -> OperatorResult<String> {
-        let response = self.request(&Method::GET, "_settings/index.creation_date", "")?.unwrap_or_default();
-        let created_at =
-            |index: &Value| index["settings"]["index"]["creation_date"].as_str()?.parse::<i64>().ok();
-        let newest = response.as_object().into_iter().flatten().max_by_key(|(_, index)| created_at(index));
-        let (name, _) = newest.ok_or_else(|| {
+        let indexes = self.settings(&[])?;
+        let (name, _) = newest(&indexes).ok_or_else(|| {
             OperatorError::recoverable(format!("data stream '{}' has no index", self.index))
         })?;
         Ok(name.clone())
+    }
+
+    /// Those of the `ids` that exist in any index of an alias or a data stream. It returns none for a plain index,
+    /// which rejects a repeated id itself.
+    pub(super) fn find_in_any_index(&self, ids: &[&str]) -> OperatorResult<HashSet<String>> {
+        let mut found = HashSet::new();
+        if self.settings(&[])?.keys().all(|name| *name == self.index) {
+            return Ok(found);
+        }
+
+        // A search sees only the documents written before the last refresh.
+        self.post("_refresh?ignore_unavailable=true", "")?;
+        for ids in ids.chunks(MAX_SEARCHED_IDS) {
+            let search = json!({"size": ids.len(), "_source": false, "query": {"ids": {"values": ids}}});
+            let response =
+                self.post("_search?ignore_unavailable=true", &search.to_string())?.unwrap_or_default();
+            let hits = response["hits"]["hits"].as_array().into_iter().flatten();
+            found.extend(hits.filter_map(|hit| hit["_id"].as_str().map(str::to_owned)));
+        }
+        Ok(found)
     }
 
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {

@@ -6,7 +6,7 @@
 //! - `contents`: deletes all documents of an index; `identity`: identifies the cluster and the index
 //! - `errors`: classifies the server's errors
 //! - `sink`: buffers rows; `sender`: sends requests, and retries until all actions are accepted
-//! - `staging`: writes appended rows exactly once
+//! - `staging`: writes appended rows exactly once; `terms`: finds the overlong terms that its validation misses
 
 mod bulk;
 mod contents;
@@ -17,6 +17,7 @@ mod sender;
 mod sink;
 mod staging;
 mod target;
+mod terms;
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Sends bulk requests, and retries until the server has accepted or permanently rejected every action.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -14,11 +14,11 @@ use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::failure::FailureKind;
 use streamkeeper_net::response::ResponseClass;
 
-use super::bulk::{Action, Bulk, BulkActionType, BulkSyntax};
+use super::bulk::{Action, Bulk, BulkActionType, BulkSyntax, DocumentAddress};
 use super::contents::IndexContents;
 use super::errors::ErrorClass;
 use super::response::{ActionOutcome, BULK_PATH, parse_outcomes, request_error};
-use super::staging::AT_LEAST_ONCE_REMEDY;
+use super::staging::{AT_LEAST_ONCE_REMEDY, with_target_remedy};
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -51,8 +51,8 @@ impl RetryPolicy {
 /// An action that the server will never accept.
 pub(super) struct Rejection {
     pub(super) action: Action,
-    server: Server,
-    reason: String,
+    pub(super) server: Server,
+    pub(super) reason: String,
 }
 
 impl Rejection {
@@ -98,6 +98,31 @@ pub(super) struct BulkSender {
 }
 
 impl BulkSender {
+    pub(super) fn index(&self, name: String) -> IndexContents {
+        IndexContents { servers: self.servers.clone(), index: name }
+    }
+
+    /// Removes the creations that an earlier attempt has executed. After a rollover, the server would accept their
+    /// ids again.
+    pub(super) fn without_created(&self, bulk: &Bulk, actions: Vec<Action>) -> OperatorResult<Vec<Action>> {
+        let mut by_index: BTreeMap<String, Vec<(String, Action)>> = BTreeMap::new();
+        for action in actions {
+            let DocumentAddress { index, id } = bulk.address(&action)?;
+            by_index.entry(index).or_default().push((id, action));
+        }
+
+        let mut remaining = Vec::new();
+        for (name, creations) in by_index {
+            let index = self.index(name);
+            let ids = Vec::from_iter(creations.iter().map(|(id, _)| id.as_str()));
+            let created = self.backoff.run(|| index.find_in_any_index(&ids)).map_err(with_target_remedy)?;
+            remaining.extend(
+                creations.into_iter().filter(|(id, _)| !created.contains(id)).map(|(_, action)| action),
+            );
+        }
+        Ok(remaining)
+    }
+
     /// Sends actions of `bulk`, and returns those that the server has rejected.
     pub(super) fn send(&mut self, bulk: &Bulk, mut actions: Vec<Action>) -> OperatorResult<Vec<Rejection>> {
         let mut rejections = Vec::new();
@@ -124,20 +149,22 @@ impl BulkSender {
             if remaining.len() < actions.len() {
                 attempts = 0;
             }
-            (actions, requests) = (remaining, requests + 1);
+            actions = remaining;
+            requests += 1;
             // Try every server before backing off.
-            if requests % self.servers.len() != 0 {
-                continue;
+            if requests % self.servers.len() == 0 {
+                if attempts >= self.backoff.retries {
+                    return Err(OperatorError::recoverable(format!("cannot write to {server}: {reason}")));
+                }
+                if attempts > 0 {
+                    warn!(Retry, "cannot write to {server}: {reason}; retrying");
+                }
+                self.backoff.sleep(attempts, retry_after)?;
+                attempts += 1;
             }
-
-            if attempts >= self.backoff.retries {
-                return Err(OperatorError::recoverable(format!("cannot write to {server}: {reason}")));
+            if actions.iter().all(|action| action.action_type == BulkActionType::Create) {
+                actions = self.without_created(bulk, actions)?;
             }
-            if attempts > 0 {
-                warn!(Retry, "cannot write to {server}: {reason}; retrying");
-            }
-            self.backoff.sleep(attempts, retry_after)?;
-            attempts += 1;
         }
         Ok(rejections)
     }
@@ -261,12 +288,7 @@ impl BulkSender {
 
     /// Redirects validations to a data stream's write index, because the stream takes no conditional writes.
     fn find_backing_index(&mut self, target: &[u8]) -> OperatorResult<()> {
-        let fields: Value =
-            serde_json::from_slice(&[b"{", target, b"}"].concat()).map_err(OperatorError::fatal)?;
-        let stream = IndexContents {
-            servers: self.servers.clone(),
-            index: fields["_index"].as_str().unwrap_or_default().to_owned(),
-        };
+        let stream = self.index(DocumentAddress::parse(target)?.index);
         let newest = self.backoff.run(|| stream.newest_index());
         let newest =
             newest.map_err(|error| error.map_message(|text| format!("{text}. {AT_LEAST_ONCE_REMEDY}")))?;

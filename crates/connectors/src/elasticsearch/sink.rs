@@ -24,8 +24,9 @@ use streamkeeper_types::schema::Field;
 use super::bulk::{Action, Bulk, BulkActionType};
 use super::contents::IndexContents;
 use super::sender::{BulkSender, Rejection};
-use super::staging::{ChunkWriter, Staging};
+use super::staging::{ChunkWriter, Staging, with_target_remedy};
 use super::target::DocumentTarget;
+use super::terms::reject_immense_terms;
 use crate::buffered_rows::BufferedRows;
 use crate::flush_size::{FlushInterval, FlushSize};
 
@@ -61,6 +62,12 @@ impl Sink<RecordBatch> for SearchSink {
                 "set 'sink.delivery-guarantee' = 'exactly-once'",
             );
         }
+
+        let chunks = self.staging.as_ref().map(|staging| ChunkWriter::open(staging, context)).transpose()?;
+        if let (Some(_), Some(index), 0) = (&chunks, &self.index, context.subtask) {
+            // Report a missing privilege now, although only a restore needs it.
+            self.sender.backoff.run(|| index.find_in_any_index(&["0"])).map_err(with_target_remedy)?;
+        }
         Ok(Box::new(Writer {
             sink: Arc::new(self.clone()),
             encoder: JsonEncoder::new(self.json.clone(), &self.columns),
@@ -68,7 +75,7 @@ impl Sink<RecordBatch> for SearchSink {
             input: BufferedRows::default(),
             screen: self.screen.reporting_to(context.bad_rows()),
             sender: BulkSender { next_server: context.subtask, ..self.sender.clone() },
-            chunks: self.staging.as_ref().map(|staging| ChunkWriter::open(staging, context)).transpose()?,
+            chunks,
             alias_checked_at: None,
             clock: Arc::clone(&context.clock),
             flush_deadline: None,
@@ -113,15 +120,8 @@ impl Writer {
         let started = Instant::now();
         let rejections = self.sender.send(&self.bulk, actions)?;
         rejections.iter().try_for_each(|rejection| self.report_rejection(rejection))?;
-        if let Some(chunks) = &mut self.chunks {
-            let rejected_rows: HashSet<u64> =
-                rejections.iter().map(|rejection| rejection.action.row).collect();
-            for action in self.bulk.actions.iter().filter(|action| !rejected_rows.contains(&action.row)) {
-                chunks.push(
-                    &self.bulk.bytes[action.target.clone()],
-                    &self.bulk.bytes[action.document.clone()],
-                )?;
-            }
+        if self.chunks.is_some() {
+            self.stage_valid_rows(&rejections)?;
         }
 
         self.flush_size.record(self.bulk.actions.len(), started.elapsed());
@@ -130,13 +130,31 @@ impl Writer {
         Ok(())
     }
 
+    /// Stages the buffered rows that the validation has not rejected, unless they have an immense term.
+    fn stage_valid_rows(&mut self, rejections: &[Rejection]) -> OperatorResult<()> {
+        let mut rejected_rows: HashSet<u64> =
+            rejections.iter().map(|rejection| rejection.action.row).collect();
+        let validated = self.bulk.actions.iter().filter(|action| !rejected_rows.contains(&action.row));
+        for rejection in
+            reject_immense_terms(&self.sender, &self.bulk, validated).map_err(with_target_remedy)?
+        {
+            self.report_rejection(&rejection)?;
+            rejected_rows.insert(rejection.action.row);
+        }
+
+        let Some(chunks) = &mut self.chunks else { return Ok(()) };
+        let Bulk { bytes, actions } = &self.bulk;
+        for action in actions.iter().filter(|action| !rejected_rows.contains(&action.row)) {
+            chunks.push(&bytes[action.target.clone()], &bytes[action.document.clone()])?;
+        }
+        Ok(())
+    }
+
     /// Fails if a keyed sink is about to write to an alias of several indexes.
     fn check_alias(&mut self) -> OperatorResult<()> {
-        let Some(index) = self.sink.index.as_ref().filter(|_| self.sink.target.has_ids()) else {
-            return Ok(());
-        };
+        let Some(index) = &self.sink.index else { return Ok(()) };
         let is_due = self.alias_checked_at.is_none_or(|time| time.elapsed() >= ALIAS_CHECK_INTERVAL);
-        if is_due && !self.bulk.actions.is_empty() {
+        if is_due && self.sink.target.has_ids() && !self.bulk.actions.is_empty() {
             index.require_single_index()?;
             self.alias_checked_at = Some(Instant::now());
         }

@@ -20,7 +20,6 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::Method;
 
 use super::bulk::{Action, Bulk, BulkActionType};
-use super::contents::IndexContents;
 use super::sender::BulkSender;
 
 pub(super) const AT_LEAST_ONCE_REMEDY: &str =
@@ -60,7 +59,7 @@ impl Staging {
         endpoint: &str,
         body: &str,
     ) -> OperatorResult<Option<Value>> {
-        let contents = IndexContents { servers: self.sender.servers.clone(), index: index.to_owned() };
+        let contents = self.sender.index(index.to_owned());
         self.sender.backoff.run(|| contents.request(method, endpoint, body))
     }
 
@@ -86,7 +85,7 @@ impl Staging {
     }
 
     /// Commits the chunk `INDEX/ID`. Returns false if it is missing.
-    fn commit_chunk(&self, committable: &[u8]) -> OperatorResult<bool> {
+    fn commit_chunk(&self, committable: &[u8], is_restored: bool) -> OperatorResult<bool> {
         let name = String::from_utf8_lossy(committable);
         let lost =
             |cause: &str| OperatorError::fatal(format!("cannot commit the staged rows {name}: {cause}"));
@@ -103,7 +102,11 @@ impl Staging {
 
         let bulk = create_actions(id, rows);
         let mut sender = self.sender.clone();
-        for actions in bulk.actions.chunks(self.max_actions) {
+        let mut actions = bulk.actions.clone();
+        if is_restored {
+            actions = sender.without_created(&bulk, actions)?;
+        }
+        for actions in actions.chunks(self.max_actions) {
             for rejection in sender.send(&bulk, actions.to_vec())? {
                 if !self.ignores_failures {
                     let message = format!(
@@ -169,7 +172,7 @@ impl Committer for Staging {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
             interrupt::check()?;
-            if !self.commit_chunk(committable)? {
+            if !self.commit_chunk(committable, false)? {
                 return Err(OperatorError::fatal(format!(
                     "cannot commit the staged rows {}: another client has deleted them. Restore an earlier checkpoint",
                     String::from_utf8_lossy(committable)
@@ -180,7 +183,7 @@ impl Committer for Staging {
     }
 
     fn commit_restored(&self, committables: &[Committable]) -> OperatorResult<()> {
-        committables.iter().try_for_each(|committable| self.commit_chunk(committable).map(drop))
+        committables.iter().try_for_each(|committable| self.commit_chunk(committable, true).map(drop))
     }
 
     fn recover(
@@ -281,6 +284,19 @@ impl ChunkWriter {
         self.rows.clear();
         Ok(())
     }
+}
+
+/// Adds the remedy to the failure of a request that inspects the target.
+pub(super) fn with_target_remedy(error: OperatorError) -> OperatorError {
+    if error.is_recoverable() {
+        return error;
+    }
+    error.map_message(|message| {
+        format!(
+            "{message}. Exactly-once delivery needs the privilege view_index_metadata on the target, and for an alias \
+             or a data stream also read and maintenance. {AT_LEAST_ONCE_REMEDY}"
+        )
+    })
 }
 
 fn with_remedy(error: OperatorError, index: &str) -> OperatorError {
