@@ -8,6 +8,7 @@ import base64
 import collections
 import itertools
 import json
+import random
 import re
 from decimal import Decimal
 from pathlib import Path
@@ -19,6 +20,7 @@ from harness.job import KEYS, Job, wait_for
 from harness.old_plans import restore_statement
 from harness.runner import SqlRunner, with_clause
 from harness.values.databases import HOST_ZONE, MySqlValues, PostgresArrays, PostgresValues, Zones
+from harness.values.keys import MARIADB_KEYS, MYSQL_KEYS, POSTGRES_KEYS, spellings
 from harness.values.oracle import EQUAL, ROUNDED, WRONG, compare
 from harness.values.types import ARRAYS, DECLARED, TEMPORAL, Type, never_fits
 
@@ -332,7 +334,8 @@ def test_key_of_each_type_finds_and_deletes_its_own_row(binary, directory, datab
         rows = ", ".join(f"({row}, {database.literal(value, stored)})" for row, value in enumerate(stored.values))
         for table, key in [(name, "id"), (f"{name}_copy", "k")]:
             setup.append(f"CREATE TABLE {table} (id int, k {stored.name}, PRIMARY KEY ({key})); INSERT INTO {table} VALUES {rows}")
-        columns = f"id INT, k {stored.fitting}"
+        # A padded key needs the type CHAR.
+        columns = f"id INT, k {stored.name if stored.family == 'padded' else stored.fitting}"
         script += declare(name, f"{columns}, p AS PROCTIME()", database.jdbc(name))
         script += declare(f"{name}_copy", f"{columns} PRIMARY KEY NOT ENFORCED", database.jdbc(f"{name}_copy"))
         lookups.append(f"INSERT INTO matches SELECT '{name}', s.id, t.id FROM {name} s JOIN {name}_copy FOR SYSTEM_TIME AS OF s.p t ON s.k = t.k;")
@@ -349,6 +352,67 @@ def test_key_of_each_type_finds_and_deletes_its_own_row(binary, directory, datab
         ids = [str(row) for row in range(len(stored.values))]
         assert [match[1:] for match in matches if match[0] == name] == [(row, row) for row in ids], stored.name
         assert sorted(line.split()[1] for line in remaining if line.split()[0] == name) == ids[1::2], stored.name
+
+
+@pytest.mark.parametrize(("seed", "value_count"), [(0, 2), pytest.param(1, 25, marks=pytest.mark.nightly)])
+def test_string_keys_never_merge_and_those_that_the_server_prints_are_written(binary, directory, database, seed, value_count):
+    runner = runner_in(Zones("+00:00", "UTC"), binary, database)
+    is_postgres = isinstance(database, PostgresValues)
+    generators = POSTGRES_KEYS if is_postgres else MARIADB_KEYS if database.server.is_mariadb else MYSQL_KEYS
+    names = {column: next(NAMES) for column in generators}
+    rng, files = random.Random(seed), Files(directory)
+
+    setup, script, reads, inserts = ["CREATE EXTENSION IF NOT EXISTS citext"] * is_postgres, "", [], []
+    for column, name in names.items():
+        values = [database.literal(generators[column](rng), Type(column, "text", [])) for _ in range(value_count)]
+        setup += [f"CREATE TABLE {name}_values (k {column} NULL)", f"INSERT INTO {name}_values VALUES ({'), ('.join(values)})",
+                  f"CREATE TABLE {name} (id int, k {column} PRIMARY KEY)"]
+        script += declare(f"{name}_values", "k STRING", database.jdbc(f"{name}_values"))
+        reads.append(f"SELECT '{name}', {'RTRIM(k)' if column == 'char(4)' else 'k'} FROM {name}_values")
+    database.run("; ".join(setup))
+    runner.succeeds(script + files.table("printed", "name STRING, k STRING") + f"INSERT INTO printed {' UNION ALL '.join(reads)};")
+
+    script, keys, ids = files.policy, {}, itertools.count()
+    for column, name in names.items():
+        printed = sorted({row["k"] for row in files.rows("printed") if row["name"] == name})
+        variants = sorted({variant for key in printed for variant in spellings(key)} - set(printed))
+        rows = {next(ids): key for key in printed + variants}
+        keys |= {row: (column, key, key in printed) for row, key in rows.items()}
+        script += files.table(f"{name}_keys", "id INT, k STRING NOT NULL", [{"id": row, "k": key} for row, key in rows.items()])
+        script += declare(name, "id INT, k STRING PRIMARY KEY NOT ENFORCED", database.jdbc(name))
+        inserts.append(f"INSERT INTO {name} SELECT * FROM {name}_keys;")
+    runner.succeeds(script + statement_set(inserts))
+
+    stored = set(map(int, database.run(" UNION ALL ".join(f"SELECT id FROM {name}" for name in names.values()))))
+    rejected = {json.loads(letter["row_data"])["id"] for letter in files.rows("letters")}
+    assert not [keys[row] for row in keys.keys() - stored - rejected], "these keys were overwritten"
+    # Of the printed numerics 1.5 and 1.50, only the first can be stored.
+    assert not [keys[row] for row in rejected if keys[row][2] and keys[row][0] != "numeric"]
+    assert {keys[row][0] for row in stored} == set(names)
+
+
+def test_key_that_could_merge_is_rejected_and_its_remedy_works(binary, database):
+    runner = runner_in(Zones("+00:00", "UTC", "Europe/Berlin"), binary, database)
+    for column, declared, matching in [("double precision", "STRING", "DOUBLE"), ("float(24)", "BIGINT", "FLOAT")]:
+        name = next(NAMES)
+        database.run(f"CREATE TABLE {name} (k {column} PRIMARY KEY)")
+
+        def insert(kind, name=name):
+            return declare("t", f"k {kind} PRIMARY KEY NOT ENFORCED", database.jdbc(name)) + f"INSERT INTO t VALUES (CAST(1 AS {kind}));"
+
+        runner.fails(insert(declared), "could merge different keys")
+        runner.succeeds(insert(matching))
+        assert database.run(f"SELECT k FROM {name}") == ["1"]
+
+    if not isinstance(database, PostgresValues):
+        # These instants have the same local time in Berlin.
+        name = next(NAMES)
+        database.run(f"CREATE TABLE {name} (k datetime PRIMARY KEY)")
+        script = declare("t", "k TIMESTAMP_LTZ(3) PRIMARY KEY NOT ENFORCED", database.jdbc(name))
+        script += "INSERT INTO t VALUES (TO_TIMESTAMP_LTZ(1729989000, 0)), (TO_TIMESTAMP_LTZ(1729992600, 0));"
+        runner.fails(script, "occurs twice")
+        runner.succeeds(script.replace("Europe/Berlin", "UTC"))
+        assert database.run(f"SELECT COUNT(*) FROM {name}") == ["2"]
 
 
 @pytest.mark.nightly

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import random
 import re
 import signal
@@ -318,6 +319,36 @@ def test_different_keys_are_never_merged(runner, directory, max_rows):
     table = runner.table(name, "k STRING PRIMARY KEY NOT ENFORCED, n INT", sink__buffer_flush__max_rows=max_rows)
     script = changes(runner, "k", "+X", "-x", "+Y", "+y", "-Y").replace("INTO people", f"INTO {name}")
     runner.stored(table + script, f"SELECT k, n FROM {name} ORDER BY n", ["X,1", "y,4"])
+
+
+def test_resnapshot_merges_no_keys(runner, directory):
+    name = create(runner, f"k {'varchar(9)' if is_mariadb(runner) else 'citext'} PRIMARY KEY, n int")
+    script = "SET 'execution.resnapshot' = 'true';" + runner.table(name, "k STRING PRIMARY KEY NOT ENFORCED, n INT")
+    script += f"INSERT INTO {name} VALUES ('Ann', 1), ('ann', 2), ('Bob', 3);"
+    runner.fails(script, "differs from that of another row")
+    runner.stored(policy(directory) + script, f"SELECT n FROM {name} ORDER BY n", ["1", "3"])
+    assert len(committed(directory)) == 1
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_load_of_new_keys_continues_with_upserts_at_an_existing_key(runner, directory, seed):
+    rng = random.Random(seed)
+    name = create(runner, "id int PRIMARY KEY, v varchar(9) CHECK (v <> 'bad'), note int DEFAULT 7")
+    rows = [(key, f"a\t{key}") for key in range(3000)]
+    for key, value in [(rng.randrange(500), "changed"), (-1, "bad"), (5000, "old")]:
+        rows.insert(rng.randrange(1000, 3000), (key, value))
+    runner.database.ask(f"INSERT INTO {name} VALUES (5000, 'older', 8)")
+    expected = {key: value for key, value in rows if value != "bad"}
+
+    # The first job loads only new keys.
+    script = policy(directory) + "SET 'parallelism.default' = '1';"
+    script += runner.table(name, "id INT PRIMARY KEY NOT ENFORCED, v STRING", sink__buffer_flush__max_rows=300, sink__buffer_flush__interval=0)
+    for start in range(0, len(rows), 1000):
+        script += files(directory, f"part{start}", "id INT NOT NULL, v STRING", lines=(json.dumps({"id": key, "v": v}) for key, v in rows[start:start + 1000]))
+        script += f"INSERT INTO {name} SELECT * FROM part{start};"
+    stored = [f"{key},{value.replace(chr(9), '-')},{8 if key == 5000 else 7}" for key, value in sorted(expected.items())]
+    runner.stored(script, f"SELECT id, REPLACE(v, CHR(9), '-'), note FROM {name} ORDER BY id", stored)
+    assert len(committed(directory)) == 1
 
 
 def test_inexact_value_is_a_bad_row_until_the_query_rounds_it(runner):

@@ -65,7 +65,7 @@ pub(super) fn create_staging(
 ) -> Result<JdbcWriteTarget, DatabaseError> {
     let name = format!("streamkeeper_resnapshot_{}", STAGING_TABLE_COUNT.fetch_add(1, Ordering::Relaxed));
     dialect.create_staging_sql(&name, target).iter().try_for_each(|statement| session.execute(statement))?;
-    Ok(JdbcWriteTarget { name, ..target.clone() })
+    Ok(JdbcWriteTarget { name, has_other_unique_keys: false, ..target.clone() })
 }
 
 fn same_key_sql(target: &JdbcWriteTarget, staging: &str) -> String {

@@ -188,18 +188,23 @@ impl JdbcTable {
             .map_err(|e| self.operation_error("cannot read its columns", e))
     }
 
-    /// Like [`Self::describe`], and checks that the columns can store the types of `written`.
+    /// Like [`Self::describe`], and checks that the columns can store the types of `written`, and keep the
+    /// values of `key` distinct.
     pub(super) fn describe_target(
         &self,
         session: &mut dyn Session,
         written: &[Field],
+        key: &[Field],
     ) -> OperatorResult<StoredTable> {
-        let stored = self.describe(session)?;
+        let mut stored = self.describe(session)?;
         self.check_zones(&stored, written)?;
+
+        let mismatch =
+            |message: String| self.operation_error("cannot write", DatabaseError::settings(message));
         if !self.rules.is_legacy() {
-            let checked = stored.check_types(written).map_err(DatabaseError::settings);
-            checked.map_err(|e| self.operation_error("cannot write", e))?;
+            stored.check_types(written).map_err(mismatch)?;
         }
+        stored.declare_key(key).map_err(mismatch)?;
         Ok(stored)
     }
 

@@ -211,9 +211,9 @@ impl JdbcWriteTarget {
 /// Converts the failure of an upsert whose key equals another key only by its collation to a conflict. The upsert
 /// then waits, because the other key's delete may follow.
 pub(super) fn key_collision(failure: DatabaseError) -> DatabaseError {
-    let message = "the key differs from that of another row only in case, accents or trailing spaces, which its \
-                   column ignores. Give the column a binary collation without padding, or normalize the key in the \
-                   query, for example with LOWER";
+    let message = "the key differs from that of another row only in case, accents, trailing zeros or trailing spaces, \
+                   which its column ignores. Give a string column a binary collation without padding, or normalize \
+                   the key in the query, for example with LOWER";
     DatabaseError {
         code: Some(UNIQUE_VIOLATION.to_owned()),
         message: message.to_owned(),

@@ -4,6 +4,7 @@
 //! - `clause`: predicate pushdown; `condition`: one pushed-down comparison
 //! - `contents`: truncates a table, and replaces its rows
 //! - `database`: a table; `stored`: its real columns; `decoder`: converts its rows
+//! - `key_form`: the keys that a column keeps distinct
 //! - `legacy`: the notations of older plan versions
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
 //! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
@@ -20,6 +21,7 @@ mod copy_text;
 mod database;
 mod decoder;
 mod dialect;
+mod key_form;
 mod legacy;
 mod lookup;
 mod mysql;

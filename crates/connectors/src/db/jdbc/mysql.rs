@@ -154,7 +154,7 @@ impl Dialect for MySql {
             fixes_offset: self.fixes_offset,
             rounds: !session.query(ROUNDING_QUERY)?.is_empty(),
         };
-        Ok(StoredTable { ignores_case: true, times, ..StoredTable::parse(table, &rows, stored_type) })
+        Ok(StoredTable { is_mysql: true, times, ..StoredTable::parse(table, &rows, stored_type) })
     }
 
     fn bounds_for(

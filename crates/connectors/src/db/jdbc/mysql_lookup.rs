@@ -156,7 +156,7 @@ mod tests {
 
         let query_for = |collation: &str| {
             let mut table = StoredTable::of(&[("name", "text")], |_| StoredType::Other);
-            table.ignores_case = true;
+            table.is_mysql = true;
             table.columns[0].collation = Some(collation.to_owned());
             lookup_query(&table, "v", (&fields, &rows)).expect("the values can be encoded").query
         };

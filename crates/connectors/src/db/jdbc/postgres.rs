@@ -11,6 +11,7 @@ use super::condition::{Constant, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::decoder::{Conversion, SelectedColumn};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::key_form::{UUID_PATTERN, matches_pattern};
 use super::legacy;
 use super::postgres_lookup::lookup_query;
 use super::postgres_target::PostgresTarget;
@@ -33,7 +34,12 @@ pub(super) struct Postgres {
 impl Postgres {
     fn session(&self, connection: Connection) -> Box<dyn Session> {
         let output_settings = output_settings("LOCAL", self.rules);
-        Box::new(PostgresSession { connection, output_settings, tables_without_copy: Vec::new() })
+        Box::new(PostgresSession {
+            connection,
+            output_settings,
+            tables_without_copy: Vec::new(),
+            upserted_tables: Vec::new(),
+        })
     }
 
     fn text_bounds(&self, column: &StoredColumn, value: &str) -> Option<SqlBounds> {
@@ -42,7 +48,9 @@ impl Postgres {
         Some(match type_name.as_str() {
             "text" | "character varying" => SqlBounds::exact(name, literal(value)),
             // Compare as `uuid` where possible, because a comparison as text cannot use an index.
-            "uuid" if is_uuid(value) => SqlBounds::exact(name, format!("{}::uuid", literal(value))),
+            "uuid" if matches_pattern(value, UUID_PATTERN) => {
+                SqlBounds::exact(name, format!("{}::uuid", literal(value)))
+            }
             "character" | "bpchar" if !self.rules.is_legacy() => SqlBounds::exact(name, literal(value)),
             // The cast of these types differs from the text that is read.
             "boolean" | "inet" | "xml" if self.rules.conversions == Conversions::Current => return None,
@@ -100,7 +108,7 @@ impl Dialect for Postgres {
              brackets || CASE WHEN d.oid = type THEN '' ELSE '[]' END \
              FROM typed JOIN pg_catalog.pg_type AS y ON y.oid = type JOIN pg_catalog.pg_type AS d \
              ON d.oid = CASE y.typtype WHEN 'd' THEN y.oid ELSE y.typelem END AND d.typtype = 'd') \
-             SELECT attname, format_type(type, modifier) || brackets, NULL::text, NULL::text, \
+             SELECT attname, format_type(type, modifier) || brackets, NULL::text, CASE typtype WHEN 'e' THEN 'ENUM' END, \
              (SELECT 'PRI' FROM pg_catalog.pg_constraint JOIN pg_catalog.pg_class AS t ON t.oid = conrelid \
              WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey) \
              AND (t.relkind = 'p' OR NOT t.relhassubclass)) \
@@ -195,19 +203,14 @@ impl Dialect for Postgres {
     }
 }
 
-/// Whether the text is a UUID in PostgreSQL's canonical form.
-fn is_uuid(text: &str) -> bool {
-    let digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-    let is_valid_byte = |(at, byte)| if matches!(at, 8 | 13 | 18 | 23) { byte == b'-' } else { digit(byte) };
-    text.len() == 36 && text.bytes().enumerate().all(is_valid_byte)
-}
-
 struct PostgresSession {
     connection: Connection,
     /// The statements that precede each query, in its transaction.
     output_settings: String,
     /// The tables that have rejected `COPY`, so their rows are written with `INSERT`.
     tables_without_copy: Vec<String>,
+    /// The keyed tables in which a load has failed, usually at an existing key. Further loads would fail too.
+    upserted_tables: Vec<String>,
 }
 
 impl Session for PostgresSession {
@@ -278,6 +281,16 @@ impl Session for PostgresSession {
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
+        if let Rows::KeyedChanges(changes) = rows
+            && postgres_writer::is_load(changes)
+            && !self.upserted_tables.contains(&table.name)
+        {
+            if postgres_writer::try_load(&mut self.connection, table, changes)? {
+                return Ok(());
+            }
+            self.upserted_tables.push(table.name.clone());
+        }
+
         if let (Rows::Appends { lines, .. }, true) = (rows, self.tables_without_copy.contains(&table.name)) {
             return postgres_writer::insert(&mut self.connection, table, lines);
         }

@@ -1,5 +1,5 @@
 //! Writes rows to PostgreSQL: appends with `COPY`, and keyed changes with one `DELETE` and one `INSERT … ON
-//! CONFLICT`.
+//! CONFLICT`. A load of new keys also uses `COPY`, which costs the server much less.
 //!
 //! Changes are sent as an array of the table's row type. So each value is parsed by its column's type, and
 //! among keys with equal values the last wins. This needs no temporary
@@ -19,6 +19,9 @@ const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
 
 /// The SQLSTATE of an upsert that has two rows with equal keys.
 const CARDINALITY_VIOLATION: &str = "21000";
+
+/// A smaller batch gains too little from `COPY` to risk a failure.
+const MIN_LOADED_ROWS: usize = 200;
 
 /// The cast of this text fails, and the server quotes it in the error.
 const COLLISION_MARKER: &str = "streamkeeper_key_collision ";
@@ -68,6 +71,40 @@ pub(super) fn write(
                 return Err(DatabaseError { is_transient: true, ..failure });
             }
             Err(with_offending_row(connection, table, changes, failure))
+        }
+    }
+}
+
+/// Whether the changes could be part of a bulk load.
+pub(super) fn is_load(changes: &[Change<'_>]) -> bool {
+    changes.len() >= MIN_LOADED_ROWS && changes.iter().all(|change| change.row.is_some())
+}
+
+/// Inserts upserted rows with `COPY`, in one transaction. Returns false, and writes none, if a key exists or the
+/// server rejects anything else.
+pub(super) fn try_load(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    changes: &[Change<'_>],
+) -> Result<bool, DatabaseError> {
+    // Planning the upsert checks its privileges and its unique index, without which `COPY` would repeat keys.
+    let name = &table.name;
+    let columns = table.columns.join(", ");
+    let on_conflict = on_conflict_clause(table);
+    let begin =
+        format!("BEGIN; EXPLAIN INSERT INTO {name} ({columns}) SELECT {columns} FROM {name}{on_conflict}");
+
+    let mut load = || {
+        connection.query(&begin)?;
+        connection.copy_in(&copy_statement(table), changes.iter().filter_map(|change| change.row))?;
+        connection.query("COMMIT")
+    };
+    match load() {
+        Ok(_) => Ok(true),
+        Err(failure) if failure.is_transient || failure.code.is_none() => Err(failure),
+        Err(failure) => {
+            tracing::debug!("table {name} needs upserts instead of COPY: {}", failure.message);
+            connection.roll_back().map(|()| false)
         }
     }
 }

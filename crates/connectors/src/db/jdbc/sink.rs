@@ -212,13 +212,14 @@ impl Sink<RecordBatch> for JdbcSink {
         }
 
         let connection = self.connect(context, Purpose::Writing)?;
-        let mut stored =
-            connection.read(|session| self.database.describe_target(session, &self.fields(&self.written)))?;
-        stored.key_names = self.fields(&self.keys).into_iter().map(|field| field.name).collect();
+        let written_fields = self.fields(&self.written);
+        let key_fields = self.fields(&self.keys);
+        let stored = connection
+            .read(|session| self.database.describe_target(session, &written_fields, &key_fields))?;
 
         let is_staged = self.is_resnapshot && context.is_fresh_start();
         let mut registry = Registry::of_job(&context.lineage, &self.database.connection_settings);
-        let inspection = self.inspect(&connection, &registry, is_staged)?;
+        let inspection = self.inspect(&connection, &stored, &registry, is_staged)?;
         let mut pending = None;
         if let Some(committer) = &self.committer {
             self.check_exactly_once(&inspection)?;
@@ -235,6 +236,7 @@ impl Sink<RecordBatch> for JdbcSink {
         sink.target.collated_keys = collated_keys;
         sink.target.has_other_unique_keys =
             checked.as_ref().is_some_and(|checked| !checked.other_keys.is_empty());
+        let staging = if is_staged { Some(sink.create_staging(context)?) } else { None };
 
         let writer = TableWriter {
             sink,
@@ -243,10 +245,11 @@ impl Sink<RecordBatch> for JdbcSink {
             view,
             connection,
             relations,
-            staging: if is_staged { Some(self.create_staging(context)?) } else { None },
+            staging,
             pending,
-            row_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.written)),
-            key_encoder: self.database.dialect.encoder(&stored, &self.fields(&self.keys)),
+            row_encoder: self.database.dialect.encoder(&stored, &written_fields),
+            key_encoder: self.database.dialect.encoder(&stored, &key_fields),
+            stored,
             screen: self.screen.reporting_to(context.bad_rows()),
             buffer: Buffer::default(),
             flush_size: FlushSize::new(),

@@ -3,8 +3,9 @@
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::cells::TypedArray;
 use streamkeeper_formats::codec::shorten;
-use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::schema::Field;
 
+use super::key_form::KeyForm;
 use crate::db::mysql::values::zone::TimeRules;
 use crate::db::values::{Fit, StoredType, write_text};
 
@@ -13,12 +14,10 @@ pub(super) struct StoredTable {
     /// The quoted name.
     pub(super) name: String,
     pub(super) columns: Vec<StoredColumn>,
-    /// Whether the names of columns are case-insensitive.
-    pub(super) ignores_case: bool,
+    /// Whether the server is MySQL or MariaDB, whose column names are case-insensitive.
+    pub(super) is_mysql: bool,
     /// How a MySQL session treats times.
     pub(super) times: TimeRules,
-    /// The columns of a sink's declared key.
-    pub(super) key_names: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -29,19 +28,32 @@ pub(super) struct StoredColumn {
     pub(super) stored_type: StoredType,
     pub(super) collation: Option<String>,
     pub(super) is_primary_key: bool,
+    /// Whether the type is one of PostgreSQL's enums.
+    pub(super) is_enum: bool,
+    /// The values that a sink may write, if the column is part of its declared key.
+    pub(super) key_form: KeyForm,
+}
+
+impl StoredColumn {
+    /// Whether the type stores equal values in different spellings, such as `1.0` and `1.00`.
+    pub(super) fn equates_spellings(&self) -> bool {
+        self.data_type == "numeric" || self.data_type.rsplit('.').next() == Some("citext")
+    }
 }
 
 impl StoredTable {
-    /// Parses rows with a column's name, type and collation, an unused value, and `PRI` for a key column.
+    /// Parses rows with a column's name, type and collation, `ENUM` for an enum, and `PRI` for a key column.
     pub(super) fn parse(name: &str, rows: &[Vec<Option<String>>], classify: fn(&str) -> StoredType) -> Self {
         let column = |row: &Vec<Option<String>>| {
-            let [Some(name), Some(data_type), collation, _, key, ..] = &row[..] else { return None };
+            let [Some(name), Some(data_type), collation, category, key, ..] = &row[..] else { return None };
             Some(StoredColumn {
                 name: name.clone(),
                 data_type: data_type.clone(),
                 stored_type: classify(data_type),
                 collation: collation.clone(),
                 is_primary_key: key.as_deref() == Some("PRI"),
+                is_enum: category.as_deref() == Some("ENUM"),
+                key_form: KeyForm::Any,
             })
         };
         Self { name: name.to_owned(), columns: rows.iter().filter_map(column).collect(), ..Self::default() }
@@ -49,7 +61,7 @@ impl StoredTable {
 
     pub(super) fn column(&self, name: &str) -> Option<&StoredColumn> {
         let exact = self.columns.iter().find(|column| column.name == name);
-        if exact.is_some() || !self.ignores_case {
+        if exact.is_some() || !self.is_mysql {
             return exact;
         }
         self.columns.iter().find(|column| column.name.to_lowercase() == name.to_lowercase())
@@ -71,28 +83,37 @@ impl StoredTable {
         Ok(())
     }
 
+    /// Restricts the values of a sink's key columns, so that the table merges no different keys.
+    pub(super) fn declare_key(&mut self, key: &[Field]) -> Result<(), String> {
+        for Field { name, data_type } in key {
+            let Some(column) = self.column(name) else { continue };
+            let key_form = KeyForm::of(&data_type.kind, column, self).ok_or_else(|| {
+                format!(
+                    "key column `{name}` is declared as {data_type}, and its type {} in the database could merge \
+                     different keys. Declare the matching type and convert the values in the query, or declare \
+                     STRING and give the column a string type",
+                    column.data_type
+                )
+            })?;
+
+            let stored_name = column.name.clone();
+            if let Some(column) = self.columns.iter_mut().find(|column| column.name == stored_name) {
+                column.key_form = key_form;
+            }
+        }
+        Ok(())
+    }
+
     /// The columns for these fields. The server reports a column that the table lacks.
     pub(super) fn written_columns(&self, fields: &[Field]) -> Vec<WrittenColumn> {
-        let written = |Field { name, data_type: declared }: &Field| {
+        let written = |Field { name, .. }: &Field| {
             let column = self.column(name);
             let data_type = column.map_or("unknown", |column| &column.data_type);
-            let is_padded = data_type.starts_with("char(") || data_type.starts_with("character(");
-            let is_variable_key =
-                matches!(declared.kind, TypeKind::Varchar(_)) && self.key_names.contains(name);
             WrittenColumn {
                 stored_type: column.map_or(StoredType::Other, |column| column.stored_type.clone()),
                 description: format!("table {}: column `{name}` of type {data_type}", self.name),
-                trailing_spaces: match (is_padded, is_variable_key) {
-                    (false, _) => TrailingSpaces::Significant,
-                    (true, false) => TrailingSpaces::Padding,
-                    (true, true) => {
-                        let length =
-                            data_type.strip_prefix("character(").and_then(|rest| rest.strip_suffix(')'));
-                        TrailingSpaces::MergeKeys {
-                            padded_length: length.and_then(|length| length.parse().ok()),
-                        }
-                    }
-                },
+                is_padded: data_type.starts_with("char(") || data_type.starts_with("character("),
+                key_form: column.map_or(KeyForm::Any, |column| column.key_form.clone()),
             }
         };
         fields.iter().map(written).collect()
@@ -112,38 +133,25 @@ impl StoredTable {
 pub(super) struct WrittenColumn {
     pub(super) stored_type: StoredType,
     description: String,
-    trailing_spaces: TrailingSpaces,
-}
-
-/// What the trailing spaces of a string mean for a column.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TrailingSpaces {
-    Significant,
-    /// They are no part of a `char` value.
-    Padding,
-    /// The column is a `char`, but the job distinguishes keys by them. PostgreSQL returns its values with
-    /// `padded_length`, so a copy has such keys.
-    MergeKeys {
-        padded_length: Option<usize>,
-    },
+    /// Whether trailing spaces are no part of the column's values.
+    is_padded: bool,
+    key_form: KeyForm,
 }
 
 impl WrittenColumn {
-    /// Rejects a value that the column cannot store exactly.
+    /// Rejects a value that the column cannot store exactly, and a key that it could merge with another one.
     #[inline]
     pub(super) fn check(&self, fit: Option<Fit>, cells: &TypedArray<'_>, row: usize) -> OperatorResult<()> {
-        let is_exact = match (fit, self.trailing_spaces) {
-            (None, _) => return Err(self.misfit_error(cells, row, "")),
-            (Some(fit), TrailingSpaces::Significant) => fit == Fit::Exact,
-            (Some(_), TrailingSpaces::Padding) => true,
-            (Some(_), TrailingSpaces::MergeKeys { padded_length }) => match cells {
-                TypedArray::Text(texts) if texts.value(row).ends_with(' ') => {
-                    padded_length == Some(texts.value(row).chars().count())
-                }
-                _ => true,
-            },
-        };
-        if is_exact { Ok(()) } else { Err(self.misfit_error(cells, row, self.inexact_remedy())) }
+        match fit {
+            None => Err(self.misfit_error(cells, row, "")),
+            Some(Fit::Rounded) if !self.is_padded => {
+                Err(self.misfit_error(cells, row, self.inexact_remedy()))
+            }
+            Some(_) if !self.key_form.accepts(cells, row) => {
+                Err(self.misfit_error(cells, row, &self.key_form.remedy()))
+            }
+            Some(_) => Ok(()),
+        }
     }
 
     /// The end of the sentence about a value that the column would change.
@@ -153,9 +161,6 @@ impl WrittenColumn {
             scalar => scalar,
         };
         match scalar {
-            _ if matches!(self.trailing_spaces, TrailingSpaces::MergeKeys { .. }) => {
-                " as a key, because it ignores trailing spaces (RTRIM removes them)"
-            }
             StoredType::Decimal(_) => " without rounding it (see ROUND)",
             StoredType::Float(_) => " without rounding it (see CAST to FLOAT)",
             StoredType::Double(_) => " without rounding it (see CAST to DOUBLE)",

@@ -248,7 +248,8 @@ struct Release<'a> {
 impl<'a> Release<'a> {
     fn begin(steps: &mut Steps<'_>, table: &TableChanges<'a>) -> Result<Self, DatabaseError> {
         let TableChanges { sql, changes, is_cyclic } = table;
-        let Some(method) = Parking::of_references(sql).filter(|_| *is_cyclic) else {
+        let method = if *is_cyclic { Parking::of_references(sql) } else { None };
+        let Some(method) = method else {
             return Ok(Self { parked: park(steps, table)?, ..Self::default() });
         };
 

@@ -4,6 +4,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::TypeKind;
 
 use super::super::dialect::Session;
+use super::super::stored::{StoredColumn, StoredTable};
 use super::super::target::{CheckedTarget, ForeignKey, TargetTable, is_true, query_rows};
 use super::connection::SinkConnection;
 use super::registry::Registry;
@@ -37,6 +38,7 @@ impl JdbcSink {
     pub(super) fn inspect(
         &self,
         connection: &SinkConnection,
+        stored: &StoredTable,
         registry: &Registry,
         is_staged: bool,
     ) -> OperatorResult<Inspection> {
@@ -67,13 +69,13 @@ impl JdbcSink {
                 target.name.clone_from(&table.name);
                 target.is_transactional = table.is_transactional;
                 let checked = self.check(table)?;
-                target.collated_keys = self.collated_keys(&checked);
+                target.collated_keys = self.collated_keys(&checked, stored);
                 target.checked = Some(checked);
             }
             TargetKind::View { name, has_visible_definition } => {
                 if !self.keys.is_empty() {
                     let view = self.describe_view(connection, &name)?;
-                    target.collated_keys = self.collated_keys(&view);
+                    target.collated_keys = self.collated_keys(&view, stored);
                     target.view = Some(view);
                 }
                 target.name = name;
@@ -104,12 +106,16 @@ impl JdbcSink {
         Ok(target)
     }
 
-    fn collated_keys(&self, checked: &CheckedTarget) -> Vec<String> {
-        let is_string =
-            |at: usize| matches!(self.columns[at].data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
-        let collated = (0..self.keys.len())
-            .filter(|index| checked.key[*index].is_collated && is_string(self.keys[*index]));
-        collated.map(|index| self.target.keys[index].clone()).collect()
+    fn collated_keys(&self, checked: &CheckedTarget, stored: &StoredTable) -> Vec<String> {
+        let mut collated = Vec::new();
+        for (index, field) in self.fields(&self.keys).iter().enumerate() {
+            let is_string = matches!(field.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
+            let equates_spellings = stored.column(&field.name).is_some_and(StoredColumn::equates_spellings);
+            if is_string && (checked.key[index].is_collated || equates_spellings) {
+                collated.push(self.target.keys[index].clone());
+            }
+        }
+        collated
     }
 
     /// Checks that the rows of a checkpoint can be appended when it is complete.

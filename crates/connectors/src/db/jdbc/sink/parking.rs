@@ -124,8 +124,10 @@ impl Parking {
                 None
             } else if uses_null && column.is_nullable {
                 Some(Placeholder::Null)
+            } else if sql.is_foreign_key_column(column) {
+                None
             } else {
-                Placeholder::of_type(column).filter(|_| !sql.is_foreign_key_column(column))
+                Placeholder::of_type(column)
             }
         };
 

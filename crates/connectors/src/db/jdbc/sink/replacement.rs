@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, Int8Array, RecordBatch, new_null_array};
+use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, StringArray, new_null_array};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::super::contents::{merge_statements, unstaged_rows_sql};
 use super::super::dialect::{JdbcWriteTarget, Session};
+use super::super::key_form::KeyForm;
 use super::connection::SinkConnection;
 use super::parking::Parking;
 use super::rejection::{is_any_true, is_conflict, is_rejection, violates_foreign_key, with_privilege_remedy};
@@ -188,7 +189,14 @@ impl TableWriter {
             self.sink.columns.iter().map(|field| new_null_array(&field.data_type.to_arrow(), row_count));
         let mut columns: Vec<ArrayRef> = nulls.collect();
         for (index, values) in indices.iter().zip(rows.columns()) {
-            columns[*index] = Arc::clone(values);
+            let column = self.stored.column(&self.sink.columns[*index].name);
+            columns[*index] = match (column.map(|column| &column.key_form), values.as_string_opt::<i32>()) {
+                // PostgreSQL has padded these keys.
+                (Some(KeyForm::Unpadded), Some(keys)) => {
+                    Arc::new(StringArray::from_iter(keys.iter().map(|key| Some(key?.trim_end_matches(' ')))))
+                }
+                _ => Arc::clone(values),
+            };
         }
         if self.sink.changelog.is_some() {
             columns.push(Arc::new(Int8Array::from(vec![kind; row_count])));

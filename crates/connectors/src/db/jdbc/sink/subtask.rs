@@ -85,13 +85,14 @@ impl SubtaskWriter {
     /// Reports the rows that commits have rejected. After the end of the input, the committer does.
     fn report_rejected_rows(&mut self) -> OperatorResult<()> {
         let MemberState { writer, has_input_ended, .. } = &mut *self.member.lock();
+        if *has_input_ended {
+            return Ok(());
+        }
         let lag = writer.has_related_tables().then_some(LagPolicy {
             timeout: writer.sink.lag_timeout,
             is_timeout_bad_row: writer.sink.is_timeout_bad_row,
         });
-        let Some(pending) = writer.pending.as_mut().filter(|_| !*has_input_ended) else {
-            return Ok(());
-        };
+        let Some(pending) = &mut writer.pending else { return Ok(()) };
 
         pending.report_rejected_rows(lag)?;
         if pending.is_waiting() {

@@ -15,6 +15,7 @@ use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use super::super::dialect::{Change, JdbcWriteTarget, Rows};
+use super::super::stored::StoredTable;
 use super::super::target::CheckedTarget;
 use super::JdbcSink;
 use super::connection::{SinkConnection, is_deadlock};
@@ -64,6 +65,7 @@ pub(super) struct TableWriter {
     pub(super) pending: Option<PendingWriter>,
     pub(super) row_encoder: Box<dyn Encoder>,
     pub(super) key_encoder: Box<dyn Encoder>,
+    pub(super) stored: StoredTable,
     pub(super) screen: RowScreen,
     pub(super) buffer: Buffer,
     pub(super) flush_size: FlushSize,

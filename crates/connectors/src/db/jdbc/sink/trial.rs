@@ -40,7 +40,8 @@ impl<'a> Trial<'a> {
         let mut session = database
             .connect_to_write()
             .map_err(|failure| database.operation_error("cannot connect", failure))?;
-        let stored = database.describe_target(&mut *session, &fields)?;
+        let key = Vec::from_iter(table.primary_key.iter().map(|at| table.columns[*at].clone()));
+        let stored = database.describe_target(&mut *session, &fields, &key)?;
         let target = JdbcWriteTarget {
             name: database.table.clone(),
             columns: fields.iter().map(|field| dialect.quoted(&field.name)).collect(),
