@@ -1,6 +1,9 @@
 """The costs of checkpoints, restores and rescales follow the changes, and not the size of the state."""
 
+import contextlib
+import os
 import random
+import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -11,12 +14,12 @@ from harness import memory_store
 from harness.large_state import QUERIES, TEXT_BYTES, Workload, file_sizes, run, text_of
 
 
-def start(binary, workload, parallelism, *options):
+def start(binary, workload, parallelism, *options, memory="2m"):
     checkpoints = workload.directory / "checkpoints"
     script = workload.write_script({
         "execution.checkpointing.dir": str(checkpoints),
         "execution.checkpointing.interval": "100 ms",
-        "taskmanager.memory.managed.size": "2m",
+        "taskmanager.memory.managed.size": memory,
     })
     return run([binary, "sql", "-f", script, "-p", str(parallelism), *options], workload.directory, partial(file_sizes, checkpoints))
 
@@ -55,6 +58,41 @@ def test_rescale_after_a_kill_serves_the_stored_rows_without_rewriting_them(bina
         assert io_counter(job, "wchar") < 4 * sum(job.stored_files().values())
         job.await_checkpoint()
         assert sorted(job.results) == list(range(1, 1000, 2))
+
+
+def open_inodes(job):
+    inodes = set()
+    for descriptor in Path(f"/proc/{job.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            inodes.add(descriptor.stat().st_ino)
+    return inodes
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has staged files")
+@pytest.mark.parametrize("query", [query if query == "join" else pytest.param(query, marks=pytest.mark.nightly) for query in QUERIES])
+def test_state_in_memory_is_written_once_and_survives_the_loss_of_its_files(binary, tmp_path, query):
+    key_count = 10_000
+    workload = Workload(tmp_path, query)
+    with start(binary, workload, 1, memory="256m") as job:
+
+        def large_files():
+            return [name for name in job.stored_files() if name.endswith(".run")]
+
+        def are_all_open():
+            with contextlib.suppress(FileNotFoundError):
+                return (inodes := {os.stat(name).st_ino for name in large_files()}) and inodes <= open_inodes(job)
+
+        fill(workload, job, key_count)
+        for lose in [lambda name: os.truncate(name, 1000), os.unlink]:
+            assert any(job.await_checkpoint() or are_all_open() for _ in range(10)), "the job's files are those of its checkpoint"
+            for name in large_files():
+                with contextlib.suppress(FileNotFoundError):
+                    lose(name)
+            job.await_checkpoint()
+
+    workload.probe(range(key_count - 20))
+    with start(binary, workload, 2, "--from-checkpoint", tmp_path / "checkpoints") as job:
+        assert job.await_texts(range(key_count - 20))
 
 
 def summary_by_group(source, *aggregates):

@@ -8,6 +8,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
@@ -42,6 +43,14 @@ pub trait FileContent: Debug + Send + Sync {
     /// As [`Self::read_at`].
     fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
         ranges.iter().map(|range| self.read_range(range)).collect()
+    }
+
+    /// Makes this copy durable under a new path, without copying it. Returns its CRC-32.
+    ///
+    /// # Errors
+    /// When the copy is not a file of its own on that file system, or the disk fails.
+    fn link(&self, _path: &Path) -> io::Result<u32> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -134,7 +143,8 @@ impl SharedFile {
         Err(io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
-    fn content(&self) -> Arc<dyn FileContent> {
+    /// The copy that serves the reads.
+    pub(crate) fn content(&self) -> Arc<dyn FileContent> {
         lock(&self.0.source).content.clone()
     }
 
@@ -220,6 +230,11 @@ pub struct ListedFile {
 /// The background uploads of one job in this process.
 pub(crate) trait UploadQueue: Debug + Send + Sync {
     fn push(&self, file: &SharedFile);
+
+    /// The directory for [staged files](crate::spill::staged), if checkpoint storage can link them.
+    fn staging_directory(&self) -> Option<PathBuf> {
+        None
+    }
 }
 
 /// Uploads files before a checkpoint lists them. The default uploads nothing.
@@ -227,6 +242,15 @@ pub(crate) trait UploadQueue: Debug + Send + Sync {
 pub struct Uploader(pub(crate) Option<Arc<dyn UploadQueue>>);
 
 impl Uploader {
+    /// Whether checkpoint storage is a local directory, into which state files can be written directly.
+    pub fn can_stage(&self) -> bool {
+        self.staging_directory().is_some()
+    }
+
+    pub(crate) fn staging_directory(&self) -> Option<PathBuf> {
+        self.0.as_ref()?.staging_directory()
+    }
+
     /// Starts a background upload, if the file is large and the job's checkpoints list files. If the upload
     /// fails, the first checkpoint that lists the file retries it.
     pub(crate) fn upload(&self, file: &SharedFile) {

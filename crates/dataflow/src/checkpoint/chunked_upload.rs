@@ -1,12 +1,17 @@
-//! Writes an object in chunks, by multipart upload where needed. The object becomes visible only when it is
-//! finished.
+//! Writes an object in chunks, as a [staged file](crate::spill::staged) or by multipart upload if it is large.
+//! The object becomes visible only when it is finished.
+
+use std::io;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, Result};
+use object_store::{MultipartUpload, ObjectStoreExt, PutPayload, Result};
 use tokio::task::JoinSet;
 
 use super::storage::CheckpointStorage;
+use super::stored_file::MIN_LARGE_FILE_BYTES;
+use crate::base::shared_file::FileContent;
+use crate::spill::staged::StagedFile;
 
 /// The size of an object's first parts. A smaller object takes one request, instead of at least three.
 const FIRST_PART_BYTES: usize = 16 << 20;
@@ -25,26 +30,28 @@ const MAX_IN_FLIGHT_BYTES: usize = 3 * FIRST_PART_BYTES;
 const LOCAL_PART_BYTES: usize = 4 << 20;
 
 pub(super) struct ChunkedUpload<'a> {
-    store: &'a dyn ObjectStore,
+    storage: &'a CheckpointStorage,
+    object: String,
     path: Path,
-    is_remote: bool,
     /// The chunks of the next part.
     buffered: Vec<Bytes>,
     buffered_bytes: usize,
     part_count: usize,
+    staged: Option<StagedFile>,
     upload: Option<Box<dyn MultipartUpload>>,
     in_flight: JoinSet<Result<()>>,
 }
 
 impl<'a> ChunkedUpload<'a> {
-    pub(super) fn new(storage: &'a CheckpointStorage, path: Path) -> Self {
+    pub(super) fn new(storage: &'a CheckpointStorage, object: &str) -> Self {
         Self {
-            store: &*storage.store,
-            path,
-            is_remote: storage.is_remote,
+            storage,
+            object: object.to_owned(),
+            path: storage.path(object),
             buffered: Vec::new(),
             buffered_bytes: 0,
             part_count: 0,
+            staged: None,
             upload: None,
             in_flight: JoinSet::new(),
         }
@@ -54,7 +61,7 @@ impl<'a> ChunkedUpload<'a> {
     pub(super) async fn put(&mut self, mut chunk: Bytes) -> Result<()> {
         loop {
             let part_bytes =
-                if self.is_remote { remote_part_bytes(self.part_count) } else { LOCAL_PART_BYTES };
+                if self.storage.is_remote { remote_part_bytes(self.part_count) } else { LOCAL_PART_BYTES };
             let piece = chunk.split_to(chunk.len().min(part_bytes - self.buffered_bytes));
             self.buffered_bytes += piece.len();
             self.buffered.push(piece);
@@ -62,8 +69,7 @@ impl<'a> ChunkedUpload<'a> {
                 return Ok(());
             }
 
-            let max_in_flight = if self.is_remote { MAX_IN_FLIGHT_BYTES / part_bytes } else { 0 };
-            if let Err(error) = self.send_part(max_in_flight).await {
+            if let Err(error) = self.send_part(MAX_IN_FLIGHT_BYTES / part_bytes).await {
                 self.abort().await;
                 return Err(error);
             }
@@ -72,14 +78,33 @@ impl<'a> ChunkedUpload<'a> {
 
     /// Sends the buffered chunks, and waits until at most `max_in_flight` parts are unfinished.
     async fn send_part(&mut self, max_in_flight: usize) -> Result<()> {
-        let upload = match &mut self.upload {
-            Some(upload) => upload,
-            none => none.insert(self.store.put_multipart(&self.path).await?),
-        };
-        self.in_flight.spawn(upload.put_part(self.buffered.drain(..).collect()));
+        if self.part_count == 0 {
+            self.staged =
+                self.storage.staging_directory().and_then(|directory| StagedFile::create(&directory));
+        }
+        let chunks = std::mem::take(&mut self.buffered);
         self.buffered_bytes = 0;
         self.part_count += 1;
 
+        match &mut self.staged {
+            Some(file) => {
+                file.append(&Vec::from_iter(chunks.iter().map(Bytes::as_ref))).map_err(staging_error)
+            }
+            None => self.upload_part(chunks.into_iter().collect(), max_in_flight).await,
+        }
+    }
+
+    async fn upload_part(&mut self, payload: PutPayload, max_in_flight: usize) -> Result<()> {
+        let upload = match &mut self.upload {
+            Some(upload) => upload,
+            none => none.insert(self.storage.store.put_multipart(&self.path).await?),
+        };
+        let part = upload.put_part(payload);
+        if !self.storage.is_remote {
+            return part.await;
+        }
+
+        self.in_flight.spawn(part);
         while self.in_flight.len() > max_in_flight
             && let Some(result) = self.in_flight.join_next().await
         {
@@ -97,20 +122,40 @@ impl<'a> ChunkedUpload<'a> {
     }
 
     pub(super) async fn finish(mut self) -> Result<()> {
-        if self.upload.is_none() {
+        let is_worth_staging =
+            self.buffered_bytes as u64 >= MIN_LARGE_FILE_BYTES && self.storage.staging_directory().is_some();
+        if self.part_count == 0 && !is_worth_staging {
             let payload: PutPayload = self.buffered.into_iter().collect();
-            return self.store.put(&self.path, payload).await.map(drop);
+            return self.storage.store.put(&self.path, payload).await.map(drop);
         }
 
-        let mut result = self.send_part(0).await;
-        if let (Ok(()), Some(upload)) = (&result, &mut self.upload) {
-            result = upload.complete().await.map(drop);
-        }
+        let result = self.complete().await;
         if result.is_err() {
             self.abort().await;
         }
         result
     }
+
+    async fn complete(&mut self) -> Result<()> {
+        self.send_part(0).await?;
+        if let Some(file) = self.staged.take() {
+            if self.storage.file_system_path(&self.object).is_some_and(|path| file.link(&path).is_ok()) {
+                return Ok(());
+            }
+            // The object exists already, or links are impossible. A copy succeeds or reports the cause.
+            for start in (0..file.size()).step_by(LOCAL_PART_BYTES) {
+                let part = file.read_range(&(start..file.size().min(start + LOCAL_PART_BYTES as u64)));
+                self.upload_part(part.map_err(staging_error)?.into(), 0).await?;
+            }
+        }
+
+        let upload = self.upload.as_mut().expect("a part was uploaded");
+        upload.complete().await.map(drop)
+    }
+}
+
+fn staging_error(error: io::Error) -> object_store::Error {
+    object_store::Error::Generic { store: "directory", source: Box::new(error) }
 }
 
 fn remote_part_bytes(part_index: usize) -> usize {
@@ -132,15 +177,22 @@ mod tests {
 
     #[test]
     fn chunks_are_stored_in_order_across_part_boundaries() {
-        let storage = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).unwrap();
-        let content = Bytes::from(Vec::from_iter(0..251).repeat(FIRST_PART_BYTES / 100));
-        for size in [0, FIRST_PART_BYTES, FIRST_PART_BYTES + 1, 2 * FIRST_PART_BYTES, content.len()] {
-            let mut upload = ChunkedUpload::new(&storage, storage.path("object"));
-            for chunk in content[..size].chunks(3_000_000) {
-                storage.runtime.block_on(upload.put(content.slice_ref(chunk))).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let local = CheckpointStorage::directory(directory.path(), "l").unwrap();
+        let remote = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).unwrap();
+        for (storage, part_bytes) in [(local, LOCAL_PART_BYTES), (remote, FIRST_PART_BYTES)] {
+            let content = Bytes::from(Vec::from_iter(0..251).repeat(part_bytes / 100));
+            let sizes = [0, 300_001, part_bytes, part_bytes + 1, 2 * part_bytes, content.len()];
+            // The last upload replaces an object.
+            for (index, size) in sizes.into_iter().enumerate() {
+                let object = index.min(4).to_string();
+                let mut upload = ChunkedUpload::new(&storage, &object);
+                for chunk in content[..size].chunks(3_000_000) {
+                    storage.block_on(upload.put(content.slice_ref(chunk))).unwrap();
+                }
+                storage.block_on(upload.finish()).unwrap();
+                assert!(storage.get(&object).unwrap().unwrap() == content[..size], "{size} bytes");
             }
-            storage.runtime.block_on(upload.finish()).unwrap();
-            assert!(storage.get("object").unwrap().unwrap() == content[..size], "{size} bytes");
         }
     }
 }

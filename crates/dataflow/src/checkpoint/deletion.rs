@@ -56,7 +56,7 @@ impl CheckpointStorage {
 
     /// The numbers of all `chk-N` directories of the lineage, including those without a manifest.
     pub(super) fn checkpoint_ids(&self) -> Result<BTreeSet<CheckpointId>, Error> {
-        let found = self.runtime.block_on(self.store.list_with_delimiter(Some(&self.path(""))));
+        let found = self.block_on(self.store.list_with_delimiter(Some(&self.path(""))));
         let found = found.map_err(|error| self.read_error("", explain(&error)))?;
         let id = |path: &Path| path.filename()?.strip_prefix("chk-")?.parse().ok();
         Ok(found.common_prefixes.iter().filter_map(id).collect())
@@ -139,13 +139,13 @@ impl CheckpointStorage {
     }
 
     pub(super) fn delete_all(&self, paths: Vec<Path>) {
-        if let Err(error) = self.runtime.block_on(delete_objects(&*self.store, paths)) {
+        if let Err(error) = self.block_on(delete_objects(&*self.store, paths)) {
             warn!(Growth, "cannot delete files of old checkpoints in {}: {}", self.location, explain(&error));
         }
     }
 
     fn delete_where(&self, checkpoint: CheckpointId, is_selected: impl Fn(&Path) -> bool) {
-        let objects = self.runtime.block_on(async {
+        let objects = self.block_on(async {
             let prefix = self.path(&format!("chk-{checkpoint}"));
             self.store.list_with_delimiter(Some(&prefix)).await
         });
@@ -178,7 +178,7 @@ impl CheckpointStorage {
     }
 
     pub(super) fn delete_object(&self, path: &Path) {
-        match self.runtime.block_on(self.store.delete(path)) {
+        match self.block_on(self.store.delete(path)) {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
             Err(e) => warn!(Growth, "cannot delete {path} of an old checkpoint: {}", explain(&e)),
         }

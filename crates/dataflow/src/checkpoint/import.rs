@@ -165,7 +165,7 @@ impl CheckpointStorage {
 
         let upload_error = |error: object_store::Error| self.read_error(from, explain(&error));
         self.runtime.block_on(async {
-            let mut upload = ChunkedUpload::new(self, self.path(name));
+            let mut upload = ChunkedUpload::new(self, name);
             loop {
                 let mut part = Vec::new();
                 if (&mut file).take(COPY_CHUNK_BYTES).read_to_end(&mut part).map_err(fail)? == 0 {

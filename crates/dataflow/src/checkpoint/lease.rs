@@ -101,7 +101,8 @@ pub(super) fn probe_name(writer: &str) -> String {
 
 /// Identifies this process across hosts: boot id, PID namespace and PID. Empty where there is no `/proc`.
 pub(super) fn current_process_identity() -> String {
-    pid_scope().map(|scope| format!("{scope}/{}", std::process::id())).unwrap_or_default()
+    static SCOPE: std::sync::LazyLock<Option<String>> = std::sync::LazyLock::new(pid_scope);
+    SCOPE.as_ref().map(|scope| format!("{scope}/{}", std::process::id())).unwrap_or_default()
 }
 
 /// Whether a process is known to have exited. It is known only on the host where the process ran.

@@ -42,7 +42,7 @@ impl CheckpointStorage {
     /// When the storage fails. A missing directory is empty.
     pub fn list(&self) -> Result<LineageListing, Error> {
         let lineage = self.path("");
-        let objects = self.runtime.block_on(list_objects(&*self.store, &lineage));
+        let objects = self.block_on(list_objects(&*self.store, &lineage));
         let objects = objects.map_err(|error| self.read_error("", explain(&error)))?;
 
         let mut listing = LineageListing::default();
@@ -65,7 +65,7 @@ impl CheckpointStorage {
     /// When the storage fails.
     pub fn write_marker(&self, checkpoint: CheckpointId, content: Vec<u8>) -> Result<(), Error> {
         let path = self.path(&self.object_name(checkpoint, COMPLETION_MARKER_FILE));
-        let written = self.runtime.block_on(self.store.put(&path, content.into()));
+        let written = self.block_on(self.store.put(&path, content.into()));
         written.map(drop).map_err(|error| Error::CheckpointWrite {
             checkpoint,
             location: self.location.clone(),

@@ -241,7 +241,7 @@ impl CheckpointStorage {
 
     /// Reads the pointer file; `None` if there is none.
     pub(super) fn read_pointer(&self) -> Result<Option<PointerFile>, String> {
-        let read = self.runtime.block_on(async {
+        let read = self.block_on(async {
             let found = self.store.get(&self.path(POINTER_FILE)).await?;
             let version =
                 UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
@@ -292,7 +292,7 @@ impl CheckpointStorage {
     }
 
     fn put(&self, path: &Path, text: Vec<u8>) -> Result<UpdateVersion, String> {
-        let put = self.runtime.block_on(self.store.put(path, PutPayload::from(text)));
+        let put = self.block_on(self.store.put(path, PutPayload::from(text)));
         put.map(UpdateVersion::from).map_err(|error| explain(&error))
     }
 
@@ -309,7 +309,7 @@ impl CheckpointStorage {
         let options = PutOptions { mode, ..PutOptions::default() };
         let put = self.store.put_opts(path, PutPayload::from(text.clone()), options);
 
-        match self.runtime.block_on(put) {
+        match self.block_on(put) {
             Ok(put) => Ok(put.into()),
             Err(
                 error
@@ -342,7 +342,7 @@ impl CheckpointStorage {
     }
 
     pub(super) fn version_of(&self, path: &Path) -> Result<Option<UpdateVersion>, String> {
-        match self.runtime.block_on(self.store.head(path)) {
+        match self.block_on(self.store.head(path)) {
             Ok(found) => Ok(Some(UpdateVersion { e_tag: found.e_tag, version: found.version })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(explain(&error)),

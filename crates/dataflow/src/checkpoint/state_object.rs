@@ -40,7 +40,7 @@ pub(super) struct StateObject<'a> {
 
 impl<'a> StateObject<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, name: String) -> Self {
-        let upload = ChunkedUpload::new(storage, storage.path(&name));
+        let upload = ChunkedUpload::new(storage, &name);
         let local_copy = storage.local.as_ref().and_then(|local| local.writer(&name));
         Self {
             storage,
@@ -139,18 +139,18 @@ impl<'a> StateObject<'a> {
         let storage = self.storage;
         let offset = self.bytes;
         if storage.is_durable() {
-            storage.runtime.block_on(self.upload.put(part))?;
+            storage.block_on(self.upload.put(part))?;
             return Ok((self.name.clone(), offset));
         }
         let object = format!("{}-{}", self.name, self.part_count);
-        storage.runtime.block_on(storage.store.put(&storage.path(&object), part.into()))?;
+        storage.block_on(storage.store.put(&storage.path(&object), part.into()))?;
         Ok((object, 0))
     }
 
     /// Finishes the upload, and returns the entries of the written parts.
     pub(super) fn finish(self) -> Result<Vec<StateEntry>, String> {
         if self.storage.is_durable() {
-            self.storage.runtime.block_on(self.upload.finish()).map_err(|error| explain(&error))?;
+            self.storage.block_on(self.upload.finish()).map_err(|error| explain(&error))?;
         }
         Ok(self.states)
     }

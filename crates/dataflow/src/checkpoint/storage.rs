@@ -7,6 +7,8 @@ mod read;
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
 
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -182,6 +184,15 @@ impl CheckpointStorage {
         })
     }
 
+    /// Completes a request to this storage's own store.
+    pub(super) fn block_on<T>(&self, request: impl Future<Output = T>) -> T {
+        if self.durable && !self.is_remote {
+            block_on_inline(request)
+        } else {
+            self.runtime.block_on(request)
+        }
+    }
+
     /// Enables local recovery: written state is also copied to `directory`, and a restore reads the copy if
     /// it is intact.
     #[must_use]
@@ -223,6 +234,12 @@ impl CheckpointStorage {
         }
         let path = std::path::absolute(&self.location).ok()?;
         Some(path.join(Path::from(name).as_ref()))
+    }
+
+    /// The local directory for [staged files](crate::spill::staged). That of the lineage may not exist yet.
+    pub(super) fn staging_directory(&self) -> Option<PathBuf> {
+        let lineage = self.file_system_path("").filter(|_| cfg!(target_os = "linux"))?;
+        if self.lineage.is_empty() { Some(lineage) } else { lineage.parent().map(FilePath::to_owned) }
     }
 
     pub(super) fn path(&self, name: &str) -> Path {
@@ -342,7 +359,8 @@ impl CheckpointStorage {
     /// The size of an object in bytes, or `None` if it does not exist.
     pub(super) fn object_size(&self, object: &str) -> Result<Option<u64>, Error> {
         let (store, path) = self.resolve_object(object)?;
-        match self.runtime.block_on(store.head(&path)) {
+        let request = store.head(&path);
+        match if is_remote(object) { self.runtime.block_on(request) } else { self.block_on(request) } {
             Ok(found) => Ok(Some(found.size)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(e) => Err(self.read_error(object, explain(&e))),
@@ -376,7 +394,7 @@ impl CheckpointStorage {
 
     /// Reads a whole object. Returns `None` if it does not exist.
     pub(super) fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        self.runtime.block_on(async {
+        self.block_on(async {
             match self.store.get(&self.path(name)).await {
                 Ok(found) => {
                     let bytes = found.bytes().await.map_err(|e| self.read_error(name, explain(&e)))?;
@@ -386,6 +404,26 @@ impl CheckpointStorage {
                 Err(e) => Err(self.read_error(name, explain(&e))),
             }
         })
+    }
+}
+
+/// Polls a request without a runtime. A local store then makes its system calls on this thread, which saves
+/// two thread switches for each.
+fn block_on_inline<T>(request: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut request = std::pin::pin!(request);
+    loop {
+        match request.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(result) => return result,
+            Poll::Pending => thread::park(),
+        }
     }
 }
 

@@ -160,7 +160,7 @@ impl CheckpointStorage {
     /// alive.
     fn owner_responds(&self, seen: &PointerFile) -> Result<bool, String> {
         let probe = self.path(&lease::probe_name(&seen.writer));
-        self.runtime.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
+        self.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let responded = loop {
             std::thread::sleep(POLL_INTERVAL);

@@ -35,6 +35,11 @@ pub(super) fn all_limits() -> (Vec<MemoryLimit>, u64) {
     (limits(&MOUNTS, &read), number(&read(Path::new("/proc/self/limits")), "Max address space"))
 }
 
+/// The limit on the open files of the process, or 0 without `/proc`.
+pub(super) fn max_open_files() -> u64 {
+    number(&read(Path::new("/proc/self/limits")), "Max open files")
+}
+
 fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }

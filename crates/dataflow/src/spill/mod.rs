@@ -48,6 +48,7 @@ pub mod reservation;
 mod row_bytes;
 mod run;
 pub mod runs;
+pub(crate) mod staged;
 pub mod wide;
 
 use std::io;

@@ -39,6 +39,9 @@ pub struct KeyedOperator<S> {
     may_list_runs: bool,
     /// Whether the latest snapshot was allowed to list runs, or else whether runs are restored or expected.
     pub(crate) uses_runs: bool,
+    /// Whether rows are written through although no runs are expected: the first checkpoint will store them in
+    /// a local directory, even if it is the only one.
+    appends_before_first_checkpoint: bool,
     /// Whether restored runs are imported row by row, even if they could be adopted.
     pub(crate) rewrites_restored_runs: bool,
     /// When an idle operator loads the next restored keys.
@@ -68,6 +71,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
             is_finished: false,
             may_list_runs: false,
             uses_runs: false,
+            appends_before_first_checkpoint: false,
             rewrites_restored_runs: false,
             next_warm_up_at: Timestamp::MIN,
             backlog: None,
@@ -100,14 +104,14 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         }
 
         let row_count = batch.num_rows();
-        self.tiers.access.allows_appends = self.uses_runs;
+        self.tiers.access.allows_appends = self.uses_runs || self.appends_before_first_checkpoint;
         self.tiers.on_batch(input, batch, out)?;
         self.unmatched.report(self.tiers.state.take_unmatched_retractions())?;
 
         self.last_batch_rows = row_count;
         self.has_recent_batch = true;
         if let Some(cold) = &mut self.tiers.cold {
-            cold.limit_pending_appends(&mut self.tiers.access)?;
+            self.uses_runs |= cold.limit_pending_appends(&mut self.tiers.access)?;
         }
         if self.advance_backlog()? {
             return Ok(());
@@ -226,6 +230,7 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
 
         // The only checkpoint of a bounded job often omits keyed state, and a full capture copies nothing.
         let is_only_checkpoint = self.is_finished && !self.uses_runs;
+        self.appends_before_first_checkpoint = false;
         self.uses_runs = std::mem::take(&mut self.may_list_runs);
         if self.uses_runs && !is_only_checkpoint {
             self.tiers.capture_runs(self.tiers.states[0].name)
@@ -243,6 +248,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
         self.uses_runs = context.expects_checkpoints();
+        self.appends_before_first_checkpoint = context.restored.uploader().can_stage();
         self.backlog = Some(context.write_backlog());
         self.tiers.open(context, MemoryShare::new(context.memory.clone()))?;
         if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from_checkpoint(context)) {

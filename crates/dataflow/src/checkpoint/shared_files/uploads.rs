@@ -3,6 +3,7 @@
 //! Invariant: one thread at a time uploads a file, and never holds the lock during a request.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
 use streamkeeper_diagnostics::warn;
@@ -53,6 +54,11 @@ impl UploadQueue for Arc<SharedFiles> {
         if !self.has_threads || thread.spawn(move || files.drain_queue()).is_err() {
             self.drain_queue();
         }
+    }
+
+    fn staging_directory(&self) -> Option<PathBuf> {
+        // Only an upload makes the copy for local recovery.
+        self.storage.upgrade().filter(|storage| storage.local.is_none())?.staging_directory()
     }
 }
 
@@ -150,9 +156,17 @@ impl CheckpointStorage {
     ) -> Result<Extent, String> {
         let crc32 = match source {
             Some(source) if self.copies_intact(&source.object, object, file.size()) => source.crc32,
-            _ => self.upload_file(file, object)?,
+            _ => match self.link_file(file, object) {
+                Some(crc32) => crc32,
+                None => self.upload_file(file, object)?,
+            },
         };
         Ok(Extent { object: object.to_owned(), offset: 0, crc32 })
+    }
+
+    /// Publishes a staged file, and returns its checksum. After `None`, an upload succeeds or reports the cause.
+    fn link_file(&self, file: &SharedFile, object: &str) -> Option<u32> {
+        file.content().link(&self.file_system_path(object)?).ok()
     }
 
     fn copies_intact(&self, from: &str, object: &str, size: u64) -> bool {
@@ -162,14 +176,14 @@ impl CheckpointStorage {
 
     /// Uploads a file, and returns its checksum.
     fn upload_file(&self, file: &SharedFile, object: &str) -> Result<u32, String> {
-        let mut upload = ChunkedUpload::new(self, self.path(object));
+        let mut upload = ChunkedUpload::new(self, object);
         let mut local_copy = self.local.as_ref().and_then(|local| local.writer(object));
         let mut checksum = crc32fast::Hasher::new();
         let mut local_checksums = Vec::new();
         for offset in (0..file.size()).step_by(READ_CHUNK_BYTES as usize) {
             let mut chunk = vec![0; READ_CHUNK_BYTES.min(file.size() - offset) as usize];
             if let Err(error) = file.read_at(offset, &mut chunk) {
-                self.runtime.block_on(upload.abort());
+                self.block_on(upload.abort());
                 return Err(format!("cannot read {}: {error}", file.name()));
             }
 
@@ -178,13 +192,13 @@ impl CheckpointStorage {
                 local_checksums.extend(page_checksums(&chunk));
             }
             local_copy = local_copy.and_then(|copy| copy.append(&chunk));
-            self.runtime.block_on(upload.put(chunk.into())).map_err(|error| explain(&error))?;
+            self.block_on(upload.put(chunk.into())).map_err(|error| explain(&error))?;
         }
 
         if let Some(copy) = local_copy {
             copy.append(&local_checksums);
         }
-        self.runtime.block_on(upload.finish()).map_err(|error| explain(&error))?;
+        self.block_on(upload.finish()).map_err(|error| explain(&error))?;
         Ok(checksum.finalize())
     }
 

@@ -118,17 +118,17 @@ pub(super) fn expired_segments(
 
 impl CheckpointStorage {
     fn list_log_files(&self, directory: &Path) -> Result<Vec<ObjectMeta>, Error> {
-        let objects = self.runtime.block_on(disk::list_objects(&*self.store, directory));
+        let objects = self.block_on(disk::list_objects(&*self.store, directory));
         objects.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))
     }
 
     fn read_log_file(&self, path: &Path) -> Result<Bytes, Error> {
-        let bytes = self.runtime.block_on(async { self.store.get(path).await?.bytes().await });
+        let bytes = self.block_on(async { self.store.get(path).await?.bytes().await });
         bytes.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))
     }
 
     fn put_log_file(&self, path: &Path, bytes: Vec<u8>, checkpoint: CheckpointId) -> Result<(), Error> {
-        let written = self.runtime.block_on(self.store.put(path, bytes.into()));
+        let written = self.block_on(self.store.put(path, bytes.into()));
         written.map(drop).map_err(|error| Error::CheckpointWrite {
             checkpoint,
             location: self.location.clone(),

@@ -16,6 +16,8 @@ pub struct WriteBatch {
     writes: Vec<Write>,
     /// The suffix and the value of each write.
     bytes: Vec<u8>,
+    /// The number of writes that are known to supersede nothing.
+    addition_count: usize,
 }
 
 #[derive(Debug)]
@@ -50,9 +52,22 @@ impl WriteBatch {
         self.add(key, expires_at, false, append_value);
     }
 
+    /// Like [`WriteBatch::put_with`], for a key without a value. That spares the store a search for garbage.
+    #[inline]
+    pub fn insert_with(
+        &mut self,
+        key: Key<'_>,
+        expires_at: Timestamp,
+        append_value: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.addition_count += 1;
+        self.put_with(key, expires_at, append_value);
+    }
+
     /// Extends the value of a key without reading it. The key must have a value that never expires.
     #[inline]
     pub fn append_with(&mut self, key: Key<'_>, append_value: impl FnOnce(&mut Vec<u8>)) {
+        self.addition_count += 1;
         self.add(key, Timestamp::MAX, true, append_value);
     }
 
@@ -92,6 +107,11 @@ impl WriteBatch {
     /// The number of writes.
     pub fn len(&self) -> usize {
         self.writes.len()
+    }
+
+    /// The number of writes that may supersede a value.
+    pub(super) fn replacement_count(&self) -> usize {
+        self.len() - self.addition_count
     }
 
     /// Whether there are no writes.

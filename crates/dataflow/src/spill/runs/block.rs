@@ -25,6 +25,15 @@ const HEADER_BYTES: usize = 8;
 /// The size of an entry's position and record end.
 const ENTRY_OVERHEAD_BYTES: usize = 12;
 
+/// The largest size of a record's header and expiry time.
+const MAX_RECORD_OVERHEAD_BYTES: usize = 13;
+
+/// An upper bound on the size of an entry in a block.
+#[inline]
+pub(super) fn max_entry_bytes(entry: &Entry<'_>) -> usize {
+    ENTRY_OVERHEAD_BYTES + MAX_RECORD_OVERHEAD_BYTES + entry.key.suffix.len() + entry.value.len()
+}
+
 /// A parsed block. Its methods return `None` for a malformed record.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'a> {

@@ -85,12 +85,20 @@ pub(super) struct SealedBuffer {
     /// The estimated size of the batches.
     pub(super) bytes: usize,
     pub(super) entry_count: u64,
+    /// The number of writes that may supersede a value, if the flush has counted them.
+    pub(super) replacement_count: OnceLock<u64>,
 }
 
 impl SealedBuffer {
     pub(super) fn new(batches: Vec<Arc<LazyBatch>>, bytes: usize) -> Self {
         let entry_count = batches.iter().map(|batch| batch.entry_count()).sum();
-        Self { batches: Mutex::new(batches), flushed: OnceLock::new(), bytes, entry_count }
+        Self {
+            batches: Mutex::new(batches),
+            flushed: OnceLock::new(),
+            bytes,
+            entry_count,
+            replacement_count: OnceLock::new(),
+        }
     }
 
     /// The content as runs, from the oldest. It does not wait for a flush.
@@ -110,11 +118,13 @@ impl SealedBuffer {
 
     fn write(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
         // A read often follows the flush of a small buffer at once, and then shares its sorted batches.
-        if self.bytes as u64 > resources.min_file_bytes {
+        if self.bytes as u64 > resources.min_file_bytes || resources.is_fully_cached() {
             let batches = lock(&self.batches).clone();
             let encoded: OperatorResult<Option<Vec<_>>> =
                 batches.iter().map(|batch| batch.encoded()).collect();
             if let Some(encoded) = encoded? {
+                let replacement_count: usize = encoded.iter().map(|batch| batch.replacement_count()).sum();
+                self.replacement_count.get_or_init(|| replacement_count as u64);
                 return write_unsorted(resources, &encoded);
             }
         }

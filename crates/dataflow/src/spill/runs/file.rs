@@ -1,9 +1,10 @@
-//! One immutable file of a run, whose bytes are in memory, on the local disk or only in checkpoint storage.
+//! One immutable file of a run, whose bytes are in memory, on the local disk, staged, or only in checkpoint
+//! storage.
 
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 
@@ -15,6 +16,7 @@ use crate::base::shared_file::{FileContent, SharedFile};
 use crate::base::sync::lock;
 use crate::spill::directory::{RunFile, SLOT_BYTES};
 use crate::spill::filter::BloomFilter;
+use crate::spill::staged::StagedFile;
 
 /// The size of one request of a download.
 const DOWNLOAD_CHUNK_BYTES: usize = 4 * SLOT_BYTES;
@@ -45,6 +47,7 @@ pub(super) fn resize_buffer(buffer: &mut Vec<u8>, range: &Range<u64>) {
 pub(super) enum Content {
     Memory(Vec<u8>),
     Disk(RunFile),
+    Staged(StagedFile),
 }
 
 /// The index and the Bloom filter of a file, in memory.
@@ -76,6 +79,8 @@ pub(super) struct StateFile {
     pub(super) trailer_offset: u64,
     /// The offset of the sparse index, or the size of a file without one.
     pub(super) trailer_end: u64,
+    /// An upper bound on the size of each entry.
+    pub(super) max_entry_bytes: u64,
     resources: Arc<Resources>,
     trailer: OnceLock<Trailer>,
     sparse_index: OnceLock<Trailer>,
@@ -83,6 +88,8 @@ pub(super) struct StateFile {
     early_lookup_count: AtomicU64,
     /// The local copy, if this store has written it.
     disk: OnceLock<Arc<RunFile>>,
+    /// The staged file, until a copy on the local disk replaces it.
+    staged: Weak<StagedFile>,
     /// The file's size while its bytes are in memory, and otherwise 0.
     resident: MemoryCharge,
     is_restored: bool,
@@ -94,8 +101,10 @@ impl StateFile {
         content: Content,
         trailer: Trailer,
         trailer_end: u64,
+        max_entry_bytes: u64,
     ) -> Self {
         let mut disk = OnceLock::new();
+        let mut staged = Weak::new();
         let mut resident_bytes = 0;
         let shared = match content {
             Content::Memory(bytes) => {
@@ -107,16 +116,23 @@ impl StateFile {
                 disk = file.clone().into();
                 SharedFile::new(file)
             }
+            Content::Staged(file) => {
+                let file = Arc::new(file);
+                staged = Arc::downgrade(&file);
+                SharedFile::new(file)
+            }
         };
         Self {
             shared,
             trailer_offset: trailer.index.offset(trailer.index.len()),
             trailer_end,
+            max_entry_bytes,
             resources: resources.clone(),
             trailer: trailer.into(),
             sparse_index: OnceLock::new(),
             early_lookup_count: AtomicU64::new(0),
             disk,
+            staged,
             resident: MemoryCharge::new(resources, resident_bytes),
             is_restored: false,
         }
@@ -130,11 +146,13 @@ impl StateFile {
             shared,
             trailer_offset: trailer.start,
             trailer_end: trailer.end,
+            max_entry_bytes: trailer.start,
             resources: resources.clone(),
             trailer: OnceLock::new(),
             sparse_index: OnceLock::new(),
             early_lookup_count: AtomicU64::new(0),
             disk: OnceLock::new(),
+            staged: Weak::new(),
             resident: MemoryCharge::new(resources, resident_bytes),
             is_restored: true,
         }
@@ -152,8 +170,20 @@ impl StateFile {
         self.disk.get().map(Arc::as_ref)
     }
 
-    /// Whether the file is remote, or too large for its place in memory.
+    /// Whether the file shares its bytes with checkpoint storage.
+    pub(super) fn is_staged(&self) -> bool {
+        self.disk_file().is_none() && self.staged.strong_count() > 0
+    }
+
+    pub(super) fn is_staged_and_corrupt(&self) -> bool {
+        self.staged.upgrade().is_some_and(|file| file.is_corrupt())
+    }
+
+    /// Whether the file is remote, too large for its place in memory, or staged although it has spilled entries.
     pub(super) fn needs_disk_copy(&self) -> bool {
+        if self.is_staged() {
+            return !self.resources.is_fully_cached();
+        }
         self.is_remote() || self.resident.bytes() as u64 > self.resources.max_resident_file_bytes()
     }
 
@@ -269,6 +299,8 @@ impl StateFile {
         let fault = format!("the {part} at offset {offset} of {} is corrupt", self.name());
         if self.is_restored && self.disk_file().is_none() {
             OperatorError::fatal(format!("{fault}. Restore a checkpoint or savepoint without that file"))
+        } else if self.is_staged() {
+            OperatorError::recoverable(format!("{fault}. Check the disk of execution.checkpointing.dir"))
         } else {
             OperatorError::recoverable(format!("{fault}. Check the disk, or set io.tmp.dirs to another one"))
         }

@@ -60,6 +60,8 @@ pub(super) struct State {
     pub(super) uploader: Uploader,
     /// The first background error that must fail the task.
     pub(super) failure: Option<OperatorError>,
+    /// Whether a merge has found a staged file unreadable. Merges pause until the owner clears the store.
+    pub(super) has_corrupt_staged_file: bool,
     pub(super) head_start: HeadStart,
     is_active: [bool; 3],
     /// After a transient error, an activity pauses until this time.
@@ -93,10 +95,12 @@ impl State {
 
 impl SharedStore {
     pub(super) fn new(resources: Resources, uploader: Uploader, uses_pools: bool) -> Self {
+        *lock(&resources.staging_directory) = uploader.staging_directory();
         let state = State {
             tree: Tree::new(),
             uploader,
             failure: None,
+            has_corrupt_staged_file: false,
             head_start: HeadStart::None,
             is_active: [false; 3],
             retry_at: [None; 3],
@@ -193,6 +197,7 @@ impl SharedStore {
         let tree = &state.tree;
         match activity {
             Activity::Flush => !tree.sealed.is_empty(),
+            Activity::Merge if state.has_corrupt_staged_file && self.resources.is_fully_cached() => false,
             Activity::Merge if state.head_start.is_active() && !tree.are_merges_lagging() => false,
             Activity::Merge => {
                 !tree.merges.is_empty()
@@ -246,6 +251,20 @@ impl SharedStore {
                     WarningKind::Retry,
                     &error,
                     "The read is retried in the background",
+                );
+            }
+            // A restart would need the same file, whereas the owner can write its entries again.
+            Ok(Err(error))
+                if activity == Activity::Merge
+                    && error.is_recoverable()
+                    && self.resources.is_fully_cached()
+                    && files_of(&state.tree.runs).any(|file| file.is_staged()) =>
+            {
+                state.has_corrupt_staged_file = true;
+                self.notices.warn_of_error(
+                    WarningKind::Retry,
+                    &error,
+                    "The next checkpoint rewrites the state",
                 );
             }
             Ok(Err(error)) => {

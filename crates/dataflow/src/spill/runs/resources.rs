@@ -1,7 +1,8 @@
 //! The memory and the local disk of one store, and the sizes that follow from them.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -10,6 +11,7 @@ use crate::base::sync::lock;
 use crate::spill::directory::RunFile;
 use crate::spill::failure::{RETRY_INTERVAL, spill_failure};
 use crate::spill::memory::StateMemory;
+use crate::spill::staged::StagedFile;
 use crate::spill::{FILTER_MEMORY_DIVISOR, block_bytes};
 
 /// Smaller files stay in memory, unless memory is scarce.
@@ -35,6 +37,9 @@ pub(super) struct Resources {
     /// The visible bytes of all runs.
     pub(super) stored_bytes: AtomicU64,
     pub(super) min_file_bytes: u64,
+    /// Whether the owner has all entries in memory, and can write them again.
+    pub(super) is_fully_cached: AtomicBool,
+    pub(super) staging_directory: Mutex<Option<PathBuf>>,
     charged_bytes: AtomicUsize,
     disk_failure: Mutex<Option<(Instant, OperatorError)>>,
 }
@@ -46,6 +51,8 @@ impl Resources {
             memory,
             stored_bytes: AtomicU64::new(0),
             min_file_bytes: MIN_FILE_BYTES,
+            is_fully_cached: AtomicBool::new(false),
+            staging_directory: Mutex::new(None),
             charged_bytes: AtomicUsize::new(0),
             disk_failure: Mutex::new(None),
         }
@@ -53,6 +60,10 @@ impl Resources {
 
     fn memory_share(&self) -> usize {
         self.memory_share.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_fully_cached(&self) -> bool {
+        self.is_fully_cached.load(Ordering::Relaxed)
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {
@@ -84,11 +95,23 @@ impl Resources {
         (self.memory_share() / SCRATCH_MEMORY_DIVISOR).min(SMALL_FILE_BYTES) as u64
     }
 
-    /// The bytes that a merge reads at a time. Requests to checkpoint storage are slow, so they are larger.
+    /// The bytes that a merge reads at a time. Reads that bypass the page cache are slow, so they are larger.
     pub(super) fn merge_page_bytes(&self, is_remote: bool) -> usize {
-        let local_bytes = (self.memory_share() / SCRATCH_MEMORY_DIVISOR).clamp(4 << 10, 512 << 10);
-        let bytes = if is_remote { 8 * local_bytes.max(64 << 10) } else { local_bytes };
+        let scratch_bytes = self.memory_share() / SCRATCH_MEMORY_DIVISOR;
+        let bytes = if is_remote {
+            8 * scratch_bytes.clamp(64 << 10, 512 << 10)
+        } else if self.is_fully_cached() {
+            scratch_bytes.clamp(4 << 10, 2 << 20)
+        } else {
+            scratch_bytes.clamp(4 << 10, 512 << 10)
+        };
         bytes.min(self.file_bytes() as usize)
+    }
+
+    /// Creates a file in checkpoint storage, if that is local and no lookup needs a copy in the spill directory.
+    pub(super) fn create_staged_file(&self) -> Option<StagedFile> {
+        let directory = lock(&self.staging_directory).clone().filter(|_| self.is_fully_cached())?;
+        StagedFile::create(&directory)
     }
 
     pub(super) fn create_disk_file(&self) -> OperatorResult<RunFile> {

@@ -21,6 +21,7 @@ use super::tree::Merge;
 use crate::base::error::OperatorResult;
 use crate::base::notice;
 use crate::base::shared_file::{ListedFile, Uploader};
+use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::spill::memory::StateMemory;
 
@@ -82,7 +83,27 @@ impl RunStore {
 
     /// Replaces the uploader of new files.
     pub fn set_uploader(&mut self, uploader: Uploader) {
+        *lock(&self.shared.resources.staging_directory) = uploader.staging_directory();
         self.shared.lock().uploader = uploader;
+    }
+
+    /// Sets whether the owner has all entries in memory. If so, large files are written only to a local checkpoint
+    /// directory, and the owner must check [`RunStore::needs_rewrite`] before each snapshot. Otherwise such files
+    /// are copied to the spill directory in the background.
+    pub fn set_fully_cached(&mut self, is_fully_cached: bool) {
+        let was_fully_cached = self.shared.resources.is_fully_cached.swap(is_fully_cached, Ordering::Relaxed);
+        if was_fully_cached && !is_fully_cached {
+            self.shared.schedule(Activity::Download);
+        }
+    }
+
+    /// Whether a fully cached store has lost the only copy of a file. The owner must then [clear](Self::clear)
+    /// it, and write all entries again.
+    pub fn needs_rewrite(&self) -> bool {
+        let state = self.shared.lock();
+        self.shared.resources.is_fully_cached()
+            && (state.has_corrupt_staged_file
+                || files_of(&state.tree.runs).any(|file| file.is_staged_and_corrupt()))
     }
 
     /// Sets the owner's share of the memory budget. Buffers, filters and indexes use fractions of it.
@@ -327,6 +348,7 @@ impl RunStore {
         self.open.clear();
         self.open_bytes = 0;
         let mut state = self.shared.lock();
+        state.has_corrupt_staged_file = false;
         state.tree.sealed.clear();
         state.tree.replace_runs(Vec::new());
         self.shared.on_runs_changed(state);

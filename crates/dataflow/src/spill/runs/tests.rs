@@ -524,3 +524,62 @@ fn appends_are_not_garbage_and_are_merged_sooner_once_the_store_is_read() {
     assert_eq!(store.entry_count(), 1_500);
     assert_eq!(count_found(&store, 0..2_000, &VALUE.repeat(8)), Ok(1_500));
 }
+
+/// Checkpoint storage in a local directory.
+#[cfg(target_os = "linux")]
+#[derive(Debug)]
+struct Staging(tempfile::TempDir);
+
+#[cfg(target_os = "linux")]
+impl UploadQueue for Staging {
+    fn push(&self, _: &SharedFile) {}
+
+    fn staging_directory(&self) -> Option<std::path::PathBuf> {
+        Some(self.0.path().into())
+    }
+}
+
+/// A fully cached store of 5,000 keys, and the path at which a checkpoint has linked its only file.
+#[cfg(target_os = "linux")]
+fn store_with_linked_file() -> (RunStore, std::path::PathBuf) {
+    let staging = Arc::new(Staging(tempfile::tempdir().unwrap()));
+    let path = staging.0.path().join("file");
+    let mut store = RunStore::stepped(memory(1 << 30), Uploader(Some(staging)), 4 << 20);
+    store.set_fully_cached(true);
+    put(&mut store, 0..5_000, VALUE, NEVER);
+
+    let [listed] = &checkpoint(&mut store)[..] else { panic!("one file") };
+    assert_eq!(listed.file.content().link(&path).unwrap(), crc32fast::hash(&content(listed)));
+    (store, path)
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn staged_file_is_copied_to_the_spill_directory_once_entries_leave_memory() {
+    let (mut store, path) = store_with_linked_file();
+    assert!(!store.step(Activity::Download));
+    store.set_fully_cached(false);
+    assert!(store.step(Activity::Download));
+
+    std::fs::write(path, "").unwrap();
+    assert_eq!(count_found(&store, 0..5_000, VALUE).unwrap(), 5_000);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn corrupt_staged_file_asks_for_a_rewrite_instead_of_failing_the_task() {
+    for is_truncated in [true, false] {
+        let (mut store, path) = store_with_linked_file();
+        assert!(!store.needs_rewrite());
+        let size = std::fs::metadata(&path).unwrap().len() as usize;
+        std::fs::write(path, vec![0; size - usize::from(is_truncated)]).unwrap();
+        assert_eq!(store.needs_rewrite(), is_truncated);
+
+        delete(&mut store, 0..4_000);
+        settle(&mut store);
+        store.wait_for_room(|| Ok(())).unwrap();
+        assert!(store.needs_rewrite());
+        store.clear();
+        assert!(!store.needs_rewrite());
+    }
+}

@@ -11,7 +11,7 @@ use super::key::KeyRange;
 use super::merge::MergeOutput;
 use super::policy::{MAX_IDLE_RUNS, MERGE_FAN_IN, select_similar_runs};
 use super::resources::SMALL_FILE_BYTES;
-use super::run::{Run, total_bytes};
+use super::run::{Run, files_of, total_bytes};
 use crate::base::time::Timestamp;
 
 /// With more runs, writes wait for merges.
@@ -29,10 +29,11 @@ const WRITE_ALLOWANCE_DIVISOR: u64 = 6;
 /// state again, so each flushed byte pays for merging this many.
 const MERGED_BYTES_PER_FLUSHED_BYTE: u64 = 4;
 
-/// Between checkpoints, garbage is estimated once flushes have changed this fraction of the store.
+/// Garbage is estimated once flushes have probably superseded this fraction of the store, and at a checkpoint
+/// once they may have.
 const SAMPLING_CHANGE_FRACTION: f64 = 1.0 / 16.0;
 
-/// Each flush counts as at least this change, because one tombstone can delete a huge value.
+/// A flush that supersedes any value counts as at least this change, because that can be huge.
 const MIN_FLUSH_CHANGE_FRACTION: f64 = 1.0 / 1024.0;
 
 /// A merge of adjacent runs. Its output accumulates in the oldest one, so it can stop after any step.
@@ -73,6 +74,8 @@ pub(super) struct Tree {
     pub(super) is_write_only: bool,
     /// The fraction of the store that flushes have changed without setting `may_have_new_garbage`.
     unsampled_change: f64,
+    /// An upper bound on the garbage that those flushes have left, in bytes.
+    max_unsampled_garbage: u64,
     /// The size of the flushes since the latest restore or rescale.
     flushed_bytes: u64,
 }
@@ -89,6 +92,7 @@ impl Tree {
             may_have_new_garbage: false,
             is_write_only: false,
             unsampled_change: 0.0,
+            max_unsampled_garbage: 0,
             flushed_bytes: 0,
         }
     }
@@ -120,24 +124,41 @@ impl Tree {
         if !run.is_empty() {
             self.runs.push(run.clone());
             self.flushed_bytes += run.bytes;
-            self.count_change(run);
+            self.count_change(run, buffer.replacement_count.get().copied().unwrap_or(u64::MAX));
         }
         true
     }
 
-    fn count_change(&mut self, flushed: &Run) {
+    fn count_change(&mut self, flushed: &Run, replacement_count: u64) {
+        let replacement_count = replacement_count.min(flushed.entry_count);
+        if replacement_count == 0 {
+            return;
+        }
+        let max_entry_bytes = files_of(&self.runs).map(|file| file.max_entry_bytes).max().unwrap_or(0);
+        self.max_unsampled_garbage =
+            self.max_unsampled_garbage.saturating_add(replacement_count.saturating_mul(max_entry_bytes));
+
         let entry_count: u64 = self.runs.iter().map(|run| run.entry_count).sum();
-        let superseded_bytes = flushed.entry_count * (self.run_bytes() / entry_count.max(1));
+        let entry_bytes = (self.run_bytes() / entry_count).max(flushed.bytes / flushed.entry_count);
         let store_bytes = self.run_bytes().max(SMALL_FILE_BYTES as u64);
-        let change = flushed.bytes.max(superseded_bytes) as f64 / store_bytes as f64;
+        let change = (replacement_count * entry_bytes) as f64 / store_bytes as f64;
         self.unsampled_change += change.max(MIN_FLUSH_CHANGE_FRACTION);
         if self.unsampled_change >= SAMPLING_CHANGE_FRACTION {
-            self.request_sampling_if_changed();
+            self.request_sampling();
         }
     }
 
+    /// Requests an estimate of the garbage, unless the flushes since the last one cannot have left much.
     pub(super) fn request_sampling_if_changed(&mut self) {
-        self.may_have_new_garbage |= std::mem::take(&mut self.unsampled_change) > 0.0;
+        if self.max_unsampled_garbage as f64 > SAMPLING_CHANGE_FRACTION * self.run_bytes() as f64 {
+            self.request_sampling();
+        }
+    }
+
+    fn request_sampling(&mut self) {
+        self.may_have_new_garbage = true;
+        self.unsampled_change = 0.0;
+        self.max_unsampled_garbage = 0;
     }
 
     pub(super) fn is_merging_oldest_run(&self) -> bool {

@@ -1,16 +1,19 @@
-//! Writes one file. It stays in memory while it is small, and then streams to the local disk.
+//! Writes one file. It stays in memory while it is small, and then streams to a staged file or the local
+//! disk.
 
 use std::sync::Arc;
 
-use super::block::BlockBuilder;
+use super::block::{BlockBuilder, max_entry_bytes};
 use super::file::{Content, StateFile, Trailer};
 use super::index::{BlockIndex, REQUEST_COST_BYTES};
 use super::key::{Entry, Key, KeyRange, OwnedKey};
-use super::resources::Resources;
+use super::resources::{Resources, SMALL_FILE_BYTES};
 use super::run::Slice;
-use crate::base::error::OperatorResult;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::shared_file::FileContent;
 use crate::spill::directory::{RunFile, SLOT_BYTES};
 use crate::spill::filter::BloomFilter;
+use crate::spill::staged::StagedFile;
 
 /// A larger value has a block of its own, which reads of other keys skip.
 const LARGE_VALUE_BYTES: usize = 32 << 10;
@@ -35,6 +38,8 @@ pub(super) struct FileWriter<'a> {
     positions: Vec<u64>,
     last_key: OwnedKey,
     entry_count: u64,
+    max_entry_bytes: usize,
+    staged: Option<StagedFile>,
     disk: Option<RunFile>,
     /// The encoded bytes after those on disk.
     unwritten: Vec<u8>,
@@ -51,6 +56,8 @@ impl<'a> FileWriter<'a> {
             positions: Vec::new(),
             last_key: OwnedKey::default(),
             entry_count: 0,
+            max_entry_bytes: 0,
+            staged: None,
             disk: None,
             unwritten: Vec::new(),
         }
@@ -58,7 +65,8 @@ impl<'a> FileWriter<'a> {
 
     /// The size of the finished blocks.
     pub(super) fn bytes(&self) -> u64 {
-        self.disk.as_ref().map_or(0, RunFile::written_bytes) + self.unwritten.len() as u64
+        let staged_bytes = self.staged.as_ref().map_or(0, StagedFile::size);
+        staged_bytes + self.disk.as_ref().map_or(0, RunFile::written_bytes) + self.unwritten.len() as u64
     }
 
     #[inline]
@@ -79,6 +87,7 @@ impl<'a> FileWriter<'a> {
         self.last_key.suffix.clear();
         self.last_key.suffix.extend_from_slice(key.suffix);
         self.entry_count += 1;
+        self.max_entry_bytes = self.max_entry_bytes.max(max_entry_bytes(entry));
         self.block.push(entry)
     }
 
@@ -105,15 +114,37 @@ impl<'a> FileWriter<'a> {
     }
 
     /// Moves the first `bytes` unwritten bytes to the disk, if the destination allows that.
-    fn write_to_disk(&mut self, bytes: usize) -> OperatorResult<()> {
+    fn write_to_disk(&mut self, mut bytes: usize) -> OperatorResult<()> {
         if bytes == 0 || self.destination == Destination::Memory {
             return Ok(());
         }
+        if self.staged.is_none() && self.disk.is_none() && bytes >= SMALL_FILE_BYTES {
+            self.staged = self.resources.create_staged_file();
+        }
+        if let Some(file) = &mut self.staged {
+            let Err(error) = file.append(&[&self.unwritten[..bytes]]) else {
+                self.unwritten.drain(..bytes);
+                return Ok(());
+            };
+            // The upload retries, and reports the failure.
+            tracing::debug!("cannot write a staged file: {error}");
+            bytes += self.unstage()?;
+        }
+
         match self.append_to_disk(bytes) {
             // The task learns of the failure from `check_disk` or `check_disk_limit`.
             Err(_) if self.destination == Destination::DiskOrMemory => self.move_to_memory(),
             result => result,
         }
+    }
+
+    /// Moves the staged bytes back before the unwritten ones, and returns their number.
+    fn unstage(&mut self) -> OperatorResult<usize> {
+        let Some(file) = self.staged.take() else { return Ok(0) };
+        let bytes = file.read_range(&(0..file.size()));
+        let bytes = bytes.map_err(|error| OperatorError::io("cannot read a staged state file", &error))?;
+        self.unwritten = [&bytes[..], &self.unwritten].concat();
+        Ok(bytes.len())
     }
 
     fn append_to_disk(&mut self, bytes: usize) -> OperatorResult<()> {
@@ -151,15 +182,23 @@ impl<'a> FileWriter<'a> {
         if trailer_end - bytes >= REQUEST_COST_BYTES {
             self.index.to_sparse().append_trailer(&BloomFilter::new(0), &mut self.unwritten);
         }
-        if self.disk.is_some() || self.bytes() > self.resources.max_resident_file_bytes() {
+        if self.staged.is_some()
+            || self.disk.is_some()
+            || self.bytes() > self.resources.max_resident_file_bytes()
+        {
             self.write_to_disk(self.unwritten.len())?;
         }
 
         self.index.shrink_to_fit();
-        let content = self.disk.map_or(Content::Memory(self.unwritten), Content::Disk);
+        let content = match self.staged {
+            Some(file) => Content::Staged(file),
+            None => self.disk.map_or(Content::Memory(self.unwritten), Content::Disk),
+        };
         let trailer = Trailer::new(self.resources, self.index, filter);
+        let file =
+            StateFile::written(self.resources, content, trailer, trailer_end, self.max_entry_bytes as u64);
         Ok(Some(Slice {
-            file: Arc::new(StateFile::written(self.resources, content, trailer, trailer_end)),
+            file: Arc::new(file),
             range: KeyRange::positions(first_position..self.last_key.position + 1).intersection(bounds),
             bytes,
             entry_count: self.entry_count,

@@ -44,7 +44,7 @@ impl AppendedBatch {
         let keys = EncodedKeys::new(&keys, first_rows.len(), max_parallelism)?;
         for (key, range) in keys.iter().zip(key_ranges) {
             if self.appended[range.start].starts_record {
-                writes.put_with(key, Timestamp::MAX, |value| {
+                writes.insert_with(key, Timestamp::MAX, |value| {
                     PLAIN_HEADER.write(&[], value);
                     bodies.write(range, value);
                 });

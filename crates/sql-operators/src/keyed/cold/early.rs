@@ -107,15 +107,19 @@ impl ColdState {
         self.flush_early_writes(access)
     }
 
-    /// Passes the pending appends to the runs, once they are large.
-    pub(in crate::keyed) fn limit_pending_appends(&mut self, access: &mut LastAccess) -> OperatorResult<()> {
+    /// Passes the pending appends to the runs, once they are large. Returns whether they were.
+    pub(in crate::keyed) fn limit_pending_appends(
+        &mut self,
+        access: &mut LastAccess,
+    ) -> OperatorResult<bool> {
         if access.appends.bytes
             <= MAX_PENDING_APPEND_BYTES.min(self.memory() / PENDING_APPENDS_MEMORY_DIVISOR)
         {
-            return Ok(());
+            return Ok(false);
         }
         self.write_appends(access);
-        self.flush_early_writes(access)
+        self.flush_early_writes(access)?;
+        Ok(true)
     }
 
     fn flush_early_writes(&mut self, access: &LastAccess) -> OperatorResult<()> {

@@ -47,6 +47,8 @@ pub(super) struct PlannedRecord {
     pub(super) index: u32,
     pub(super) timer: Timestamp,
     pub(super) expires_at: Timestamp,
+    /// Whether the key has no record yet.
+    pub(super) is_new: bool,
     pub(super) has_chunks: bool,
     /// `None` if the record holds the rows itself.
     pub(super) pages: Option<Box<PageWrite>>,
@@ -109,13 +111,18 @@ impl ExportedKeys {
                 has_patches: pages.as_ref().is_some_and(|pages| pages.has_patches()),
                 has_chunks: record.has_chunks,
             };
-            batch.put_with(key, record.expires_at, |value| {
+            let write_value = |value: &mut Vec<u8>| {
                 header.write(&self.access_times[index * ttl_count..][..ttl_count], value);
                 match pages {
                     Some(pages) => pages.write_list(value),
                     None => bodies.write(index, value),
                 }
-            });
+            };
+            if record.is_new {
+                batch.insert_with(key, record.expires_at, write_value);
+            } else {
+                batch.put_with(key, record.expires_at, write_value);
+            }
         }
         Ok(())
     }

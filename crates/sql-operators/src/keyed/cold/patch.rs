@@ -94,6 +94,7 @@ impl ColdState {
             self.timers.replace(key, access.changes.stored_timer(id), timer, expires_at);
             access.changes.mark_stored(id, timer, true);
             records.push(PlannedRecord {
+                is_new: false,
                 index: records.len() as u32,
                 timer,
                 expires_at,

@@ -64,6 +64,7 @@ impl ColdState {
     ) -> OperatorResult<()> {
         self.limit_tombstones(state, access)?;
         self.spill_if_needed(state, states, access, new_rows)?;
+        self.update_cache_coverage(state);
 
         let growth = state.bytes(new_rows).saturating_sub(state.bytes(0));
         match self.share.check_growth(growth) {

@@ -23,9 +23,12 @@ impl ColdState {
         access: &mut LastAccess,
         owner: &str,
     ) -> OperatorResult<Vec<CapturedState>> {
+        self.update_cache_coverage(state);
+        self.write_pending(state, access)?;
+        self.discard_corrupt_runs(state, access);
+
         let ids = access.changes.begin_checkpoint(state.table());
         tracing::debug!("a barrier copies {} of {} keys", ids.len(), state.table().len());
-        self.write_pending(state, access)?;
         let whole = self.write_patches(state, states, access, &ids)?;
         self.check_room_to_export(state, whole.len())?;
         self.write_whole_keys(state, states, access, &whole)?;

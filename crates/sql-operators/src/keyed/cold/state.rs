@@ -14,6 +14,7 @@ use streamkeeper_dataflow::spill::runs::{Key, RunStore};
 
 use super::exported::SharedPages;
 use super::residency::Residency;
+use crate::keyed::KeyedLogic;
 use crate::keyed::heat::EvictionRates;
 use crate::keyed::runs::{RunLayout, StoredChunks, StoredPages, StoredTimers};
 
@@ -167,6 +168,13 @@ impl ColdState {
     /// Whether all keys are in memory.
     pub(in crate::keyed) fn is_in_memory(&self) -> bool {
         self.residency.is_complete() || self.records.is_empty()
+    }
+
+    /// Reports to the stores whether all of their entries are in memory.
+    pub(super) fn update_cache_coverage(&mut self, state: &impl KeyedLogic) {
+        let is_fully_cached = self.residency.is_complete() && state.wide_keys().is_empty();
+        self.records.set_fully_cached(is_fully_cached);
+        self.timers.runs.set_fully_cached(is_fully_cached);
     }
 
     pub(in crate::keyed) fn share(&self) -> &MemoryShare {

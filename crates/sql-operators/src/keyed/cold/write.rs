@@ -5,14 +5,17 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, OwnedKey, WriteBatch};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::exported::{ExportedKeys, PageWrite, PlannedRecord, lock};
-use super::state::{ColdState, KeyParts, PagedKey};
+use super::state::{ColdState, KeyParts, LargeKeys, PagedKey};
 use super::transfer::{keys_per_chunk, wide_keys};
+use crate::keyed::changes::KeyChanges;
 use crate::keyed::journal::StoredEntries;
 use crate::keyed::last_access::LastAccess;
 use crate::keyed::runs::{EncodedKeys, KeyRows, NO_TIMER, PINNED, PORTION_BYTES, StoredPages};
@@ -117,6 +120,23 @@ impl ColdState {
         ids.into_iter().for_each(|id| access.changes.reset(id));
         state.table_mut().release_tombstones();
         Ok(())
+    }
+
+    /// Empties the runs if they have lost a file, so that all keys count as changed. Nothing may be pending.
+    pub(super) fn discard_corrupt_runs(&mut self, state: &mut impl KeyedLogic, access: &mut LastAccess) {
+        if !self.records.needs_rewrite() && !self.timers.runs.needs_rewrite() {
+            return;
+        }
+        notice::warn(
+            WarningKind::Retry,
+            "a state file in execution.checkpointing.dir is truncated or corrupt, so earlier checkpoints may \
+             not restore. The state is written again from memory",
+        );
+        end_journals(state, access, &state.table().ids());
+        access.changes = KeyChanges::default();
+        self.large_keys = LargeKeys::default();
+        self.records.clear();
+        self.timers.runs.clear();
     }
 
     fn delete(&mut self, key: Key<'_>, timer: Timestamp, writes: &mut PartWrites) {
@@ -239,8 +259,15 @@ impl ColdState {
             let timer = if is_wide { PINNED } else { self.timer_or_pin(state, id) };
             self.timers.replace(key, stored_timer, timer, expires_at);
 
-            let mut record =
-                PlannedRecord { index: index as u32, timer, expires_at, has_chunks: false, pages: None };
+            let is_new = !access.changes.is_stored(id);
+            let mut record = PlannedRecord {
+                index: index as u32,
+                timer,
+                expires_at,
+                is_new,
+                has_chunks: false,
+                pages: None,
+            };
             let may_have_parts = access.changes.is_paged(id) || stored_timer == PINNED;
             if may_have_parts || is_wide || entry_count >= MIN_LARGE_KEY_ENTRIES {
                 let mut parts = self.large_keys.take(key).unwrap_or_default();
