@@ -109,8 +109,12 @@ impl Resources {
     }
 
     /// Creates a file in checkpoint storage, if that is local and no lookup needs a copy in the spill directory.
+    /// A job with a disk limit has none, because the limit counts the files in the spill directory.
     pub(super) fn create_staged_file(&self) -> Option<StagedFile> {
-        let directory = lock(&self.staging_directory).clone().filter(|_| self.is_fully_cached())?;
+        if !self.is_fully_cached() || self.memory.disk_quota().is_some() {
+            return None;
+        }
+        let directory = lock(&self.staging_directory).clone()?;
         StagedFile::create(&directory)
     }
 

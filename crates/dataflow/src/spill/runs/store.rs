@@ -209,6 +209,11 @@ impl RunStore {
         } else {
             "merging"
         };
+        if self.shared.resources.is_fully_cached() && files_of(&tree.runs).any(|file| file.is_staged()) {
+            return Some(format!(
+                "{lagging_work} state files cannot keep up. Set execution.checkpointing.dir to a faster disk"
+            ));
+        }
         Some(format!(
             "{lagging_work} state files in {} cannot keep up. Set io.tmp.dirs to a faster disk, or raise \
              taskmanager.memory.managed.size or the parallelism",
