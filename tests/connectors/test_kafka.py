@@ -789,6 +789,26 @@ def copy_job(runner, directory, cleanup, name, settings="", **options):
 NO_RESTARTS = "SET 'restart-strategy.type' = 'none';"
 
 
+def test_job_with_a_latency_budget_fetches_live_rows_together(runner, directory, cleanup):
+    runner.broker.create("paced", partitions=1)
+    address, requests = cleanup.enter_context(limited_versions(runner.broker.port, {}))
+    budget_s, row_count, fetch_key = 0.2, 200, 1
+    began = time.monotonic()
+    copy_job(runner, directory, cleanup, "paced", "SET 'execution.checkpointing.interval' = '2 s';", properties__bootstrap__servers=address)
+
+    def count_fetches():
+        return sum(count for (key, _), count in list(requests.items()) if key == fetch_key)
+
+    until("the first fetch", count_fetches)
+    producer = runner.broker.producer(**{"linger.ms": 0})
+    for number in range(row_count):
+        producer.produce("paced", json.dumps({"id": number}))
+        producer.flush()
+        time.sleep(0.005)
+    assert count_fetches() <= 2 * (time.monotonic() - began) / budget_s + 5
+    wait_for(lambda: sorted(map(int, written(f"{directory}/out"))), list(range(row_count)), "all rows")
+
+
 def test_topic_pattern_waits_for_its_first_match(runner, directory, cleanup):
     options = {"topic": None, "topic_pattern": "later-.*", "scan__topic_partition_discovery__interval": "200 ms"}
     job = copy_job(runner, directory, cleanup, "later", NO_RESTARTS + "SET 'parallelism.default' = '2';", **options)

@@ -6,6 +6,7 @@ import socket
 import socketserver
 import struct
 import threading
+from collections import Counter
 from collections.abc import Iterator
 
 from harness.delay_proxy import ResponseReader
@@ -28,16 +29,16 @@ def response_reader(broker_port: int) -> ResponseReader:
 
 
 @contextlib.contextmanager
-def limited_versions(broker_port: int, newest: dict[int, int]) -> Iterator[tuple[str, set[tuple[int, int]]]]:
-    """Offers the `newest` version by API key. Yields the proxy's address, and the keys and versions that clients have used."""
-    used: set[tuple[int, int]] = set()
+def limited_versions(broker_port: int, newest: dict[int, int]) -> Iterator[tuple[str, Counter[tuple[int, int]]]]:
+    """Offers the `newest` version by API key. Yields the proxy's address, and the number of requests by key and version."""
+    used: Counter[tuple[int, int]] = Counter()
 
     class Connection(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             with contextlib.suppress(ConnectionError), socket.create_connection(("127.0.0.1", broker_port)) as broker, broker.makefile("rb") as responses:
                 while request := read_frame(self.rfile):
                     key, version = struct.unpack_from(">hh", request, 4)
-                    used.add((key, version))
+                    used[key, version] += 1
                     broker.sendall(request)
                     response = bytearray(read_frame(responses).replace(encoded_address(broker_port), encoded_address(port)))
                     if not response:

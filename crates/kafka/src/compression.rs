@@ -1,7 +1,7 @@
 //! The compression codecs for record batches: gzip, Snappy, LZ4 and zstd.
 
 use std::cell::Cell;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -12,6 +12,8 @@ use crate::Error;
 
 /// Maximum decompressed size of a batch, many times what a broker accepts.
 const MAX_DECOMPRESSED_BYTES: u64 = 256 << 20;
+/// The output starts with room for this multiple of the compressed size, so that it rarely grows.
+const EXPECTED_RATIO: usize = 4;
 /// The magic bytes of the Java client's Snappy framing. Two version numbers follow.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const SNAPPY_HEADER_BYTES: usize = 16;
@@ -82,9 +84,9 @@ impl Compression {
     pub(crate) fn decompress(self, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         let decompressed = match self {
             Self::None => Ok(bytes.to_vec()),
-            Self::Gzip => read_limited(GzDecoder::new(bytes)),
+            Self::Gzip => read_limited(GzDecoder::new(bytes), bytes.len()),
             Self::Snappy => decompress_snappy(bytes),
-            Self::Lz4 => read_limited(lz4_flex::frame::FrameDecoder::new(bytes)),
+            Self::Lz4 => decompress_lz4(bytes),
             Self::Zstd => decompress_zstd(bytes),
         };
         decompressed
@@ -92,13 +94,34 @@ impl Compression {
     }
 }
 
-fn read_limited(from: impl Read) -> io::Result<Vec<u8>> {
-    let mut out = Vec::new();
-    from.take(MAX_DECOMPRESSED_BYTES + 1).read_to_end(&mut out)?;
-    if out.len() as u64 > MAX_DECOMPRESSED_BYTES {
+fn check_decompressed_size(bytes: usize) -> io::Result<()> {
+    if bytes as u64 > MAX_DECOMPRESSED_BYTES {
         return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_DECOMPRESSED_BYTES >> 20)));
     }
+    Ok(())
+}
+
+fn read_limited(from: impl Read, compressed_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut out = Vec::with_capacity(compressed_bytes * EXPECTED_RATIO);
+    from.take(MAX_DECOMPRESSED_BYTES + 1).read_to_end(&mut out)?;
+    check_decompressed_size(out.len())?;
     Ok(out)
+}
+
+/// Appends whole blocks, because [`read_limited`] would zero the output first.
+fn decompress_lz4(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut frame = lz4_flex::frame::FrameDecoder::new(bytes);
+    let mut out = Vec::with_capacity(bytes.len() * EXPECTED_RATIO);
+    loop {
+        let block = frame.fill_buf()?;
+        let length = block.len();
+        if length == 0 {
+            return Ok(out);
+        }
+        check_decompressed_size(out.len() + length)?;
+        out.extend_from_slice(block);
+        frame.consume(length);
+    }
 }
 
 fn compress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
@@ -115,7 +138,7 @@ fn compress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
 /// it is not reused.
 fn decompress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut context = ZSTD_DECOMPRESSOR.take().unwrap_or_default();
-    let decompressed = read_limited(zstd::Decoder::with_context(bytes, &mut context))?;
+    let decompressed = read_limited(zstd::Decoder::with_context(bytes, &mut context), bytes.len())?;
     if context.sizeof() <= MAX_ZSTD_CONTEXT_BYTES {
         ZSTD_DECOMPRESSOR.set(Some(context));
     }
@@ -152,8 +175,6 @@ fn decompress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
 
 fn decompress_snappy_block(block: &[u8], decompressed_bytes: usize) -> io::Result<Vec<u8>> {
     let length = snap::raw::decompress_len(block).map_err(io::Error::other)?;
-    if (length + decompressed_bytes) as u64 > MAX_DECOMPRESSED_BYTES {
-        return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_DECOMPRESSED_BYTES >> 20)));
-    }
+    check_decompressed_size(length + decompressed_bytes)?;
     snap::raw::Decoder::new().decompress_vec(block).map_err(io::Error::other)
 }

@@ -5,9 +5,11 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use streamkeeper_net::failure::{FailureKind, ServiceId};
 use streamkeeper_net::stream::{Stream, connect};
 
@@ -22,6 +24,8 @@ use crate::{Code, Error, unresponsive};
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// The size of the buffer that coalesces the small parts of a request, to save system calls.
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
+/// A response up to this size is received in one system call.
+const READ_BUFFER_BYTES: usize = 16 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a throttled connection checks for a response and for cancellation.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,7 +35,7 @@ const MSK_THROTTLING: &str = "Too many connects";
 
 pub(crate) struct Connection {
     pub(crate) address: String,
-    stream: Stream,
+    stream: BufReader<Stream>,
     client_id: String,
     /// The correlation id of the last request.
     correlation_id: i32,
@@ -84,7 +88,7 @@ impl Connection {
 
         let mut connection = Self {
             address: address.to_owned(),
-            stream,
+            stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
             client_id: settings.client_id.clone(),
             correlation_id: 0,
             in_flight: VecDeque::new(),
@@ -210,16 +214,17 @@ impl Connection {
         if self.in_flight.is_empty() {
             return false;
         }
-        if let Stream::Tls(stream) = &mut self.stream
+        if !self.stream.buffer().is_empty() {
+            return true;
+        }
+        if let Stream::Tls(stream) = self.stream.get_mut()
             && !stream.conn.process_new_packets().is_ok_and(|state| state.plaintext_bytes_to_read() == 0)
         {
             return true;
         }
 
-        let socket = self.stream.socket();
-        let peeked = socket.set_nonblocking(true).and_then(|()| socket.peek(&mut [0]));
-        let is_pending = peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
-        socket.set_nonblocking(false).is_err() || !is_pending
+        let peeked = recv(self.stream.get_ref().socket(), &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+        peeked.err() != Some(Errno::WOULDBLOCK)
     }
 
     /// Receives the response to the oldest request in flight.
@@ -260,7 +265,10 @@ impl Connection {
         }
     }
 
-    fn read(&mut self, operation: impl FnOnce(&mut Stream) -> io::Result<()>) -> Result<(), Error> {
+    fn read(
+        &mut self,
+        operation: impl FnOnce(&mut BufReader<Stream>) -> io::Result<()>,
+    ) -> Result<(), Error> {
         operation(&mut self.stream).map_err(|e| {
             let reason = match e.kind() {
                 io::ErrorKind::WouldBlock => {
@@ -282,22 +290,27 @@ impl Connection {
 }
 
 /// Replaces the content of `body` with the next `length` bytes. Zeroes as little of it as possible.
-fn read_body(stream: &mut Stream, body: &mut Vec<u8>, length: usize) -> io::Result<()> {
+fn read_body(stream: &mut BufReader<Stream>, body: &mut Vec<u8>, length: usize) -> io::Result<()> {
     if body.capacity() < length {
         // Do not grow the old buffer, which would copy its content. The margin lets similar responses fit.
         *body = Vec::with_capacity(length + length / 4);
     }
 
-    match stream {
+    let buffered = length.min(stream.buffer().len());
+    body.resize(body.len().clamp(buffered, length), 0);
+    body[..buffered].copy_from_slice(&stream.buffer()[..buffered]);
+    stream.consume(buffered);
+
+    match stream.get_mut() {
         // Only a socket can read into uninitialized memory.
         Stream::Plain(socket) if body.len() < length => {
-            body.clear();
-            let count = socket.take(length as u64).read_to_end(body)?;
-            if count < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+            body.truncate(buffered);
+            socket.take((length - buffered) as u64).read_to_end(body)?;
+            if body.len() < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
         }
-        _ => {
+        stream => {
             body.resize(length, 0);
-            stream.read_exact(body)
+            stream.read_exact(&mut body[buffered..])
         }
     }
 }
@@ -317,7 +330,7 @@ struct RequestWriter<'a> {
 impl RequestWriter<'_> {
     fn retry<T>(&mut self, operation: impl Fn(&mut Stream) -> io::Result<T>) -> io::Result<T> {
         loop {
-            match operation(&mut self.connection.stream) {
+            match operation(self.connection.stream.get_mut()) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.may_be_throttled() => {}
                 result => return result,
             }

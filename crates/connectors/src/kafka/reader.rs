@@ -71,8 +71,10 @@ impl Source<RecordBatch> for KafkaSource {
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
+        let mut source = self.clone();
+        source.settings.latency_budget = (!self.is_bounded()).then(|| context.latency_budget());
         Ok(Box::new(Reader {
-            source: self.clone(),
+            source,
             context: context.without_state(),
             rows: KafkaBatchBuilder::new(self.projection.clone(), context.bad_rows()),
             consumer: None,
@@ -259,9 +261,6 @@ impl Reader {
             });
             let mut settings = self.source.settings.clone();
             settings.reset = self.source.reset_policy();
-            if !self.source.is_bounded() {
-                settings.latency_budget = self.context.latency_budget();
-            }
             let consumer = Consumer::start(settings, discover, move || waker.notify())
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
             self.consumer = Some(consumer);

@@ -19,6 +19,9 @@ use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
 
+/// Without a budget, a fetcher that has caught up still starts its fetches this far apart. That delays only dense
+/// streams, whose cost would otherwise follow the number of produce requests.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum pause between fetches. A longer one would save nothing, and leave the lag stale.
 const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,15 +45,19 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 
 impl Shared {
     /// Pauses until the next paced fetch is due, unless one of the broker's partitions has a backlog.
-    fn pace(&self, broker: i32) {
-        let interval = self.settings.latency_budget.min(MAX_FETCH_INTERVAL);
-        if interval.is_zero() || self.settings.has_fetch_timing {
+    fn pace(&self, broker: i32, requested_at: Instant) {
+        let Some(budget) = self.settings.latency_budget.filter(|_| !self.settings.has_fetch_timing) else {
+            return;
+        };
+        let pause = if budget > MIN_FETCH_INTERVAL {
+            until_next_multiple(budget.min(MAX_FETCH_INTERVAL))
+        } else {
+            MIN_FETCH_INTERVAL.saturating_sub(requested_at.elapsed())
+        };
+        if pause.is_zero() {
             return;
         }
 
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let pause =
-            interval.saturating_sub(Duration::from_nanos((now.as_nanos() % interval.as_nanos()) as u64));
         let may_pause = |state: &mut State| {
             let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
             !state.closed && assigned.all(Position::has_caught_up)
@@ -139,6 +146,12 @@ impl State {
     }
 }
 
+/// The time until the wall clock reaches a multiple of `interval`.
+fn until_next_multiple(interval: Duration) -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    interval.saturating_sub(Duration::from_nanos((now.as_nanos() % interval.as_nanos()) as u64))
+}
+
 fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> {
     let settings = &shared.settings;
     let limits = FetchLimits {
@@ -165,6 +178,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         };
 
         let by_id = supports_topic_ids && requested.iter().all(|requested| requested.topic_id.is_some());
+        let requested_at = Instant::now();
         connection.send(messages::fetch(&requested, &limits, by_id))?;
         let Response { version, body } = connection.receive_into(buffer)?;
         let results = messages::decode_fetch(version, &body, &requested, &limits)?;
@@ -180,7 +194,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
 
         // The next fetch of a quiet partition waits at the broker, so that its first record is not delayed.
         if has_records {
-            shared.pace(broker);
+            shared.pace(broker, requested_at);
         }
     }
 }
