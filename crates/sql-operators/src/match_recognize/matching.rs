@@ -8,13 +8,18 @@ use streamkeeper_dataflow::base::read_ahead::PREFETCH_ROWS;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
-use streamkeeper_sql_expr::pattern::SkipStrategy;
+use streamkeeper_sql_expr::pattern::{MatchValue, SkipStrategy};
 
 use super::pattern::PartialMatch;
+use super::snapshots::ReferenceId;
 use super::values::MatchView;
 use super::{Condition, Event, MatchRecognizeState, Partition};
+use crate::join::row_store::RowStore;
 
 const OUTPUT_ROWS: usize = 8192;
+
+/// The number of a partition's rows between two calls of [`catch_up_aggregates`].
+const CATCH_UP_INTERVAL_ROWS: u64 = 32;
 
 /// The partitions that a watermark may have changed. A key can be repeated.
 #[derive(Default)]
@@ -37,6 +42,15 @@ impl MatchRecognizeState {
         let number = events.first_number + events.rows.len() as u64;
         events.rows.push_back(event);
         let events = &*events;
+        if number % CATCH_UP_INTERVAL_ROWS == 0 {
+            for attempt in nfa_state.attempts() {
+                catch_up_aggregates(
+                    &spec.conditions,
+                    &MatchView { events, rows: attempt, time: event.time },
+                    rows,
+                );
+            }
+        }
 
         // A condition that fails does not hold. The row has one error, however many matches have tested it.
         let failure = std::cell::Cell::new(None);
@@ -46,7 +60,7 @@ impl MatchRecognizeState {
                 let compiled = row_conditions.get(variable).and_then(Option::as_ref);
                 match compiled.and_then(|condition| condition.is_true(&view, rows)) {
                     Some(holds) => Ok(holds),
-                    None => match condition.is_true(view, rows) {
+                    None => match condition.is_true(variable, view, rows) {
                         Err(error) if error.is_bad_row() => {
                             failure.set(Some(error));
                             Ok(false)
@@ -273,5 +287,23 @@ impl MatchRecognizeState {
         let half = matches.len() / 2;
         self.emit_measures(&keys[..half], &matches[..half], out)?;
         self.emit_measures(&keys[half..], &matches[half..], out)
+    }
+}
+
+/// Updates the aggregates of the conditions that a partial match has not reached yet. Otherwise each of its successors
+/// would compute them from the first row, as with `SUM(A.x)` in the condition of `C` in the pattern `A+ B C`.
+fn catch_up_aggregates(conditions: &[Condition], view: &MatchView<'_>, store: &RowStore) {
+    let reached_count = view.rows.rows.iter().rposition(|rows| *rows > 0).map_or(0, |last| last + 1);
+    for (condition, definition) in conditions.iter().enumerate().skip(reached_count) {
+        let Condition::Computed(definition) = definition else { continue };
+        for (position, reference) in definition.reads.iter().enumerate() {
+            let rows = view.rows.rows_of(reference.variable);
+            if matches!(reference.what, MatchValue::Aggregate(_))
+                && rows.end - rows.start >= CATCH_UP_INTERVAL_ROWS
+            {
+                // An error counts only if the match reaches the condition, which then repeats this computation.
+                let _ = view.read(ReferenceId { condition, position }, reference, store);
+            }
+        }
     }
 }

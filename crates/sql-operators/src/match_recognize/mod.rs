@@ -3,7 +3,7 @@
 //! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
 //! - [`matching`]: runs the NFA of each partition, and emits its matches
 //! - [`values`]: evaluates conditions and measures on a match; [`row_condition`]: fast path for conditions
-//! - [`running`]: the aggregates of conditions; [`scalar`]: single values
+//! - [`running`], [`snapshots`]: the aggregates of conditions; [`scalar`]: single values
 //! - [`stored`]: the checkpoint format; [`prefetch`]: hides the cache misses of many partitions
 //!
 //! Invariants: rows are buffered until the watermark reaches them, and are matched in time order. A row that
@@ -17,6 +17,7 @@ mod prefetch;
 pub mod row_condition;
 mod running;
 mod scalar;
+mod snapshots;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -57,7 +58,7 @@ const ROWS_STATE: &str = "match-rows";
 const ATTEMPTS_STATE: &str = "match-attempts";
 const TIME_ATTRIBUTE_LABEL: &str = "the time attribute of MATCH_RECOGNIZE";
 /// Approximate size of a partial match (also called an attempt).
-const ATTEMPT_BYTES: usize = 128;
+const ATTEMPT_BYTES: usize = 160;
 /// Maximum number of partial matches per partition. Each one is evaluated for every row.
 const MAX_ATTEMPTS: usize = 100_000;
 

@@ -14,6 +14,7 @@ use streamkeeper_sql_expr::pattern::{PatternElement, SkipStrategy};
 
 use super::attempts::PartialMatchQueue;
 use super::running::RunningAggregates;
+use super::snapshots::Snapshots;
 
 /// A partial or complete match.
 #[derive(Debug, Clone, Default)]
@@ -25,11 +26,12 @@ pub(crate) struct PartialMatch {
     /// The number of rows that each variable has matched.
     pub rows: Vec<u32>,
     pub aggregates: RunningAggregates,
+    pub snapshots: Snapshots,
 }
 
 impl PartialMatch {
     pub(super) fn new(state: usize, start: u64, rows: Vec<u32>) -> Self {
-        Self { state, start, rows, aggregates: RunningAggregates::default() }
+        Self { state, start, rows, ..Self::default() }
     }
 
     /// The row numbers that a variable has matched or, for `None`, those of the whole match.
@@ -222,6 +224,7 @@ fn clone_into_spare(partial: &PartialMatch, spares: &mut Vec<PartialMatch>) -> P
     let mut spare = spares.pop().unwrap_or_default();
     spare.rows.clone_from(&partial.rows);
     spare.aggregates.copy_from(&partial.aggregates);
+    spare.snapshots.clone_from(&partial.snapshots);
     PartialMatch { state: partial.state, start: partial.start, ..spare }
 }
 

@@ -15,6 +15,7 @@ use super::Events;
 use super::pattern::PartialMatch;
 use super::running::{self, AggregateResult};
 use super::scalar::number_array;
+use super::snapshots::ReferenceId;
 use crate::aggregate::Aggregates;
 use crate::join::row_store::{NO_ROW, RowStore};
 
@@ -56,11 +57,18 @@ impl MatchView<'_> {
         self.rows.aggregates.result(variable, call, self.rows.rows_of(variable), self.events, store)
     }
 
-    /// The value of `reference`, from a running aggregate if there is one.
-    fn read(&self, reference: &MatchReference, store: &RowStore) -> OperatorResult<ArrayRef> {
-        if let MatchValue::Aggregate(call) = &reference.what
-            && running::is_supported(call)
-        {
+    /// The value of a condition's reference. An aggregate continues from its previous value.
+    pub(super) fn read(
+        &self,
+        id: ReferenceId,
+        reference: &MatchReference,
+        store: &RowStore,
+    ) -> OperatorResult<ArrayRef> {
+        if let MatchValue::Aggregate(call) = &reference.what {
+            if !running::is_supported(call) {
+                let rows = self.rows.rows_of(reference.variable);
+                return self.rows.snapshots.result(id, call, rows, self.events, store);
+            }
             let array = match self.running_aggregate(reference.variable, call, store) {
                 AggregateResult::Number(value) => number_array(value, &call.data_type.to_arrow()),
                 AggregateResult::Stored { slot, column } => Some(store.column(column, &[slot])?),
@@ -83,11 +91,7 @@ impl MatchExpr {
 
     /// Evaluates the expression on the values of its references.
     fn eval_columns(&self, columns: Vec<ArrayRef>, row_count: usize) -> OperatorResult<ArrayRef> {
-        let fields = columns.iter().map(|column| ArrowField::new("", column.data_type().clone(), true));
-        let options = RecordBatchOptions::new().with_row_count(Some(row_count));
-        let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
-        let batch = RecordBatch::try_new_with_options(schema, columns, &options)?;
-
+        let batch = unnamed_batch(columns, row_count)?;
         let value = self.expr.eval(&batch).map_err(streamkeeper_sql_expr::udf::task_failure)?;
         Ok(match value {
             ColumnarValue::Array(values) => values,
@@ -97,9 +101,16 @@ impl MatchExpr {
         })
     }
 
-    /// Whether the condition is true for one partial match.
-    pub(super) fn is_true(&self, view: MatchView<'_>, store: &RowStore) -> OperatorResult<bool> {
-        let columns = self.reads.iter().map(|reference| view.read(reference, store));
+    /// Whether this condition, which defines the variable `condition`, is true for one partial match.
+    pub(super) fn is_true(
+        &self,
+        condition: usize,
+        view: MatchView<'_>,
+        store: &RowStore,
+    ) -> OperatorResult<bool> {
+        let reads = self.reads.iter().enumerate();
+        let columns = reads
+            .map(|(position, reference)| view.read(ReferenceId { condition, position }, reference, store));
         let value = self.eval_columns(columns.collect::<OperatorResult<_>>()?, 1)?;
         Ok(value.as_boolean_opt().is_some_and(|value| value.iter().next() == Some(Some(true))))
     }
@@ -126,24 +137,54 @@ fn read_reference(
                 }
             }
 
-            // Build a batch that has only the call's arguments.
-            let args = call.args.iter().map(|column| store.column(*column, &slots));
-            let args = args.collect::<OperatorResult<Vec<_>>>()?;
-            let fields = args.iter().map(|arg| ArrowField::new("", arg.data_type().clone(), true));
-            let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
-            let options = RecordBatchOptions::new().with_row_count(Some(slots.len()));
-            let batch = RecordBatch::try_new_with_options(schema, args, &options)?;
-
-            let call = AggregateCall { args: (0..call.args.len()).collect(), ..call.clone() };
-            let mut aggregates = Aggregates::new(&[call], false)?;
-            aggregates.grow(matches.len());
-            aggregates.update(matches.len(), &groups, &batch)?;
-            let results = aggregates.evaluate(&(0..matches.len() as u32).collect::<Vec<_>>())?;
-            results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate returned no column"))
+            let mut accumulator = CallAccumulator::new(call, matches.len())?;
+            accumulator.update(&groups, &slots, store)?;
+            accumulator.results()
         }
         MatchValue::Time(data_type) => {
             let times = TimestampMillisecondArray::from_iter_values(matches.iter().map(|view| view.time));
             Ok(cast(&times, &data_type.to_arrow())?)
         }
     }
+}
+
+/// Aggregates stored rows for one call, in groups.
+pub(super) struct CallAccumulator<'a> {
+    call: &'a AggregateCall,
+    group_count: usize,
+    pub(super) aggregates: Aggregates,
+}
+
+impl<'a> CallAccumulator<'a> {
+    pub(super) fn new(call: &'a AggregateCall, group_count: usize) -> OperatorResult<Self> {
+        // The accumulator reads batches that have only the call's arguments, and then its filter.
+        let on_arguments = AggregateCall {
+            args: (0..call.args.len()).collect(),
+            filter: call.filter.map(|_| call.args.len()),
+            ..call.clone()
+        };
+        let mut aggregates = Aggregates::new(&[on_arguments], false)?;
+        aggregates.grow(group_count);
+        Ok(Self { call, group_count, aggregates })
+    }
+
+    /// Adds the row in `slots[i]` to `groups[i]`.
+    pub(super) fn update(&mut self, groups: &[u32], slots: &[u32], store: &RowStore) -> OperatorResult<()> {
+        let args = self.call.args.iter().chain(&self.call.filter).map(|column| store.column(*column, slots));
+        let batch = unnamed_batch(args.collect::<OperatorResult<_>>()?, slots.len())?;
+        self.aggregates.update(self.group_count, groups, &batch)
+    }
+
+    /// The result of each group.
+    pub(super) fn results(&self) -> OperatorResult<ArrayRef> {
+        let results = self.aggregates.evaluate(&Vec::from_iter(0..self.group_count as u32))?;
+        results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate returned no column"))
+    }
+}
+
+fn unnamed_batch(columns: Vec<ArrayRef>, row_count: usize) -> OperatorResult<RecordBatch> {
+    let fields = columns.iter().map(|column| ArrowField::new("", column.data_type().clone(), true));
+    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+    let options = RecordBatchOptions::new().with_row_count(Some(row_count));
+    Ok(RecordBatch::try_new_with_options(schema, columns, &options)?)
 }

@@ -60,6 +60,10 @@ const QUERIES: &[&str] = &[
      GROUP BY few, window_start, window_end",
     "SELECT a FROM t MATCH_RECOGNIZE (PARTITION BY few ORDER BY ts MEASURES A.id AS a \
      PATTERN (A B) DEFINE B AS B.k > A.k)",
+    "SELECT a FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a PATTERN (A B+ C) \
+     DEFINE A AS id = 0, B AS STDDEV_POP(B.k) >= 0, C AS id < 0)",
+    "SELECT a FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a PATTERN (A B+? C D) \
+     DEFINE A AS id = 0, D AS D.id > SUM(B.id) + 9 AND VAR_POP(B.k) < 0)",
 ];
 
 /// Queries that may re-emit their outer rows once per batch of the subquery.

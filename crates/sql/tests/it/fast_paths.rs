@@ -151,6 +151,16 @@ fn lookup_and_temporal_joins_accept_computed_keys() {
 }
 
 #[test]
+fn mini_batch_drops_no_version_of_a_temporal_join() {
+    let mut table = Table::new(3);
+    let query = "SELECT a.id, b.id FROM t a JOIN latest FOR SYSTEM_TIME AS OF a.ts b ON a.n = b.i";
+    let expected = table.rows(query);
+    assert!(expected.len() > 10, "{expected:?}");
+    table.ddl.push_str("SET 'table.exec.mini-batch.enabled' = 'true';");
+    assert_eq!(table.rows(query), expected);
+}
+
+#[test]
 fn explain_shows_whether_a_join_has_keys() {
     let table = Table::new(0);
     let plan = |on: &str| table.explain(&format!("SELECT a.id FROM t a JOIN t b ON {on}"));
@@ -211,5 +221,46 @@ fn running_aggregates_match_those_of_complete_matches() {
         let expected = table.rows(&format!("{} WHERE holds", query("TRUE")));
         assert!((1..55).contains(&expected.len()), "{condition}: {expected:?}");
         assert_eq!(table.rows(&query(&format!("({condition})"))), expected, "{condition}");
+    }
+}
+
+#[test]
+fn aggregate_of_a_match_applies_its_filter() {
+    let query = |sum: &str| {
+        format!(
+            "SELECT * FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a, {sum} AS b \
+             PATTERN (A B+ C) DEFINE B AS COALESCE({sum}, 0) < 50)"
+        )
+    };
+    let table = Table::new(0);
+    let expected = table.rows(&query("SUM(CASE WHEN i > 1 THEN id END)"));
+    assert!(expected.len() > 1, "{expected:?}");
+    assert_eq!(table.rows(&query("SUM(id) FILTER (WHERE i > 1)")), expected);
+}
+
+/// Long matches continue from snapshots of their accumulators, also in a condition that is
+/// tested only after the aggregated rows have ended.
+#[test]
+fn aggregates_of_long_partial_matches_match_those_of_complete_matches() {
+    let values = [
+        "SUM(B.id / 3) + COUNT(B.s)",
+        "STDDEV_POP(B.id * B.d) * 1000",
+        "CHAR_LENGTH(LISTAGG(B.s)) + VAR_SAMP(id * d)",
+    ];
+    for (seed, value) in (0..).zip(values) {
+        let is_even = format!("MOD(CAST({value} AS BIGINT), 2) = 0");
+        for length in [11, 40] {
+            let query = |last: &str| {
+                format!(
+                    "SELECT a, c FROM t MATCH_RECOGNIZE (ORDER BY ts MEASURES A.id AS a, C.id AS c, {is_even} AS holds \
+                     AFTER MATCH SKIP TO NEXT ROW PATTERN (A B+ C D) \
+                     DEFINE B AS ({is_even} OR B.id > 0) AND B.id - A.id <= {length}, C AS C.id - A.id > {length}, D AS {last})"
+                )
+            };
+            let table = Table::new(seed);
+            let expected = table.rows(&format!("{} WHERE holds", query("TRUE")));
+            assert!((1..58 - length).contains(&expected.len()), "{value}: {expected:?}");
+            assert_eq!(table.rows(&query(&is_even)), expected, "{value}");
+        }
     }
 }
