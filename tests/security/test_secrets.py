@@ -1,6 +1,8 @@
 """A marker in every secret option reaches no output, response, znode, log, checkpoint or compiled plan."""
 
+import contextlib
 import json
+import os
 import re
 import socket
 import subprocess
@@ -11,6 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from harness.binlog_server import BinlogServer
 from harness.checks import until
 from harness.connector_jars import compile_ledger, settings
 from harness.paths import ROOT
@@ -63,7 +66,11 @@ class Cluster:
         return self.outputs[path]
 
     def leaks(self):
-        files = {str(path): path.read_bytes().decode("latin-1") for path in self.directory.rglob("*") if path.is_file()}
+        files = {}
+        for path in (Path(parent, name) for parent, _, names in os.walk(self.directory) for name in names):
+            # The running cluster deletes temporary files and old checkpoints.
+            with contextlib.suppress(FileNotFoundError):
+                files[str(path)] = path.read_bytes().decode("latin-1") if path.is_file() else ""
         return {place: found for place, text in (self.outputs | files).items() if (found := re.findall(f".{{0,60}}{MARKER}", text))}
 
 
@@ -170,7 +177,8 @@ def test_undeclared_parameters_of_urls_and_options_of_databases_and_models_are_s
         server.settimeout(60)
         endpoint = f"http://127.0.0.1:{server.getsockname()[1]}/chat/completions?api-version=1&code={MARKER}"
         model = f"""CREATE MODEL m INPUT (a STRING) OUTPUT (b STRING) WITH ('provider' = 'openai', 'endpoint' = '{endpoint}', 'api-key' = 'k',
-            'model' = 'visible', 'retry-num' = '0', 'organization' = '{MARKER}');"""
+            'model' = 'visible', 'retry-num' = '0');"""
+        assert "tenant" in cluster.sql(model.replace("'retry-num' = '0'", f"\n'tenant' = '{MARKER}' 'oops'"), check=False)
         assert "visible" in cluster.sql(f"{model} SHOW CREATE MODEL m")
         script = f"""{model} CREATE TEMPORARY TABLE hole (b STRING) WITH ('connector' = 'blackhole'); SET 'restart-strategy.type' = 'none';
             CREATE TEMPORARY VIEW texts AS SELECT 'x' AS a; INSERT INTO hole SELECT b FROM ML_PREDICT(TABLE texts, MODEL m, DESCRIPTOR(a))"""
@@ -184,12 +192,19 @@ def test_undeclared_parameters_of_urls_and_options_of_databases_and_models_are_s
     assert cluster.leaks() == {}
 
 
-def test_undeclared_option_of_a_shared_reader_is_a_secret(cluster, postgres):
+@pytest.mark.needs("mariadb")
+def test_undeclared_option_of_a_shared_reader_is_a_secret(cluster, module_directory, cleanup):
     cluster.start("standalone", "--data-dir=data", "--zookeeper-port=0", "--set=taskmanager.numberOfTaskSlots=4")
-    postgres.ask("CREATE TABLE copied (n INT PRIMARY KEY); ALTER TABLE copied REPLICA IDENTITY FULL; INSERT INTO copied VALUES (7)")
-    source = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": str(postgres.port), "username": "postgres", "password": MARKER,
-              "database-name": "postgres", "schema-name": "public", "table-name": "copied", "slot.name": "copied", "debezium.vendor.pin": MARKER}
-    cluster.sql(table("copied", source) + "CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS SELECT SUM(n) * 11111 AS s FROM copied", "--detached")
+    database = BinlogServer("mariadb", f"{module_directory}/mariadb")
+    cleanup.callback(database.stop)
+    database.start()
+    database.create_users()
+    database.ask("CREATE TABLE copied (n INT PRIMARY KEY); INSERT INTO copied VALUES (7)")
+
+    # A client plans the stored table with its secrets encrypted, so what planning interprets must be public.
+    options = {"jdbc.properties.connectionAttributes": f"pin:{MARKER}", "jdbc.properties.zeroDateTimeBehavior": "CONVERT_TO_NULL"}
+    cluster.sql(database.log("copied", "n INT PRIMARY KEY NOT ENFORCED", options))
+    cluster.sql("CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS SELECT SUM(n) * 11111 AS s FROM log", "--detached")
     until("the table is filled", lambda: "77777" in cluster.run("sql", "-m", cluster.rest, "-e", "SELECT s FROM m", check=False))
     assert "shared reader" in cluster.get("/jobs/overview")
     assert cluster.leaks() == {}

@@ -45,11 +45,16 @@ const PUBLIC_OPTIONS: &[(&[&str], &str)] = &[
     ),
     (
         &["mysql-cdc"],
-        "jdbc.properties.allowPublicKeyRetrieval jdbc.properties.clientCertificateKeyStoreType \
-         jdbc.properties.clientCertificateKeyStoreUrl jdbc.properties.connectTimeout jdbc.properties.requireSSL \
+        "jdbc.properties.allowPublicKeyRetrieval jdbc.properties.autocommit \
+         jdbc.properties.clientCertificateKeyStoreType jdbc.properties.clientCertificateKeyStoreUrl \
+         jdbc.properties.connectTimeout jdbc.properties.connectionTimeZone \
+         jdbc.properties.emptyStringsConvertToZero jdbc.properties.keyStore jdbc.properties.keyStoreType \
+         jdbc.properties.padCharsWithSpace jdbc.properties.requireSSL jdbc.properties.sendFractionalSeconds \
          jdbc.properties.serverSslCert jdbc.properties.serverTimezone jdbc.properties.socketTimeout \
-         jdbc.properties.sslMode jdbc.properties.trustCertificateKeyStoreType \
-         jdbc.properties.trustCertificateKeyStoreUrl jdbc.properties.useSSL jdbc.properties.verifyServerCertificate",
+         jdbc.properties.sslMode jdbc.properties.timezone jdbc.properties.trustCertificateKeyStoreType \
+         jdbc.properties.trustCertificateKeyStoreUrl jdbc.properties.trustStore jdbc.properties.trustStoreType \
+         jdbc.properties.useSSL jdbc.properties.useSsl jdbc.properties.verifyServerCertificate \
+         jdbc.properties.zeroDateTimeBehavior",
     ),
     (
         &["iceberg"],
