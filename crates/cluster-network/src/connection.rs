@@ -294,6 +294,7 @@ pub(super) fn run(
             let result = tokio::select! {
                 result = read(&link, input, &counters) => result,
                 result = run_heartbeats(&link, timeout) => result,
+                never = link.run_grant_timer() => match never {},
             };
             on_exit(&link, result);
         })

@@ -5,6 +5,7 @@
 //! Locks are held per frame, never while waiting.
 
 use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +17,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use super::credit::ReceiveWindow;
+use super::credit::{MAX_GRANT_DELAY, ReceiveWindow, SMALL_GRANT_DIVISOR};
 use super::frame::{MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
 use super::heartbeat::Activity;
 use super::outbox::{OutFrame, Outbox, SenderKey};
@@ -74,6 +75,8 @@ struct LinkState {
     receivers: HashMap<u64, Arc<ReceiverEnd>>,
     next_handle: u64,
     is_connected: bool,
+    /// Whether the writer will be woken within [`MAX_GRANT_DELAY`] anyway.
+    is_grant_timer_running: bool,
     loss_reason: Option<Arc<str>>,
     /// The async tasks that connect, read and write.
     tasks: Vec<AbortHandle>,
@@ -86,6 +89,7 @@ pub(super) struct Link {
     state: Mutex<LinkState>,
     /// Wakes the writer when there are frames to send.
     writer_wakeup: Notify,
+    grant_timer_start: Notify,
     pub(super) activity: Activity,
     /// Held during a handshake, so that two processes that dial each other agree on one connection.
     pub(super) handshake: tokio::sync::Mutex<()>,
@@ -98,6 +102,7 @@ impl Link {
             receivers: HashMap::new(),
             next_handle: 0,
             is_connected: false,
+            is_grant_timer_running: false,
             loss_reason: None,
             tasks: Vec::new(),
         };
@@ -106,6 +111,7 @@ impl Link {
             peer,
             state: Mutex::new(state),
             writer_wakeup: Notify::new(),
+            grant_timer_start: Notify::new(),
             activity: Activity::default(),
             handshake: tokio::sync::Mutex::default(),
         })
@@ -150,7 +156,8 @@ impl Link {
 
         drop(state);
         self.writer_wakeup.notify_one();
-        Box::new(LinkReceiver { link: self.clone(), handle, end })
+        let small_grant_limit = capacity as u64 / SMALL_GRANT_DIVISOR;
+        Box::new(LinkReceiver { link: self.clone(), handle, end, small_grant_limit })
     }
 
     pub(super) fn is_lost(&self) -> bool {
@@ -222,6 +229,17 @@ impl Link {
         }
     }
 
+    /// After a small grant, lets further ones wait, and then sends them. Without this loop, no grant is delayed.
+    pub(super) async fn run_grant_timer(&self) -> Infallible {
+        loop {
+            self.grant_timer_start.notified().await;
+            lock(&self.state).is_grant_timer_running = true;
+            tokio::time::sleep(MAX_GRANT_DELAY).await;
+            lock(&self.state).is_grant_timer_running = false;
+            self.writer_wakeup.notify_one();
+        }
+    }
+
     pub(super) fn send_heartbeat(&self) {
         lock(&self.state).outbox.queue_heartbeat();
         self.writer_wakeup.notify_one();
@@ -239,12 +257,18 @@ impl Link {
     }
 
     pub(super) fn on_grant(&self, handle: u64, bytes: u64) -> Result<(), ProtocolViolation> {
+        // The delay of a grant must not make the consumer look slow.
+        let now = monotonic::now();
+        let consumed_at = now.checked_sub(MAX_GRANT_DELAY).unwrap_or(now);
+
         let mut state = lock(&self.state);
-        if let Some(end) = state.outbox.on_grant(handle, bytes, monotonic::now())? {
+        if let Some(end) = state.outbox.on_grant(handle, bytes, consumed_at)? {
             end.wake();
         }
-        drop(state);
-        self.writer_wakeup.notify_one();
+        if state.outbox.has_ready_sender() {
+            drop(state);
+            self.writer_wakeup.notify_one();
+        }
         Ok(())
     }
 
@@ -328,6 +352,7 @@ struct LinkReceiver {
     link: Arc<Link>,
     handle: u64,
     end: Arc<ReceiverEnd>,
+    small_grant_limit: u64,
 }
 
 impl FrameReceiver for LinkReceiver {
@@ -343,14 +368,28 @@ impl FrameReceiver for LinkReceiver {
         let credit = queue.window.on_consumed(kind, frame.len());
         drop(queue);
         if let Some(bytes) = credit {
-            let mut state = lock(&self.link.state);
-            if state.receivers.contains_key(&self.handle) {
-                state.outbox.grant(self.handle, bytes);
-                drop(state);
-                self.link.writer_wakeup.notify_one();
-            }
+            self.grant(bytes);
         }
         Ok(Some((kind, frame)))
+    }
+}
+
+impl LinkReceiver {
+    fn grant(&self, bytes: u64) {
+        let mut state = lock(&self.link.state);
+        if !state.receivers.contains_key(&self.handle) {
+            return;
+        }
+        let is_small = state.outbox.grant(self.handle, bytes) < self.small_grant_limit;
+        if is_small && state.is_grant_timer_running {
+            return;
+        }
+
+        drop(state);
+        self.link.writer_wakeup.notify_one();
+        if is_small {
+            self.link.grant_timer_start.notify_one();
+        }
     }
 }
 

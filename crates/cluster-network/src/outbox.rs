@@ -265,13 +265,19 @@ impl<W: Clone> Outbox<W> {
         self.flow_control_frames.push_back(FlowControlFrame::Open(handle, id, window));
     }
 
-    /// Queues a credit grant for a local receiver.
-    pub(super) fn grant(&mut self, handle: u64, bytes: u64) {
+    /// Queues a credit grant for a local receiver. Returns all its credit that is not sent yet.
+    pub(super) fn grant(&mut self, handle: u64, bytes: u64) -> u64 {
         let credit = self.grants.entry(handle).or_insert_with(|| {
             self.flow_control_frames.push_back(FlowControlFrame::Grant(handle));
             0
         });
         *credit += bytes;
+        *credit
+    }
+
+    /// Whether any channel has a frame that its credit allows.
+    pub(super) fn has_ready_sender(&self) -> bool {
+        !self.ready_senders.is_empty()
     }
 
     /// Queues a `Close` frame for a dropped receiver.

@@ -103,7 +103,8 @@ impl JobGraph {
 
     /// Omits the consumer of dead letters, for which nobody waits.
     fn budgets_of_consumers(&self, vertex: &Vertex) -> Vec<Option<LatencyBudget>> {
-        let ports = vertex.ports.iter().enumerate().filter(|(port, _)| vertex.dead_letter_port != Some(*port));
+        let ports =
+            vertex.ports.iter().enumerate().filter(|(port, _)| vertex.dead_letter_port != Some(*port));
         let edges = ports.flat_map(|(_, port)| &port.edges);
         edges.map(|edge| self.vertices[edge.to].latency_budget).collect()
     }
