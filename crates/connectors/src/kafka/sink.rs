@@ -369,10 +369,12 @@ impl Writer {
         self.report_rejected_rows()
     }
 
-    /// When to flush the upsert buffer. That is at once while a bad row waits for its correction.
+    /// When to flush the upsert buffer. That is at once while a bad row waits for its correction, and during a
+    /// resnapshot, in which no checkpoint would free the buffers of a job's many sinks.
     fn buffer_deadline(&self) -> Option<Timestamp> {
         let buffer = self.buffer.as_ref().filter(|buffer| !buffer.is_empty())?;
-        if self.sink.screen.bad_rows().has_pending() { Some(0) } else { buffer.flush_at() }
+        let is_urgent = self.sink.screen.bad_rows().has_pending() || self.withheld.is_some();
+        if is_urgent { Some(0) } else { buffer.flush_at() }
     }
 
     fn flush_buffer(&mut self) -> OperatorResult<()> {
