@@ -124,8 +124,8 @@ impl Rank {
         self
     }
 
-    /// Sets whether a batch of insert-only input emits one net change per rank, if the output depends on
-    /// ranks.
+    /// Sets whether a batch of insert-only input emits one net change per rank. This applies if the output depends on
+    /// ranks, and to a Top-1 without `-U`.
     #[must_use]
     pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
         self.tiers.state.is_mini_batch = is_enabled;

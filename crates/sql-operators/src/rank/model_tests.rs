@@ -161,11 +161,12 @@ enum Path {
     Any,
     MiniBatch,
     Deduplication,
+    MiniBatchDeduplication,
 }
 
 /// Runs one random query within a memory budget. Returns the memory that it uses at the end.
 fn check_against_model(seed: u64, budget: usize, path: Path) -> usize {
-    let is_mini_batch = path == Path::MiniBatch;
+    let is_mini_batch = matches!(path, Path::MiniBatch | Path::MiniBatchDeduplication);
     let random = &mut Random::new(seed);
     let mut spec = random_spec(random);
     if is_mini_batch {
@@ -173,7 +174,7 @@ fn check_against_model(seed: u64, budget: usize, path: Path) -> usize {
         spec.rank_start = if spec.output_rank { spec.rank_start } else { 2 };
         spec.rank_end = spec.rank_end.max(spec.rank_start);
     }
-    if path == Path::Deduplication {
+    if matches!(path, Path::Deduplication | Path::MiniBatchDeduplication) {
         spec = RankSpec {
             output: spec.input.clone(),
             rank_start: 1,
@@ -262,6 +263,7 @@ fn changelog_equals_that_of_a_naive_model_through_spills_and_restores() {
 fn mini_batch_emits_the_net_changes_of_the_naive_model() {
     for seed in streamkeeper_test_rounds::seeds(16, 3000) {
         check_against_model(seed, [1, usize::MAX][seed as usize % 2], Path::MiniBatch);
+        check_against_model(seed, [1, usize::MAX][seed as usize % 2], Path::MiniBatchDeduplication);
     }
 }
 

@@ -51,7 +51,9 @@ impl Lowering<'_> {
         // Only net changes are safe if a replay need not overwrite the rows that a failed attempt has emitted.
         let is_automatic = self.config.features.has(Feature::AutomaticMiniBatch)
             && self.usage.of(plan).needs.demand <= Demand::CurrentRows;
-        let mini_batch = self.config.mini_batch.unwrap_or(is_automatic);
+        // A deduplication can supply the versions of a temporal join, which needs all of them.
+        let needs_all_versions = rank_end == 1 && self.usage.of(plan).needs.demand == Demand::OrderedChanges;
+        let mini_batch = self.config.mini_batch.unwrap_or(is_automatic) && !needs_all_versions;
         let node = self.operator_node(plan, OperatorKind::Rank, move |settings| {
             let operator = Rank::new(spec.clone()).with_limit_column(limit_column).with_ttl(settings.ttl());
             Box::new(operator.with_mini_batch(mini_batch))
