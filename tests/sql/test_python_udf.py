@@ -237,3 +237,17 @@ def test_aggregate_emits_each_result_and_receives_each_row_once(binary, python, 
     assert rows_in_the_end(done.stdout) == [f"{key}, {sorted(n for _, k, n in current if k == key)}" for key in range(3)]
     if max_calls:
         assert 0 < (tmp_path / "calls").stat().st_size <= max_calls
+
+
+@pytest.mark.parametrize("function", ["appended", "unpicklable"])
+def test_aggregate_in_define_continues_its_accumulator_in_a_long_match(binary, python, tmp_path, function):
+    (tmp_path / "t.csv").write_text("".join(f"{n},2020-01-01 00:{n // 60:02}:{n % 60:02}\n" for n in range(320)))
+    (tmp_path / "counted.py").write_text(COUNTED_AGGREGATES.replace("os.write(CALLS, b\".\")", "n > 200 and os.write(CALLS, b'.')"))
+    done = run(binary, python, f"""SET 'python.files' = '{tmp_path}/counted.py';
+        CREATE TEMPORARY FUNCTION f AS 'counted.{function}' LANGUAGE PYTHON;
+        CREATE TABLE t (n INT, ts TIMESTAMP(3), WATERMARK FOR ts AS ts) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/t.csv', 'format' = 'csv');
+        CREATE TABLE o WITH ('connector' = 'print') AS SELECT * FROM t MATCH_RECOGNIZE (
+            ORDER BY ts MEASURES C.n AS n PATTERN (A B+ C) DEFINE A AS n = 0, B AS CARDINALITY(f(B.n)) < 300)""", "-p", "1")
+    check(done.returncode == 0, done.stderr)
+    assert rows_in_the_end(done.stdout) == ["300"]
+    assert (tmp_path / "calls").stat().st_size == (100 if function == "appended" else 0)

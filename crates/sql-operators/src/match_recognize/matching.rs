@@ -60,7 +60,7 @@ impl MatchRecognizeState {
                 let compiled = row_conditions.get(variable).and_then(Option::as_ref);
                 match compiled.and_then(|condition| condition.is_true(&view, rows)) {
                     Some(holds) => Ok(holds),
-                    None => match condition.is_true(variable, view, rows) {
+                    None => match condition.is_true(variable, &view, rows) {
                         Err(error) if error.is_bad_row() => {
                             failure.set(Some(error));
                             Ok(false)
@@ -296,6 +296,7 @@ fn catch_up_aggregates(conditions: &[Condition], view: &MatchView<'_>, store: &R
     let reached_count = view.rows.rows.iter().rposition(|rows| *rows > 0).map_or(0, |last| last + 1);
     for (condition, definition) in conditions.iter().enumerate().skip(reached_count) {
         let Condition::Computed(definition) = definition else { continue };
+        let definition = definition.accumulating_form(view).unwrap_or(definition);
         for (position, reference) in definition.reads.iter().enumerate() {
             let rows = view.rows.rows_of(reference.variable);
             if matches!(reference.what, MatchValue::Aggregate(_))

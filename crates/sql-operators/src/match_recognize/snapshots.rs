@@ -38,6 +38,8 @@ pub(crate) struct Snapshots(RefCell<Vec<Arc<Snapshot>>>);
 #[derive(Debug)]
 struct Snapshot {
     id: ReferenceId,
+    /// Whether the state is a UDF's. In the other form of the condition, the same reference collects rows.
+    is_udf: bool,
     rows: Range<u64>,
     /// The accumulator's state, or `None` if it is too large.
     state: Option<Vec<ArrayRef>>,
@@ -55,9 +57,13 @@ impl Snapshots {
         events: &Events,
         store: &RowStore,
     ) -> OperatorResult<ArrayRef> {
+        let is_udf = call.of_user.is_some();
         let mut snapshots = self.0.borrow_mut();
         let is_prefix = |snapshot: &&Arc<Snapshot>| {
-            snapshot.id == id && snapshot.rows.start == rows.start && snapshot.rows.end <= rows.end
+            snapshot.id == id
+                && snapshot.is_udf == is_udf
+                && snapshot.rows.start == rows.start
+                && snapshot.rows.end <= rows.end
         };
         let prefix = snapshots.iter().find(is_prefix);
         if let Some(result) = prefix.filter(|prefix| prefix.rows == rows).and_then(|same| same.result.clone())
@@ -82,6 +88,7 @@ impl Snapshots {
         let state = if was_too_large { None } else { Some(accumulator.aggregates.state(&[0])?) };
         let snapshot = Snapshot {
             id,
+            is_udf,
             rows,
             state: state.filter(|state| state.iter().map(array_bytes).sum::<usize>() <= MAX_STATE_BYTES),
             result: (array_bytes(&result) <= MAX_STATE_BYTES).then(|| result.clone()),

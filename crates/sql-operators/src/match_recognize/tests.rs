@@ -59,7 +59,7 @@ fn equals_first_row(column: usize) -> Condition {
     let expr = compile(&call("=", vec![read(0), read(1)]).unwrap(), &EvalContext::default()).unwrap();
     let values = [MatchValue::First { column, offset: 0 }, MatchValue::Last { column, offset: 0 }];
     let reads = values.map(|what| MatchReference { variable: None, what }).to_vec();
-    Condition::Computed(MatchExpr { expr, reads })
+    Condition::Computed(MatchExpr { expr, reads, with_accumulators: None })
 }
 
 fn random_spec(random: &mut Random) -> MatchSpec {

@@ -19,6 +19,9 @@ use super::snapshots::ReferenceId;
 use crate::aggregate::Aggregates;
 use crate::join::row_store::{NO_ROW, RowStore};
 
+/// From this length of a match on, accumulators are worth their second call to the UDF.
+const MIN_ACCUMULATED_ROWS: u64 = 128;
+
 /// An expression whose input columns are references to a match.
 #[derive(Clone)]
 pub struct MatchExpr {
@@ -26,6 +29,8 @@ pub struct MatchExpr {
     pub expr: ExprRef,
     /// The reference that supplies each input column of the expression.
     pub reads: Vec<MatchReference>,
+    /// An equivalent condition whose aggregate UDFs use their accumulators, instead of receiving all rows.
+    pub with_accumulators: Option<Box<Self>>,
 }
 
 /// A partial or complete match, with the rows of its partition.
@@ -101,13 +106,25 @@ impl MatchExpr {
         })
     }
 
+    /// The [form with accumulators](Self::with_accumulators), if it is faster for this match.
+    pub(super) fn accumulating_form(&self, view: &MatchView<'_>) -> Option<&Self> {
+        let rows = view.rows.rows_of(None);
+        self.with_accumulators.as_deref().filter(|_| rows.end - rows.start >= MIN_ACCUMULATED_ROWS)
+    }
+
     /// Whether this condition, which defines the variable `condition`, is true for one partial match.
     pub(super) fn is_true(
         &self,
         condition: usize,
-        view: MatchView<'_>,
+        view: &MatchView<'_>,
         store: &RowStore,
     ) -> OperatorResult<bool> {
+        // After an error, the original form decides: it may skip the call, and it stores no accumulator.
+        if let Some(Ok(holds)) = self.accumulating_form(view).map(|form| form.is_true(condition, view, store))
+        {
+            return Ok(holds);
+        }
+
         let reads = self.reads.iter().enumerate();
         let columns = reads
             .map(|(position, reference)| view.read(ReferenceId { condition, position }, reference, store));

@@ -1,8 +1,12 @@
 //! Validates a MATCH_RECOGNIZE node and translates it to its operator.
 
+use std::cell::RefCell;
+
 use sqlparser::tokenizer::Span;
-use streamkeeper_sql_expr::pattern::{Condition as PlannedCondition, Expression, Pattern};
-use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
+use streamkeeper_sql_expr::pattern::{Condition as PlannedCondition, Expression, MatchValue, Pattern};
+use streamkeeper_sql_expr::spec::{AggregateCall, SortKey};
 use streamkeeper_sql_operators::match_recognize::row_condition::RowCondition;
 use streamkeeper_sql_operators::match_recognize::values::MatchExpr;
 use streamkeeper_sql_operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
@@ -44,13 +48,21 @@ impl Lowering<'_> {
             Ok::<_, SqlError>(MatchExpr {
                 expr: self.compile(&expression.expr)?,
                 reads: expression.reads.clone(),
+                with_accumulators: None,
             })
         };
         let condition = |condition: &Option<PlannedCondition>| {
             Ok::<_, SqlError>(match condition {
                 None => Condition::Any,
                 Some(PlannedCondition::Column(column)) => Condition::Column(*column),
-                Some(PlannedCondition::Of(expression)) => Condition::Computed(compiled(expression)?),
+                Some(PlannedCondition::Of(expression)) => {
+                    let with_accumulators =
+                        use_accumulators(expression).as_ref().map(compiled).transpose()?;
+                    Condition::Computed(MatchExpr {
+                        with_accumulators: with_accumulators.map(Box::new),
+                        ..compiled(expression)?
+                    })
+                }
             })
         };
 
@@ -82,4 +94,45 @@ impl Lowering<'_> {
         self.trace_rows(&node.uid, input, 0..input.schema.len(), &[]);
         Ok(self.distribute(plan, vec![stream], node))
     }
+}
+
+/// Rewrites the aggregate UDFs of a condition, which are bound as `f(ARRAY_AGG(ROW(x)))`, to calls of their
+/// accumulators. Returns `None` if the condition has no such call.
+fn use_accumulators(condition: &Expression) -> Option<Expression> {
+    let reads = RefCell::new(Vec::new());
+    let expr = condition.expr.rewrite(&|expr| {
+        let mut reads = reads.borrow_mut();
+        match &expr {
+            // Each occurrence gets its own reference, because two UDFs can read the same array.
+            ScalarExpr::Column { index, name, data_type } => {
+                reads.push(condition.reads[*index].clone());
+                ScalarExpr::Column {
+                    index: reads.len() - 1,
+                    name: name.clone(),
+                    data_type: data_type.clone(),
+                }
+            }
+            ScalarExpr::User { function, args, data_type }
+                if function.evaluation.accumulation().is_some() =>
+            {
+                let [ScalarExpr::Column { index, name, .. }] = args.as_slice() else { return expr };
+                let MatchValue::Aggregate(call) = &mut reads[*index].what else { return expr };
+                if call.function != AggregateFunction::ArrayAgg {
+                    return expr;
+                }
+                *call = AggregateCall {
+                    data_type: data_type.clone(),
+                    of_user: Some(function.clone()),
+                    ..call.clone()
+                };
+                ScalarExpr::Column { index: *index, name: name.clone(), data_type: data_type.clone() }
+            }
+            _ => expr,
+        }
+    });
+
+    let reads = reads.into_inner();
+    let calls_accumulator =
+        |value: &MatchValue| matches!(value, MatchValue::Aggregate(call) if call.of_user.is_some());
+    reads.iter().any(|read| calls_accumulator(&read.what)).then_some(Expression { expr, reads })
 }
