@@ -57,6 +57,27 @@ def test_irregular_records_keep_keys_offsets_and_dead_letters_aligned(runner, pa
     assert [(message.key(), message.value()) for message in runner.broker.read(f"{topic}_rejected")] == rejected
 
 
+def test_malformed_avro_values_and_raw_keys_leave_their_neighbors_intact(runner, parameters):
+    rng = random.Random(parameters().seed)
+    records, rows, rejected = [], [], []
+    for number in range(RECORD_COUNT):
+        # Both fields are unions, whose second branch has the value.
+        key, value = b"k%d" % number, bytes([2, 2 * (number % 60), 2, 4]) + b"ab"
+        if rng.random() < 0.02:
+            rejected.append(rng.choice([(key, value[:-1]), (key, value + b"x"), (b"\xff", value)]))
+            records.append(rejected[-1])
+        else:
+            records.append((key, value))
+            rows.append(f"k{number},{number % 60},ab")
+    produce(runner, "runs_avro", records)
+    runner.broker.create("runs_avro_rejected", partitions=1)
+
+    formats = FORMATS | {"key__format": "raw", "value__format": "avro"}
+    table = runner.table("runs_avro", "k STRING, id BIGINT, name STRING", key__fields="k", scan__dead_letter__topic="runs_avro_rejected", **formats)
+    runner.rows(f"{table} SELECT * FROM runs_avro;", rows)
+    assert [(message.key(), message.value()) for message in runner.broker.read("runs_avro_rejected")] == rejected
+
+
 def test_runs_of_upserts_between_tombstones_give_the_last_row_of_each_key(runner, parameters):
     rng = random.Random(parameters().seed)
     records, last_rows = [], {}

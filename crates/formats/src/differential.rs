@@ -478,7 +478,7 @@ fn compare_with_general_parser(generate: impl Fn(&mut Generator) -> Case) {
     }
     let regular_count = REGULAR_RECORDS.take();
     assert!(
-        regular_count > record_count / 10,
+        regular_count > record_count * 3 / 20,
         "the fast paths decoded only {regular_count} of {record_count} records"
     );
 }

@@ -206,6 +206,17 @@ proptest! {
     fn arbitrary_bytes_yield_a_complete_row_or_none(messages in prop::collection::vec(prop::collection::vec(prop::sample::select(&b"\0\x01\x02\x04\x08\x0a\x10\x12\x1a\x22\x2a\x30\xff"[..]), 0..12), 40)) {
         let mut decoder = decoder();
         let rows = messages.iter().filter(|message| decoder.decode(message, true, message.len(), usize::MAX).is_ok()).count();
-        prop_assert_eq!(decoder.finish().expect("all columns have the same length").num_rows(), rows);
+        let batch = decoder.finish().expect("all columns have the same length");
+        prop_assert_eq!(batch.num_rows(), rows);
+
+        // Runs give the same rows, and stop only at malformed messages.
+        let bytes = messages.concat();
+        let ranges = messages.iter().scan(0, |end, message| Some(std::mem::replace(end, *end + message.len())..*end));
+        let ranges: Vec<_> = ranges.collect();
+        let mut next = 0;
+        while next < ranges.len() {
+            next += decoder.decode_document_run(&bytes, &ranges[next..]) + 1;
+        }
+        prop_assert_eq!(decoder.finish().unwrap(), batch);
     }
 }
