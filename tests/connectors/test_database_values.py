@@ -393,7 +393,7 @@ def test_string_keys_never_merge_and_those_that_the_server_prints_are_written(bi
 
 def test_key_that_could_merge_is_rejected_and_its_remedy_works(binary, database):
     runner = runner_in(Zones("+00:00", "UTC", "Europe/Berlin"), binary, database)
-    for column, declared, matching in [("double precision", "STRING", "DOUBLE"), ("float(24)", "BIGINT", "FLOAT")]:
+    for column, declared, matching in [("double precision", "STRING", "DOUBLE"), ("float(24)", "DOUBLE", "FLOAT")]:
         name = next(NAMES)
         database.run(f"CREATE TABLE {name} (k {column} PRIMARY KEY)")
 
@@ -403,6 +403,10 @@ def test_key_that_could_merge_is_rejected_and_its_remedy_works(binary, database)
         runner.fails(insert(declared), "could merge different keys")
         runner.succeeds(insert(matching))
         assert database.run(f"SELECT k FROM {name}") == ["1"]
+
+    # Both integers have the same nearest `float(24)`, which is the type of the last table.
+    runner.fails(insert("INT").replace("(CAST(1 AS INT))", "(123456790), (123456792)"), "merges integers above 2^24")
+    runner.succeeds(insert("INT"))
 
     if not isinstance(database, PostgresValues):
         # These instants have the same local time in Berlin.

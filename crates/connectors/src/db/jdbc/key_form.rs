@@ -31,6 +31,8 @@ pub(super) enum KeyForm {
     Unpadded,
     /// A number with this many fractional digits, if the column has a scale.
     Number(Option<usize>),
+    /// An integer of at most 2 to this power, up to which a floating-point column has every integer.
+    IntegerBits(u32),
     Date,
     Time(Fraction),
     TimeWithOffset,
@@ -98,6 +100,12 @@ impl KeyForm {
                 matches!(form, Self::Any).then_some(form)
             }
 
+            (TypeKind::Int | TypeKind::BigInt, StoredType::Float(_)) => {
+                Some(Self::IntegerBits(f32::MANTISSA_DIGITS))
+            }
+            (TypeKind::Int | TypeKind::BigInt, StoredType::Double(_)) => {
+                Some(Self::IntegerBits(f64::MANTISSA_DIGITS))
+            }
             (_, StoredType::Float(_)) => fits_digits(declared, FLOAT_DIGITS).then_some(Self::Any),
             (TypeKind::Double, StoredType::Double(_)) => Some(Self::Any),
             (_, StoredType::Double(_)) => fits_digits(declared, DOUBLE_DIGITS).then_some(Self::Any),
@@ -174,6 +182,12 @@ impl KeyForm {
     pub(super) fn accepts(&self, cells: &TypedArray<'_>, row: usize) -> bool {
         match (self, cells) {
             (Self::Any, _) => true,
+            (Self::IntegerBits(bits), TypedArray::Int(values)) => {
+                u64::from(values.value(row).unsigned_abs()) <= 1 << bits
+            }
+            (Self::IntegerBits(bits), TypedArray::BigInt(values)) => {
+                values.value(row).unsigned_abs() <= 1 << bits
+            }
             (Self::Bytes(length), TypedArray::Binary(values)) => values.value(row).len() == *length,
             (Self::FirstInstant(zone), TypedArray::Timestamp(values, per_second, _)) => {
                 let instant_ms = values[row].div_euclid(per_second / 1000);
@@ -186,7 +200,7 @@ impl KeyForm {
 
     fn accepts_text(&self, text: &str) -> bool {
         match self {
-            Self::Any | Self::Bytes(_) | Self::FirstInstant(_) => true,
+            Self::Any | Self::IntegerBits(_) | Self::Bytes(_) | Self::FirstInstant(_) => true,
             Self::Unpadded => !text.ends_with(' '),
             Self::Number(scale) => is_number(text, *scale),
             Self::Date | Self::Timestamp(..) if matches!(text, "infinity" | "-infinity") => true,
@@ -220,6 +234,9 @@ impl KeyForm {
                 return " as a key, because it ignores trailing spaces (use RTRIM, or declare the key as CHAR)"
                     .to_owned();
             }
+            Self::IntegerBits(bits) => {
+                return format!(" as a key, because it merges integers above 2^{bits}");
+            }
             Self::Bytes(length) => return format!(" as a key, unless it has {length} bytes"),
             Self::FirstInstant(_) => {
                 return " as a key, because its local time occurs twice (set serverTimezone=UTC in the URL)"
@@ -252,7 +269,6 @@ impl KeyForm {
 fn fits_digits(declared: &TypeKind, digits: u8) -> bool {
     match declared {
         TypeKind::Boolean | TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Float => true,
-        TypeKind::Int => digits >= 10,
         TypeKind::Decimal { precision, .. } => *precision <= digits,
         _ => false,
     }
