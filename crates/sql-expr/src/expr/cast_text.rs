@@ -25,7 +25,7 @@ pub(crate) fn float_text(value: f32) -> String {
 }
 
 fn build_ascii_string(write: impl FnOnce(&mut Vec<u8>)) -> String {
-    let mut bytes = Vec::with_capacity(24);
+    let mut bytes = Vec::with_capacity(32);
     write(&mut bytes);
     String::from_utf8(bytes).unwrap_or_default()
 }
@@ -42,21 +42,44 @@ pub(crate) fn decimal_text(value: i128, scale: u32) -> String {
     format!("{sign}{whole}.{fraction}")
 }
 
-/// Formats a year with at least four digits.
-fn year_text(year: i64) -> String {
-    format!("{}{:04}", if year < 0 { "-" } else { "" }, year.unsigned_abs())
+/// Appends a separator and a number below 100 with two digits, for each field.
+fn write_fields(fields: &[(u8, u32)], out: &mut Vec<u8>) {
+    for (separator, value) in fields {
+        out.extend([*separator, b'0' + (value / 10) as u8, b'0' + (value % 10) as u8]);
+    }
+}
+
+/// Appends a number with at least `width` digits.
+fn write_zero_padded(value: u64, width: usize, out: &mut Vec<u8>) {
+    let mut buffer = itoa::Buffer::new();
+    let digits = buffer.format(value).as_bytes();
+    out.resize(out.len() + width.saturating_sub(digits.len()), b'0');
+    out.extend_from_slice(digits);
+}
+
+/// Appends a date whose year has at least four digits.
+fn write_date(year: i64, month: u32, day: u32, out: &mut Vec<u8>) {
+    if year < 0 {
+        out.push(b'-');
+    }
+    write_zero_padded(year.unsigned_abs(), 4, out);
+    write_fields(&[(b'-', month), (b'-', day)], out);
 }
 
 /// Formats a timestamp with exactly `precision` fractional digits.
 pub(crate) fn timestamp_text(value: NaiveDateTime, precision: u8) -> String {
-    let mut text = year_text(i64::from(value.year()));
-    text.push_str(&value.format("-%m-%d %H:%M:%S").to_string());
-    if precision > 0 {
-        let nanos = format!("{:09}", value.nanosecond() % 1_000_000_000);
-        text.push('.');
-        text.push_str(&nanos[..usize::from(precision.min(9))]);
-    }
-    text
+    build_ascii_string(|out| {
+        write_date(value.year().into(), value.month(), value.day(), out);
+        // In a leap second, the nanoseconds exceed a whole second.
+        let second = value.second() + value.nanosecond() / 1_000_000_000;
+        write_fields(&[(b' ', value.hour()), (b':', value.minute()), (b':', second)], out);
+        if precision > 0 {
+            out.push(b'.');
+            let end = out.len() + usize::from(precision);
+            write_zero_padded((value.nanosecond() % 1_000_000_000).into(), 9, out);
+            out.truncate(end);
+        }
+    })
 }
 
 /// Formats an INTERVAL DAY TO SECOND, such as `+1 02:03:04.500`.
@@ -156,7 +179,7 @@ fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone
 /// Formats a date, such as `2024-02-03`.
 pub(crate) fn date_text(days: i32) -> String {
     let (year, month, day) = civil_from_days(i64::from(days));
-    format!("{}-{month:02}-{day:02}", year_text(year))
+    build_ascii_string(|out| write_date(year, month, day, out))
 }
 
 /// Formats a time, such as `10:11:12`, with `precision` fractional digits.
@@ -242,6 +265,19 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     date.and_hms_nano_opt(hour, minute, second, nanos)
 }
 
+/// Converts a DOUBLE to an unscaled decimal at `scale`, by rounding its shortest decimal text half up.
+pub(crate) fn double_to_decimal(value: f64, scale: u32) -> Option<i128> {
+    // Below 1e12, the product differs from the scaled text by less than 0.001. Only a near tie needs the text.
+    if let Some(factor) = 10_i64.checked_pow(scale) {
+        let scaled = value * factor as f64;
+        let rounded = (scaled + 0.5_f64.copysign(scaled)) as i64;
+        if scaled.abs() < 1e12 && (scaled - rounded as f64).abs() < 0.499 {
+            return Some(rounded.into());
+        }
+    }
+    parse_decimal(&double_text(value), scale)
+}
+
 /// Parses a number such as `-12.5e3` into an unscaled decimal at `scale`, rounded half up.
 pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     let text = text.trim();
@@ -288,7 +324,39 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn double_is_rounded_like_its_text(
+            digits in any::<i64>(),
+            shift in 0..64u32,
+            places in 0..22u32,
+            any_value in any::<f64>(),
+        ) {
+            let tie: f64 = format!("{}5e-{}", digits >> shift, places + 1).parse().unwrap();
+            for value in [tie, tie.next_up(), tie.next_down(), any_value, f64::NAN, f64::INFINITY] {
+                for scale in [0, places.saturating_sub(1), places, places + 2] {
+                    let expected = parse_decimal(&double_text(value), scale);
+                    prop_assert_eq!(double_to_decimal(value, scale), expected, "{}", value);
+                }
+            }
+        }
+
+        #[test]
+        fn timestamp_is_formatted_like_chrono(
+            seconds in -70_000_000_000..300_000_000_000_i64,
+            nanos in 0..1_000_000_000u32,
+            precision in 0..=9u8,
+        ) {
+            let value = chrono::DateTime::from_timestamp(seconds, nanos).unwrap().naive_utc();
+            let whole = value.format("%Y-%m-%d %H:%M:%S%.9f").to_string();
+            let expected = whole[..whole.len() - usize::from(9 - precision)].trim_matches(['+', '.']);
+            prop_assert_eq!(timestamp_text(value, precision), expected);
+        }
+    }
 
     #[test]
     fn decimals_at_the_limits_neither_hang_nor_overflow() {

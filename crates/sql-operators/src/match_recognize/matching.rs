@@ -290,8 +290,9 @@ impl MatchRecognizeState {
     }
 }
 
-/// Updates the aggregates of the conditions that a partial match has not reached yet. Otherwise each of its successors
-/// would compute them from the first row, as with `SUM(A.x)` in the condition of `C` in the pattern `A+ B C`.
+/// Updates the aggregates of the conditions that a partial match has not reached yet. Otherwise each of
+/// its successors would compute them from the first row, as with `SUM(A.x)` in the condition of `C` in the
+/// pattern `A+ B C`.
 fn catch_up_aggregates(conditions: &[Condition], view: &MatchView<'_>, store: &RowStore) {
     let reached_count = view.rows.rows.iter().rposition(|rows| *rows > 0).map_or(0, |last| last + 1);
     for (condition, definition) in conditions.iter().enumerate().skip(reached_count) {

@@ -13,7 +13,7 @@ use streamkeeper_types::zone::Zone;
 
 use super::{OnError, decimal_array};
 use crate::expr::EvalError;
-use crate::expr::cast_text::{double_text, parse_decimal, value_text};
+use crate::expr::cast_text::{double_to_decimal, value_text};
 use crate::expr::decimal::{pow10, rescale, rescale_narrow};
 use crate::expr::types::is_integer;
 
@@ -91,7 +91,7 @@ fn to_decimal(array: &ArrayRef, from: &TypeKind, precision: u8, scale: u8) -> Re
         TypeKind::Float | TypeKind::Double => {
             let wide = arrow_cast(array, &ArrowType::Float64)?;
             let values = wide.as_primitive::<Float64Type>().iter();
-            decimal_array(values.map(|v| parse_decimal(&double_text(v?), to_scale)), precision, scale)
+            decimal_array(values.map(|v| double_to_decimal(v?, to_scale)), precision, scale)
         }
         _ => {
             let wide = arrow_cast(array, &ArrowType::Int64)?;

@@ -349,7 +349,8 @@ fn json_array_elements(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let indexed = IndexedColumn::new(args);
     let mut writer = NodeWriter::default();
     let mut lists = ListBuilder::new(StringBuilder::new());
-    // The elements of one row, as ranges of `texts`. They are buffered, because any of them may need the full parser.
+    // The elements of one row, as ranges of `texts`. They are buffered, because a later one may need the
+    // full parser.
     let mut texts = String::new();
     let mut elements: Vec<Option<Range<usize>>> = Vec::new();
     for i in 0..args.rows {

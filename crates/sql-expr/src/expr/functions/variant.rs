@@ -122,7 +122,7 @@ pub(super) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let position = || usize::try_from(positions.as_ref()?.get(row)?).ok()?.checked_sub(1);
         let name = || names.as_ref()?.get(row);
         if let Some(root) = indexed.as_ref().and_then(|indexed| indexed.root(row)) {
-            let found = if by_position { root.element(position()?)? } else { root.field(name()?)? };
+            let found = if by_position { root.element(position()? as i64)? } else { root.field(name()?)? };
             if writer.write(found, out).is_some() {
                 return Some(());
             }

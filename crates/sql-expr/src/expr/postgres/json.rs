@@ -63,13 +63,11 @@ pub(super) fn subscript(json: ScalarExpr, step: ScalarExpr, ctx: &EvalContext) -
 
 /// An object's last field with this name, or an array's element. A negative index counts from the end.
 fn member<'a>(json: &'a str, name: Option<&str>, index: Option<i64>) -> Result<Option<&'a str>> {
-    let indexed = select_in_document(json, |root| {
-        if !root.is_array() {
-            return root.field(name?);
-        }
-        let length = if index? < 0 { root.children().count() as i64 } else { 0 };
-        root.element(usize::try_from(length + index?).ok()?)
-    });
+    let indexed =
+        select_in_document(
+            json,
+            |root| if root.is_array() { root.element(index?) } else { root.field(name?) },
+        );
     if indexed != Err(Miss::Unknown) {
         return Ok(indexed.ok());
     }

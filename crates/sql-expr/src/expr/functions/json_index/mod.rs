@@ -37,8 +37,8 @@ thread_local! {
     static DOCUMENT_ENTRIES: RefCell<Vec<Entry>> = RefCell::default();
 }
 
-/// Applies `select` to the object or array that makes up all of `text`, and returns the source text of the selected
-/// value.
+/// Applies `select` to the object or array that makes up all of `text`, and returns the source text of the
+/// selected value.
 ///
 /// # Errors
 /// [`Miss::Unknown`] if the document needs the full parser, and [`Miss::NoMatch`] if nothing is selected.
@@ -168,9 +168,13 @@ impl<'a> Node<'a> {
         std::iter::successors(child_at(self.at + 1), move |child| child_at(child.entry().next))
     }
 
-    /// The element of an array at a position that counts from 0.
-    pub(crate) fn element(self, position: usize) -> Option<Self> {
-        if self.is_array() { self.children().nth(position) } else { None }
+    /// The element of an array at a position that counts from 0, or from the end if it is negative.
+    pub(crate) fn element(self, position: i64) -> Option<Self> {
+        if !self.is_array() {
+            return None;
+        }
+        let length = if position < 0 { self.children().count() as i64 } else { 0 };
+        self.children().nth(usize::try_from(length + position).ok()?)
     }
 
     /// The value of an object's field. The last duplicate wins.

@@ -13,8 +13,8 @@ pub(super) struct Entry {
     pub(super) next: u32,
 }
 
-/// Appends the entries of an object or an array. Returns false, and appends nothing, for any other document, and
-/// for one that cannot be indexed.
+/// Appends the entries of an object or an array. Returns false, and appends nothing, for any other document,
+/// and for one that cannot be indexed.
 pub(super) fn scan(text: &str, entries: &mut Vec<Entry>) -> bool {
     let root = entries.len();
     let mut scanner = Scanner { text: text.as_bytes(), at: 0, entries };

@@ -13,6 +13,8 @@ const PATHS: &[&str] = &[
     "$.a",
     "$[0]",
     "$[1]",
+    "$[-2]",
+    "$[-1][*]",
     "$.a.b",
     "$.a[0]",
     "$[0].a",
@@ -124,10 +126,12 @@ proptest! {
             let results = |document: ScalarExpr| -> Vec<Result<ArrayRef, String>> {
                 let eval = |call: &ScalarExpr| compile(call, &EvalContext::default()).unwrap().eval(&batch);
                 let calls = calls(&document, &path, behaviour, wrapper);
-                calls.iter().map(|call| eval(call).map(|value| value.array().clone()).map_err(|error| error.to_string())).collect()
+                let values = calls.iter().map(|call| eval(call).map_err(|error| error.to_string()));
+                values.map(|value| Ok(value?.array().clone())).collect()
             };
             let column = ScalarExpr::Column { index: 0, name: "text".into(), data_type: DataType::string() };
-            prop_assert_eq!(results(column), results(literal(texts, DataType::string())), "{} in {}", path, text);
+            let expected = results(literal(texts, DataType::string()));
+            prop_assert_eq!(results(column), expected, "{} in {}", path, text);
         }
     }
 }

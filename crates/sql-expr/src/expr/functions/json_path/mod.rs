@@ -50,8 +50,8 @@ enum Step {
 /// A step that the [index](super::json_index) can evaluate.
 pub(super) enum SimpleStep {
     Field(String),
-    /// An element, counted from the start.
-    Element(usize),
+    /// An element. A negative position counts from the end.
+    Element(i64),
     All,
     RecursiveDescent,
 }
@@ -96,7 +96,7 @@ impl Path {
             Step::All => Some(SimpleStep::All),
             Step::RecursiveDescent if descent_count == 1 => Some(SimpleStep::RecursiveDescent),
             Step::Fields(names) if names.len() == 1 => Some(SimpleStep::Field(names[0].clone())),
-            Step::Elements(at) if at.len() == 1 => usize::try_from(at[0]).ok().map(SimpleStep::Element),
+            Step::Elements(at) if at.len() == 1 => Some(SimpleStep::Element(at[0])),
             _ => None,
         };
         self.steps.0.iter().map(simple).collect()
