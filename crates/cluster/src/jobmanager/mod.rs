@@ -100,7 +100,7 @@ use self::event::Event;
 pub use self::handle::JobManagerHandle;
 use self::handle::SharedServices;
 use self::main_thread::MainThread;
-use self::periodic_task::PeriodicTask;
+use self::periodic_task::PeriodicTasks;
 pub use self::table_status::{TableReport, TableStatus};
 use self::table_supervisor::TableSupervisor;
 use crate::cluster_key::ClusterKey;
@@ -192,7 +192,7 @@ pub struct JobManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
-    periodic_tasks: Vec<PeriodicTask>,
+    periodic_tasks: PeriodicTasks,
     zookeeper: ZooKeeper,
 }
 
@@ -273,59 +273,42 @@ impl JobManager {
         );
 
         let failure = "cannot delete the files of ended jobs";
-        let mut periodic_tasks =
-            vec![PeriodicTask::start(&handle, failure, FILE_SWEEP_INTERVAL, JobManagerHandle::sweep_files)?];
+        let mut periodic_tasks = PeriodicTasks::new(handle.clone(), leader_epoch.clone());
+        periodic_tasks.start(failure, FILE_SWEEP_INTERVAL, JobManagerHandle::sweep_files)?;
         let checkpoint_directory = options.checkpoint_directory.clone();
         let cancel_unreferenced = JobManagerHandle::cancel_unreferenced;
         if !options.gc_interval.is_zero() {
             let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoint_directory);
-            periodic_tasks.push(PeriodicTask::start(
-                &handle,
-                "cannot delete orphaned checkpoints",
-                options.gc_interval,
-                sweep,
-            )?);
+            periodic_tasks.start("cannot delete orphaned checkpoints", options.gc_interval, sweep)?;
         }
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
+        periodic_tasks.start(
             "cannot cancel refresh jobs that no materialized table references",
             ORPHAN_CHECK_INTERVAL,
             cancel_unreferenced,
-        )?);
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
+        )?;
+        periodic_tasks.start(
             "cannot advance a backfill",
             INTENT_CHECK_INTERVAL,
             JobManagerHandle::supervise_backfills,
-        )?);
-        let releaser = Mutex::new(slot_releases::SlotReleaser::default());
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
-            "cannot drop a replication slot yet",
-            INTENT_CHECK_INTERVAL,
-            move |handle| streamkeeper_cluster_common::lock::lock(&releaser).check(handle),
-        )?);
-        let pipelines = Mutex::new(pipelines::PipelineSupervisor::default());
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
-            "cannot supervise a pipeline",
-            INTENT_CHECK_INTERVAL,
-            move |handle| streamkeeper_cluster_common::lock::lock(&pipelines).check(handle),
-        )?);
-        let readers = Mutex::new(shared_readers::ReaderSupervisor::default());
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
-            "cannot maintain a shared reader",
-            INTENT_CHECK_INTERVAL,
-            move |handle| streamkeeper_cluster_common::lock::lock(&readers).check(handle),
-        )?);
-        let supervisor = Mutex::new(TableSupervisor::default());
-        periodic_tasks.push(PeriodicTask::start(
-            &handle,
+        )?;
+        let mut releaser = slot_releases::SlotReleaser::default();
+        periodic_tasks.start("cannot drop a replication slot yet", INTENT_CHECK_INTERVAL, move |handle| {
+            releaser.check(handle)
+        })?;
+        let mut pipelines = pipelines::PipelineSupervisor::default();
+        periodic_tasks.start("cannot supervise a pipeline", INTENT_CHECK_INTERVAL, move |handle| {
+            pipelines.check(handle)
+        })?;
+        let mut readers = shared_readers::ReaderSupervisor::default();
+        periodic_tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
+            readers.check(handle)
+        })?;
+        let mut supervisor = TableSupervisor::default();
+        periodic_tasks.start(
             "cannot maintain a materialized table",
             TABLE_CHECK_INTERVAL,
-            move |handle| streamkeeper_cluster_common::lock::lock(&supervisor).check(handle),
-        )?);
+            move |handle| supervisor.check(handle),
+        )?;
 
         let main_thread_options = main_thread::MainThreadOptions {
             id,
@@ -371,7 +354,8 @@ impl JobManager {
     }
 
     fn stop_and_join(&mut self) {
-        (self.server, self.periodic_tasks) = (None, Vec::new());
+        self.server = None;
+        self.periodic_tasks.stop();
         // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {
