@@ -41,6 +41,8 @@ public class WarmFlink {
             ((NotificationEmitter) collector).addNotificationListener(WarmFlink::onCollection, null, null);
         }
         PrintStream responses = System.out;
+        // Log4j writes errors, such as that of a rejected REST request, to the System.out that it finds at its start.
+        System.setOut(System.err);
         responses.printf("Flink %s on Java %d%n", EnvironmentInformation.getVersion(), Runtime.version().feature());
         var requests = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String request; (request = requests.readLine()) != null; ) {

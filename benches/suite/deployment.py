@@ -10,6 +10,7 @@ import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from http.client import HTTPException
 from typing import Any
 
 from benches.measure import compiler_threads, cpu_time, peak_kib, precise_cpu_s
@@ -24,7 +25,9 @@ SLOTS = PARALLELISM // TASK_MANAGERS
 MANAGED_MEMORY = "2g"
 START_TIMEOUT_S = 400
 REQUEST_TIMEOUT_S = 60
-POLL_INTERVAL_S = 0.05
+MIN_POLL_INTERVAL_S = 0.005
+# Flink's local cluster can shut down before or while it responds.
+REQUEST_ERRORS = (OSError, HTTPException)
 FLINK_CLUSTER = {
     "minicluster.number-of-taskmanagers": str(TASK_MANAGERS),
     "taskmanager.numberOfTaskSlots": str(SLOTS),
@@ -70,7 +73,7 @@ class Job:
             if self.outcome.done() and self.outcome.result().error:
                 raise JobError(self.outcome.result().error)
             # Flink's REST API starts with the job.
-            with suppress(OSError):
+            with suppress(*REQUEST_ERRORS):
                 job = self.request()
                 if job["state"] == "FAILED":
                     raise JobError(f"the job has failed: {self.request('/exceptions')}")
@@ -81,17 +84,18 @@ class Job:
 
     def checkpoint(self) -> bool:
         """Triggers a checkpoint, and waits for it. Returns false if it fails, or if the job has ended."""
+        began = time.monotonic()
         try:
             trigger = self.request("/checkpoints", "POST")["request-id"]
             while (result := self.request(f"/checkpoints/{trigger}"))["status"]["id"] != "COMPLETED":
-                time.sleep(POLL_INTERVAL_S)
-        except OSError:
+                # Each poll costs the engine CPU time, so a long checkpoint is polled less often.
+                time.sleep(MIN_POLL_INTERVAL_S + (time.monotonic() - began) / 4)
+        except REQUEST_ERRORS:
             return False
         return not result["operation"].get("failure-cause") and not result["operation"].get("failureCause")
 
     def cancel(self) -> None:
-        # Flink's local cluster can shut down before it responds, and has shut down if the job has failed.
-        with suppress(OSError):
+        with suppress(*REQUEST_ERRORS):
             self.request(method="PATCH")
 
     def cpu_s(self) -> float:

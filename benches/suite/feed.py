@@ -68,9 +68,11 @@ class Feed:
 
     def send(self, count: int, now: float) -> None:
         event_time = (FIRST_EVENT_TIME + timedelta(seconds=now - self.started_at)).isoformat(" ", "milliseconds")
+        # Truncated to milliseconds, like the broker's timestamps.
+        sent_at = self.clock_time(event_time)
         for table, fields in itertools.islice(self.rows, count):
             encoder = self.encoders[table]
-            self.sent_at[table, fields[encoder.lookup_index]].append(now)
+            self.sent_at[table, fields[encoder.lookup_index]].append(sent_at)
             self.producer.produce(self.topics[table], encoder.encode(fields, event_time), partition=next(self.partitions[table]))
         self.producer.poll(0)
 

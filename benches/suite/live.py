@@ -80,7 +80,6 @@ def possible_at(query: str, row: dict[str, Any], feed: Feed) -> float:
 def result_times(query: str, messages: list[Message], feed: Feed) -> list[tuple[float, float]]:
     """For each result, when it became possible and when the broker appended it."""
     values = ((message.value(), message.timestamp()[1]) for message in messages)
-    # The broker truncates to milliseconds, as the feed does.
     return [(possible_at(query, json.loads(value), feed), appended_ms / 1000) for value, appended_ms in values if value is not None]
 
 
@@ -282,7 +281,8 @@ def describe(part: Part) -> list[str]:
             """**Latency** lasts from the sending of the last row that a result needs until the broker appends the result. It includes the
             broker, and waiting for cores that all processes share. It is not defined for the windows of q5 and q7.""",
             f"""**Results** of the measured jobs are compared, as a `read_committed` consumer sees them. A job has no ratio if it wrote nothing in
-            a measurement, missed checkpoints, or lagged by over {MAX_LAG_S} s, plus a checkpoint interval if it is exactly-once.""",
+            a measurement, missed checkpoints, or lagged by over {MAX_LAG_S} s, plus a checkpoint interval if it is exactly-once. Its row says
+            `lagging`, as does one whose producer was late.""",
             *markdown.failures(part),
         ),
     ]
