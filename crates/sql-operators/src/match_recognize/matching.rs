@@ -42,7 +42,7 @@ impl MatchRecognizeState {
         let number = events.first_number + events.rows.len() as u64;
         events.rows.push_back(event);
         let events = &*events;
-        if number % CATCH_UP_INTERVAL_ROWS == 0 {
+        if number.is_multiple_of(CATCH_UP_INTERVAL_ROWS) {
             for attempt in nfa_state.attempts() {
                 catch_up_aggregates(
                     &spec.conditions,
