@@ -22,7 +22,6 @@ use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::retractions::RetractionAnalysis;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 
-use crate::config::PLAN_VERSION;
 use crate::session_rows::SessionRows;
 
 /// The configuration options that the planner uses.
@@ -223,6 +222,9 @@ fn skipping_option(table: &Table) -> Option<&'static str> {
         }
     })
 }
+
+/// The key that selects the version of the planner's rules.
+pub const PLAN_VERSION: &str = "table.plan.version";
 
 /// A configuration key that provides the default of the sink option with the same name.
 pub(crate) const CONVERT_EQUALITY_DELETES: &str = "flink-maintenance.convert-equality-deletes.enabled";

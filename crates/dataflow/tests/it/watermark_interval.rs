@@ -1,4 +1,4 @@
-//! A busy source emits every watermark that an operator waits for, and others only at intervals.
+//! A source emits every watermark that an operator waits for, and others only at intervals.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,12 +17,13 @@ use crate::restored_splits::{Splits, Times, recorder, run};
 
 const LAST_TIME: Timestamp = 2000;
 
-/// Returns one record per batch, with the times 1 to [`LAST_TIME`]. It runs dry once, before the last record.
+/// Returns one record per batch, with the times 1 to [`LAST_TIME`]. Before the last record, it runs dry for longer
+/// than the interval.
 #[derive(Default)]
 struct Counter {
     split: Option<Split>,
     time: Timestamp,
-    has_waited: bool,
+    dry_until: Option<Timestamp>,
 }
 
 impl Source<Times> for Counter {
@@ -46,9 +47,11 @@ impl SourceReader<Times> for Counter {
             return Ok(Poll::SplitEnd(split.id));
         }
         let Some(split) = &self.split else { return Ok(Poll::NeedSplit) };
-        if self.time == LAST_TIME - 1 && !self.has_waited {
-            self.has_waited = true;
-            return Ok(Poll::WaitUntil(now_ms + 1));
+        if self.time == LAST_TIME - 1 {
+            let dry_until = *self.dry_until.get_or_insert(now_ms + 250);
+            if now_ms < dry_until {
+                return Ok(Poll::WaitUntil(dry_until));
+            }
         }
 
         self.time += 1;
@@ -99,7 +102,7 @@ fn awaited_watermark_follows_each_batch() {
 }
 
 #[test]
-fn unused_watermark_advances_at_intervals_and_when_the_source_runs_dry() {
+fn unused_watermark_advances_only_at_intervals() {
     let started = Instant::now();
     let watermarks = watermarks(LatestTime { is_waited_for: false });
     let interval_count = started.elapsed().as_millis() as usize / 200;

@@ -9,7 +9,7 @@ use streamkeeper_sql_planner::plan::features::Feature;
 use streamkeeper_types::zone::Zone;
 
 use super::zone::{HOST_ZONE, JVM_ZONE, TIME_ZONE};
-use crate::planner_config::CONVERT_EQUALITY_DELETES;
+use crate::planner_config::{CONVERT_EQUALITY_DELETES, PLAN_VERSION};
 
 /// TABLE, CHANGELOG or TABLEAU: how a SELECT is shown at a terminal.
 pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
@@ -66,8 +66,6 @@ pub(super) const LEGACY_CAST: &str = "table.exec.legacy-cast-behaviour";
 pub(super) const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
 pub(super) const EXCLUDE_DEFAULT_METADATA: &str = "EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS";
 pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS";
-/// The key that selects the version of the planner's rules.
-pub const PLAN_VERSION: &str = "table.plan.version";
 /// [`LATEST_VERSION`] as text.
 const DEFAULT_PLAN_VERSION: &str = "5";
 const _: () =

@@ -14,7 +14,6 @@ use streamkeeper_sql_planner::binder::settings::{EmitStrategy, FirePhase, QueryS
 use streamkeeper_sql_planner::plan::features::{Feature, PlanFeatures};
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
-pub use self::keys::PLAN_VERSION;
 use self::keys::{
     AGGREGATE_PHASES, ALLOW_LATENESS, COLUMN_EXPANSION, DEFERRED_ERRORS_TIMEOUT, DISABLED_RULES,
     EARLY_FIRE_DELAY, EARLY_FIRE_ENABLED, EXCLUDE_ALIASED_METADATA, EXCLUDE_DEFAULT_METADATA,
@@ -33,6 +32,7 @@ pub(crate) use self::runtimes::{
 pub use self::zone::time_zone;
 pub use self::zone::{TIME_ZONE, jvm_zone, pin_time_zone};
 pub(crate) use self::zone::{has_time_zone, unset_zone_warning};
+pub use crate::planner_config::PLAN_VERSION;
 use crate::planner_config::{
     AggregatePhases, CONVERT_EQUALITY_DELETES, SinkSettings, UpsertMaterialize, WriteAheadMode,
     WriteAheadSettings,

@@ -16,7 +16,8 @@ import java.util.concurrent.Future;
  */
 final class KafkaTransactions {
     private static final String FENCED = "common.errors.ProducerFencedException";
-    private static final List<String> COMMITTED_STATES = List.of("PREPARE_COMMIT", "COMPLETE_COMMIT", "EMPTY", "ONGOING");
+    private static final List<String> COMMITTED_STATES =
+            List.of("PREPARE_COMMIT", "COMPLETE_COMMIT", "EMPTY", "ONGOING");
 
     private KafkaTransactions() {}
 
@@ -28,7 +29,8 @@ final class KafkaTransactions {
         }
 
         try {
-            Object transaction = describe(committer, (String) call(committable, "getTransactionalId"), failure.getClass());
+            String id = (String) call(committable, "getTransactionalId");
+            Object transaction = describe(committer, id, failure.getClass());
             // A timeout raises the epoch by one and leaves an abort, which only a further epoch replaces. A commit,
             // or the client after it, may also raise the epoch by one.
             if (call(transaction, "producerId").equals(call(committable, "getProducerId"))
@@ -53,7 +55,8 @@ final class KafkaTransactions {
             throws ReflectiveOperationException, ExecutionException, InterruptedException {
         String adminName = fenced.getName().replace(FENCED, "clients.admin.Admin");
         Class<?> adminType = Class.forName(adminName, true, fenced.getClassLoader());
-        Object admin = adminType.getMethod("create", Properties.class).invoke(null, field(committer, "kafkaProducerConfig"));
+        Object config = field(committer, "kafkaProducerConfig");
+        Object admin = adminType.getMethod("create", Properties.class).invoke(null, config);
         try {
             Object result = adminType.getMethod("describeTransactions", Collection.class).invoke(admin, List.of(id));
             return ((Future<?>) result.getClass().getMethod("description", String.class).invoke(result, id)).get();
