@@ -29,7 +29,7 @@ MUTATIONS = [
     ("a job deletes what it began with and did not claim", "checkpoint/deletion.rs", "with_claimed && origin.claimed", "with_claimed"),
     ("who is ahead waits for nobody", "processing/gate.rs", "if is_ahead || channel.is_blocked()", "if channel.is_blocked()"),
     ("a checkpoint waits for who is ahead", "processing/gate.rs", "if !self.reads_in_watermark_order || self.channels.iter().any(InputChannel::is_blocked) {", "if !self.reads_in_watermark_order {"),
-    ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            if self.next", "        {\n            if self.next"),
+    ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance", "        {\n            self.advance"),
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
     ("a slow task has as much before it as a fast one", "transport/in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),

@@ -20,7 +20,7 @@ const MAX_BUDGET_WITH_PROCESSING_TIME: Duration = Duration::from_millis(100);
 /// A row that a source delays can miss a checkpoint, so the budget is only this fraction of the interval.
 const BUDGETS_PER_CHECKPOINT: u32 = 10;
 
-/// Why nobody notices a delay.
+/// Why no reader notices a delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DelayReason {
     /// The results become visible at a checkpoint.
@@ -101,7 +101,7 @@ impl JobGraph {
         }
     }
 
-    /// Omits the consumer of dead letters, for which nobody waits.
+    /// Omits the consumer of dead letters, for which no reader waits.
     fn budgets_of_consumers(&self, vertex: &Vertex) -> Vec<Option<LatencyBudget>> {
         let ports =
             vertex.ports.iter().enumerate().filter(|(port, _)| vertex.dead_letter_port != Some(*port));
