@@ -30,6 +30,8 @@ QUERIES = ["q0", "q3", "q5", "q7", "q16", "q18", "q20"]
 WINDOW_QUERIES = {"q5", "q7"}
 EXACTLY_ONCE, IMMEDIATE = "exactly-once", "immediate"
 MODES = [EXACTLY_ONCE, IMMEDIATE]
+# This is Flink's default. Streamkeeper's appending sinks would otherwise wait for checkpoints.
+IMMEDIATE_SINK = "'sink.delivery-guarantee' = 'at-least-once'"
 # The first rate is also that of the warm-up.
 RATES = [10_000, 1000]
 # The checkpoint interval, which is also the size of the windows of q5 and q7.
@@ -112,7 +114,7 @@ class LiveJobs:
         sources = {table: f"{self.topics.options(topic)}, 'scan.startup.mode' = 'earliest-offset'" for table, topic in feed.topics.items()}
         if mode == IMMEDIATE:
             keys = {"parallelism.default": str(PARALLELISM), "restart-strategy.type": "none"}
-            return sql_settings(keys) + create_tables(sources) + production.insert(self.topics, query, output, [])
+            return sql_settings(keys) + create_tables(sources) + production.insert(self.topics, query, output, [IMMEDIATE_SINK])
 
         keys = next(iter(production.variants(engine, query).values())) | {"execution.checkpointing.interval": f"{INTERVAL_S}s"}
         return production.exactly_once_script(self.settings, self.topics, query, keys, sources, output)
@@ -273,7 +275,8 @@ def describe(part: Part) -> list[str]:
             f"""**Input:** a rate counts the rows of all tables that the query reads. The producer sends every {1000 * TICK_S:.0f} ms, in turn
             to {PARALLELISM} partitions, and a row's event time is the time of its sending.""",
             f"""**Exactly-once** jobs have the settings of the part `production`, and a checkpoint every {INTERVAL_S} s. Flink's state is on the
-            heap, without split distinct. **Immediate** jobs have each engine's defaults, so only Streamkeeper takes checkpoints.""",
+            heap, without split distinct. **Immediate** jobs write at least once, and otherwise have each engine's
+            defaults, so only Streamkeeper takes checkpoints.""",
             f"""**Warm-up:** a job first runs at {RATES[0]:,} rows/s for as long as a measurement, and keeps its state for both rates. One JVM with
             a heap of {FLINK_HEAP_MIB:,} MiB runs all of Flink's jobs, after a job that is not measured.""",
             """**Cores** are the CPU time of all processes of a cluster, per second. Flink's JIT compiler threads, the broker and the producer are
