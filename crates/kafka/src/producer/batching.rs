@@ -9,6 +9,8 @@ use crate::{Code, Error};
 
 /// How often open batches are sent without `linger.ms`, and how often a batch that waits for a broker is retried.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
+/// The default linger in a transaction. Only `read_uncommitted` consumers can see its records before the commit.
+const TRANSACTION_LINGER: Duration = Duration::from_secs(1);
 /// A deadline is due this much earlier, so that a caller's timer in whole milliseconds does not fire twice.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// The age at which [`Producer::poll`] blocks on a request's response, to detect an unresponsive broker.
@@ -168,19 +170,18 @@ impl Producer {
         self.await_acknowledgements(self.client.settings.buffer_memory.saturating_sub(self.open_bytes))
     }
 
-    /// Whether open batches are sent because of their age. By default, those of a transaction are not, because
-    /// consumers cannot read them before the commit.
-    fn seals_by_age(&self) -> bool {
-        self.client.settings.linger.is_some() || self.transactional_id.is_none()
+    /// Whether open batches wait for [`TRANSACTION_LINGER`].
+    fn has_transaction_linger(&self) -> bool {
+        self.client.settings.linger.is_none() && self.transactional_id.is_some()
     }
 
     /// The partition for the next records that may go anywhere, after such records went to `previous`.
     ///
-    /// They fill one batch at a time. If a batch can stay open for a whole transaction, they move on at once,
+    /// They fill one batch at a time. If a batch lingers as long as a transaction's, they move on at once,
     /// because a partition without records holds back its consumers' watermarks.
     pub fn sticky_partition(&self, previous: usize) -> usize {
         let is_open = self.partitions.get(previous).is_some_and(|partition| partition.opened_at.is_some());
-        if is_open && self.seals_by_age() {
+        if is_open && !self.has_transaction_linger() {
             return previous;
         }
         self.available((previous + 1) % self.partitions.len())
@@ -188,11 +189,11 @@ impl Producer {
 
     /// When to send the open batches. They share requests, so the oldest one decides for all.
     fn linger_deadline(&self) -> Option<Instant> {
-        if !self.seals_by_age() {
-            return None;
+        let opened_at = self.partitions.iter().filter_map(|partition| partition.opened_at).min()?;
+        if self.has_transaction_linger() {
+            return Some(opened_at + TRANSACTION_LINGER);
         }
 
-        let opened_at = self.partitions.iter().filter_map(|partition| partition.opened_at).min()?;
         let linger = self.client.settings.linger;
         let min_interval = linger.map_or(SEND_INTERVAL, |linger| linger.min(SEND_INTERVAL));
         Some((opened_at + linger.unwrap_or_default()).max(self.lingered_at + min_interval))
@@ -226,7 +227,7 @@ impl Producer {
     /// response. Call it after pushing records, and again after the delay that it returns.
     ///
     /// Without `linger.ms`, a record is sent at once unless others were sent in the last 5 ms. In a transaction,
-    /// it waits for a full batch or a [flush](Self::flush).
+    /// it waits up to a second for a full batch or a [flush](Self::flush).
     ///
     /// # Errors
     /// If a batch is rejected, or exceeds the delivery timeout.

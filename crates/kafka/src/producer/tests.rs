@@ -217,26 +217,33 @@ fn full_batch_is_sent_while_other_partitions_linger() {
 }
 
 #[test]
-fn only_a_transaction_without_a_linger_time_retains_its_records_until_the_flush() {
-    let is_sent = |properties: &[(&str, &str)], is_transactional: bool| {
+fn only_a_transaction_without_a_linger_time_retains_its_records_for_a_second() {
+    let send_one = |properties: &[(&str, &str)], is_transactional: bool| {
         let mock = Mock::start(&[1]);
         let mut producer = Producer::open(mock.settings(properties), "t").unwrap();
         if is_transactional {
             producer.begin("transaction".to_owned());
         }
+        let started = std::time::Instant::now();
         push(&mut producer, 0, "a");
         std::thread::sleep(Duration::from_millis(10));
-        let is_sent = producer.poll().unwrap().is_some();
-        assert_eq!(open_records(&producer), [i32::from(!is_sent)]);
-        assert_eq!(producer.transaction().is_some(), is_sent && is_transactional);
+        let delay = producer.poll().unwrap().unwrap();
+
+        let is_sent_at_once = open_records(&producer) == [0];
+        if !is_sent_at_once {
+            std::thread::sleep(delay);
+            producer.poll().unwrap();
+        }
+        assert_eq!(open_records(&producer), [0]);
+        assert_eq!(producer.transaction().is_some(), is_transactional);
 
         producer.flush().unwrap();
         assert_eq!(mock.values(0), ["a"]);
-        is_sent
+        (is_sent_at_once, started.elapsed())
     };
-    assert!(is_sent(&[], false));
-    assert!(is_sent(&[("linger.ms", "5")], true));
-    assert!(!is_sent(&[], true));
+    assert!(send_one(&[], false).0);
+    assert!(send_one(&[("linger.ms", "5")], true).0);
+    assert!(send_one(&[], true).1 >= Duration::from_millis(999));
 }
 
 #[test]
