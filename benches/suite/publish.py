@@ -52,7 +52,7 @@ README_PARTS = ["production", "live", "nexmark", "nexmark-parallel"]
 # The rows of the manual's summary: a label, a part, and a text in the names of the queries that count.
 WORKLOADS = [
     ("Nexmark on live streams, exactly-once", "live", f"/{live.EXACTLY_ONCE}/"),
-    ("Nexmark on live streams, default settings", "live", f"/{live.IMMEDIATE}/"),
+    ("Nexmark on live streams, immediate sinks", "live", f"/{live.IMMEDIATE}/"),
     ("Nexmark on a backlog, Kafka to Kafka on two TaskManagers", "production", ""),
     ("Nexmark on a backlog, with LZ4", "production-lz4", ""),
     ("Nexmark on files", "nexmark", ""),
