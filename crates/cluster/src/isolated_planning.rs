@@ -27,7 +27,7 @@ use streamkeeper_diagnostics::sql_options::OptionList;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;
-use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot, TableDraft};
+use crate::planner::{ExternalResource, JobPlan, PlanError, Planner, ReplicationSlot, TableDraft};
 use crate::sealed;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
@@ -152,6 +152,11 @@ impl Planner for IsolatedPlanner {
         let rule = |options: &OptionList, name: &str| self.is_secret_option(options, name);
         slots.iter_mut().for_each(|slot| sealed::seal_options(&mut slot.options, &rule));
         Ok(slots)
+    }
+
+    fn external_resources(&self, spec: &JobSpec) -> Result<Vec<ExternalResource>, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        self.run(move |planner| planner.external_resources(&spec))?
     }
 
     fn drop_slot(&self, name: &str, source: &ReplicationSlot) -> Result<(), String> {

@@ -57,10 +57,11 @@ pub use jobmanager::{
     JobManager, JobManagerHandle, JobManagerOptions, TableReport, TableStatus, UpgradeRequest, UpgradeState,
     UpgradeStatus,
 };
+pub use jobmanager::{Submitted, name_conflict_reason};
 pub use plan_version::{known_sinks, plan_record};
 pub(crate) use planner::PLAN_VERSION;
+pub use planner::{ExternalResource, ReplicationSlot, SHADOW_SUFFIX, TableDraft};
 pub use planner::{JobPlan, PlanError, Planner};
-pub use planner::{ReplicationSlot, SHADOW_SUFFIX, TableDraft};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::Heartbeat;
 pub use rpc::reencode_frame;

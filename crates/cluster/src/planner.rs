@@ -66,6 +66,17 @@ impl std::fmt::Display for ReplicationSlot {
     }
 }
 
+/// A replication slot or a transactional id prefix that a job uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExternalResource {
+    /// Identifies the resource and its server, in human-readable form.
+    pub description: String,
+    /// The table option that chooses the resource.
+    pub option: &'static str,
+    /// The option's value. `None` for a default from which each job derives a resource of its own.
+    pub value: Option<String>,
+}
+
 /// A materialized table's job, and the statement of its catalog object.
 #[derive(Debug, Clone)]
 pub struct TableDraft {
@@ -173,6 +184,14 @@ pub trait Planner: Send + Sync {
     /// # Errors
     /// When the job cannot be planned.
     fn replication_slots(&self, _spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
+        Ok(Vec::new())
+    }
+
+    /// The replication slots and transactional id prefixes of a job.
+    ///
+    /// # Errors
+    /// When the job cannot be planned.
+    fn external_resources(&self, _spec: &JobSpec) -> Result<Vec<ExternalResource>, PlanError> {
         Ok(Vec::new())
     }
 

@@ -24,17 +24,18 @@ use std::time::SystemTime;
 
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_diagnostics::relay_warning;
+use streamkeeper_node::sql::runner::{JobConstraints, Runner, RunningJob, Target};
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{Dialect, ShowKind, Statement, portable_text};
+use streamkeeper_sql_parser::parser::{Dialect, ShowKind, Spanned, Statement, portable_text};
 
 use self::commands::{COMMANDS, Command, parse_command, parse_command_line};
 use self::history::History;
 use self::jobs::{Jobs, status_phrase};
 use self::terminal::{Interrupt, PromptResult, Terminal};
 use crate::Failure;
-use crate::commands::cluster::{RemoteCluster, job_ids};
+use crate::commands::cluster::{RemoteCluster, describe_submission, job_ids};
 use crate::commands::sql_args::{SqlArgs, configuration};
 use crate::commands::{explain_analyze, session_file};
 use crate::local_job::start_job;
@@ -68,8 +69,8 @@ struct Shell {
     /// The cluster that runs the jobs, or `None` if they run in this process.
     cluster: Option<RemoteCluster>,
     jobs: Jobs,
-    /// The SQL text of the INSERTs since BEGIN STATEMENT SET. It is collected for submission to a cluster.
-    open_statement_set: Option<Vec<String>>,
+    /// Runs the script, or the input of one prompt.
+    runner: Runner,
     /// The checkpoint from which the first job restores.
     restore_path: Option<PathBuf>,
     /// The terminal, or `None` if the shell is not interactive.
@@ -95,6 +96,43 @@ struct Output {
     has_result: bool,
 }
 
+/// Consecutive SQL statements of the shell's input.
+struct SqlStatements<'a> {
+    shell: &'a mut Shell,
+    layout: ResultLayout,
+    source: &'a dyn Fn(&Spanned<Statement>) -> String,
+    reject: &'a dyn Fn(SqlError) -> Failure,
+}
+
+impl SqlStatements<'_> {
+    fn run(mut self, statements: &[Spanned<Statement>]) -> Result<(), Failure> {
+        let mut runner = std::mem::take(&mut self.shell.runner);
+        runner.run(statements, &mut self)?;
+        self.shell.runner = runner;
+        Ok(())
+    }
+}
+
+impl Target for SqlStatements<'_> {
+    type Error = Failure;
+
+    fn execute(&mut self, _: usize, statement: &Spanned<Statement>) -> Result<Option<RunningJob>, Failure> {
+        self.shell.execute_statement(&statement.node, &(self.source)(statement), self.layout, self.reject)
+    }
+
+    fn wait(&mut self, job: &str) -> Result<(), Failure> {
+        self.shell.cluster.as_ref().map_or(Ok(()), |cluster| cluster.wait(job, false))
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.shell.interrupt.is_pressed()
+    }
+
+    fn to_error(&self, error: SqlError) -> Failure {
+        (self.reject)(error)
+    }
+}
+
 /// Runs statements as they are typed, or those of a script.
 pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
     let mut session = crate::script::script_session(configuration(args)?, args.file.as_deref());
@@ -108,7 +146,7 @@ pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
         session: session.clone(),
         cluster,
         jobs: Jobs::default(),
-        open_statement_set: None,
+        runner: Runner::default(),
         restore_path: args.from_checkpoint.clone(),
         terminal: None,
         interrupt,
@@ -128,10 +166,15 @@ pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
 
     if args.parameters.is_some() {
         let script = args.script(shell.dialect())?;
-        return script.statements.iter().try_for_each(|statement| {
-            let reject = |error: SqlError| script.to_failure(&error);
-            shell.execute_statement(&statement.node, &script.source(statement), ResultLayout::Usual, &reject)
-        });
+        let source = |statement: &Spanned<Statement>| script.source(statement);
+        let reject = |error: SqlError| script.to_failure(&error);
+        let statements = SqlStatements {
+            shell: &mut shell,
+            layout: ResultLayout::Usual,
+            source: &source,
+            reject: &reject,
+        };
+        return statements.run(&script.statements);
     }
     if !is_interactive {
         let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
@@ -207,6 +250,7 @@ impl Shell {
         history_error.into_iter().for_each(|history_error| print_message(&history_error));
 
         self.interrupt.clear();
+        self.runner = Runner::default();
         let result = match shell_command {
             Some(command) => command.map_err(Failure::usage).and_then(|command| self.run_command(command)),
             None => self.execute(input, None),
@@ -227,22 +271,28 @@ impl Shell {
         if let Some(start) = rest {
             parts.push(CompleteStatement { start, end: text.len(), shape: ResultLayout::Usual });
         }
-        for part in parts {
-            if self.interrupt.is_pressed() {
-                return Err(Failure::usage("interrupted; the statements that follow were not executed"));
-            }
-            let statement = &text[part.start..part.end];
-            let flow = match parse_command(statement) {
+
+        // Parse consecutive SQL statements together, so that a syntax error rejects all of them.
+        let command_of = |part: &CompleteStatement| parse_command(&text[part.start..part.end]);
+        let is_usual_sql =
+            |part: &CompleteStatement| part.shape == ResultLayout::Usual && command_of(part).is_none();
+        for group in parts.chunk_by(|first, second| is_usual_sql(first) && is_usual_sql(second)) {
+            let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
+            let flow = match command_of(first) {
+                Some(_) if self.interrupt.is_pressed() => {
+                    return Err(Failure::usage("interrupted; the statements that follow were not executed"));
+                }
                 Some(command) => self.run_command(command.map_err(Failure::usage)?)?,
                 None => {
+                    // Pad the statements to their original position, so that error locations are correct.
+                    let padded = blank_out(&text[..first.start]) + &text[first.start..last.end];
+                    let source = |statement: &Spanned<Statement>| {
+                        portable_text(&statement.node, padded.get(statement.span.clone()).unwrap_or_default())
+                    };
                     let reject = |error: SqlError| Failure::sql(&error, text, file);
-                    // Pad the statement to its original position, so that error locations are correct.
-                    let padded = blank_out(&text[..part.start]) + statement;
-                    for statement in DIALECT_HINT.parse(&padded, self.dialect(), None).map_err(reject)? {
-                        let source =
-                            portable_text(&statement.node, padded.get(statement.span).unwrap_or_default());
-                        self.execute_statement(&statement.node, &source, part.shape, &reject)?;
-                    }
+                    let statements = DIALECT_HINT.parse(&padded, self.dialect(), None).map_err(reject)?;
+                    SqlStatements { shell: self, layout: first.shape, source: &source, reject: &reject }
+                        .run(&statements)?;
                     ShellFlow::Continue
                 }
             };
@@ -316,13 +366,14 @@ impl Shell {
         }
     }
 
+    /// Executes a statement. Returns the job that it leaves running on the cluster, if any.
     fn execute_statement(
         &mut self,
         statement: &Statement,
         source: &str,
         layout: ResultLayout,
         reject: &dyn Fn(SqlError) -> Failure,
-    ) -> Result<(), Failure> {
+    ) -> Result<Option<RunningJob>, Failure> {
         self.exit_warning_shown = false;
         let session = self.session.clone();
         let mut session = session.borrow_mut();
@@ -339,16 +390,19 @@ impl Shell {
             consumer => session.collect_into(consumer),
         }
 
-        let execute = |session: &mut Session| {
-            session.execute(statement).map_err(|error| reject(DIALECT_HINT.explain(error, session, source)))
-        };
+        let reject = |error, session: &Session| reject(DIALECT_HINT.explain(error, session, source));
         let result = match statement {
-            Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs(),
-            Statement::StopJob { id, savepoint, drain } => return self.stop_job(id, *savepoint || *drain),
-            Statement::Set(_) | Statement::Reset(_) => execute(&mut session),
+            Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs().map(|()| None),
+            Statement::StopJob { id, savepoint, drain } => {
+                return self.stop_job(id, *savepoint || *drain).map(|()| None);
+            }
             _ => match &self.cluster {
-                Some(cluster) => cluster.with_catalog(&mut session, execute),
-                None => execute(&mut session),
+                Some(cluster) => {
+                    // A failed statement leaves its changes unstored.
+                    cluster.discard_changes();
+                    cluster.execute(statement, source, &mut session, &reject)
+                }
+                None => session.execute(statement).map_err(|error| reject(error, &session)),
             },
         };
 
@@ -356,22 +410,23 @@ impl Shell {
             relay_warning!("{warning}");
         }
         print_notes(&session.take_notes());
-        match (statement, &mut self.open_statement_set) {
-            (Statement::BeginStatementSet, inserts) if result.is_ok() => {
-                *inserts = Some(vec![source.to_owned()])
-            }
-            (Statement::Insert(_), Some(inserts)) if result.is_ok() => inserts.push(source.to_owned()),
-            _ => {}
-        }
         session.collect_into(None);
 
         let result = match (result?, &self.cluster) {
             (StatementResult::Job(job), Some(cluster)) if job.write().is_some() => {
-                StatementResult::Ok(cluster.write(*job, source, &session)?)
+                StatementResult::Ok(cluster.write(*job, source, &session)?.message)
             }
-            (result, _) => result,
+            (StatementResult::Job(job), Some(cluster)) if results.is_none() && !job.analyzes => {
+                let constraints = JobConstraints::of(&job, &session);
+                let name = job.name.clone();
+                let (id, response) = cluster.submit(*job, (statement, source), &session, None, false)?;
+                self.show(&describe_submission(&response, &name))?;
+                return Ok(Some(RunningJob { id, constraints }));
+            }
+            (result, Some(cluster)) => cluster.store_changes(&session).map(|_| result)?,
+            (result, None) => result,
         };
-        match result {
+        let shown = match result {
             StatementResult::Ok(message) => {
                 if self.terminal.is_some() {
                     print_message(&message);
@@ -400,29 +455,16 @@ impl Shell {
                 };
                 self.show(&text)
             }
-            StatementResult::Job(job) => match (results, statement) {
-                (Some(results), _) => self.query(*job, &session, source, layout, &results),
-                (None, Statement::EndStatementSet) => self.insert(*job, &session, source),
-                _ => {
-                    self.open_statement_set = None;
-                    self.insert(*job, &session, source)
-                }
+            StatementResult::Job(job) => match results {
+                Some(results) => self.query(*job, &session, source, layout, &results),
+                None => self.insert(*job, &session),
             },
-        }
+        };
+        shown.map(|()| None)
     }
 
-    /// Runs an INSERT job. Waits for a local job unless `table.dml-sync` is false. A cluster job is only
-    /// submitted.
-    fn insert(&mut self, planned: PlannedJob, session: &Session, source: &str) -> Result<(), Failure> {
-        if let Some(cluster) = &self.cluster {
-            let statements =
-                self.open_statement_set.take().into_iter().flatten().chain([source.to_owned()]).collect();
-            let name = planned.name.clone();
-            let id = cluster.submit(planned, statements, session)?;
-            return self.show(&format!("Job has been submitted with JobID {id}: {name}\n"));
-        }
-
-        self.open_statement_set = None;
+    /// Runs an INSERT job in this process. Waits for it unless `table.dml-sync` is false.
+    fn insert(&mut self, planned: PlannedJob, session: &Session) -> Result<(), Failure> {
         let config = session.config();
         let started_at = SystemTime::now();
         let restore_path = self.restore_path.take().or(config.job().recovery_path);
@@ -466,10 +508,10 @@ impl Shell {
             ));
         }
 
-        let prefix = job_ids::parse_prefix(id).map_err(Failure::usage)?;
         let jobs = self.job_rows()?.into_iter().map(|[id, name, state, _]| (id, state, name));
-        let missing = || Failure::usage(format!("no job id starts with {prefix}; SHOW JOBS; lists the jobs"));
-        let id = job_ids::unique_match(&prefix, jobs)?.ok_or_else(missing)?;
+        let missing =
+            || Failure::usage(format!("no job has the name or id `{id}`; SHOW JOBS; lists the jobs"));
+        let id = job_ids::unique_match(id, jobs)?.ok_or_else(missing)?;
         match &self.cluster {
             Some(cluster) => {
                 cluster.cancel(&id)?;

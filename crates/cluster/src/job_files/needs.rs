@@ -25,7 +25,8 @@ pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<B
 fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let has_checkpoint = expiry::unexpired_checkpoints(result, now_ms()).latest().is_some();
-        let may_rerun = result.state == JobState::Failed || has_checkpoint;
+        // A finished job retains its spec only if it was stopped with a savepoint.
+        let may_rerun = result.state != JobState::Canceled || has_checkpoint;
         let retained = if may_rerun { retained_spec::load(result) } else { None };
         return Some(retained.into_iter().collect());
     }

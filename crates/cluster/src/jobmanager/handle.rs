@@ -30,6 +30,7 @@ use streamkeeper_zookeeper::block_on;
 
 use super::backfill::running_comparisons::Comparisons;
 use super::catalog::CatalogCache;
+use super::claims::Claims;
 use super::default_interval;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
@@ -75,6 +76,23 @@ pub(super) struct SharedServices {
     pub(super) files: Arc<ChunkStore>,
     pub(super) rejected: Arc<RejectedPeers>,
     pub(super) checkpoint_directory: Arc<Path>,
+}
+
+/// The outcome of a job's submission.
+#[derive(Debug)]
+pub struct Submitted {
+    /// The job that runs: the submitted one, or the live job that it repeats.
+    pub job: JobId,
+    /// Whether the job is new.
+    pub outcome: SubmitOutcome,
+    /// The notices about the job's sinks.
+    pub warnings: Vec<String>,
+}
+
+impl Submitted {
+    fn repetition_of(job: JobId) -> Self {
+        Self { job, outcome: SubmitOutcome::AlreadyThere, warnings: Vec::new() }
+    }
 }
 
 /// Whether the start decision has been applied to a job that is being submitted.
@@ -132,7 +150,7 @@ impl JobManagerHandle {
     /// [`Error::InvalidJob`] if planning fails; [`Error::Coordination`] if another job has the id, or the job
     /// has ended.
     pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<SubmitOutcome> {
-        self.submit_with_warnings(job, spec).map(|(outcome, _)| outcome)
+        self.submit_or_find(job, spec).map(|submitted| submitted.outcome)
     }
 
     /// The checkpoint directory of the jobs that configure none.
@@ -140,21 +158,16 @@ impl JobManagerHandle {
         &self.services.checkpoint_directory
     }
 
-    /// Like [`Self::submit`], and also returns the notices about its sinks.
-    pub(crate) fn submit_with_warnings(
-        &self,
-        job: JobId,
-        spec: JobSpec,
-    ) -> Result<(SubmitOutcome, Vec<String>)> {
+    /// Like [`Self::submit`], for a user's job, which may repeat a live job that has another id.
+    ///
+    /// # Errors
+    /// As [`Self::submit`], and [`Error::InvalidJob`] if a different live job has its name, one of its replication
+    /// slots or transactional id prefixes, or its state.
+    pub fn submit_or_find(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
         self.submit_job(job, spec, Sinks::Undecided)
     }
 
-    pub(super) fn submit_job(
-        &self,
-        job: JobId,
-        spec: JobSpec,
-        sinks: Sinks,
-    ) -> Result<(SubmitOutcome, Vec<String>)> {
+    pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
         sealed::check_job(&spec, self.planner())?;
@@ -170,6 +183,10 @@ impl JobManagerHandle {
             && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
         {
             default_interval::apply(&*self.planner, &mut spec);
+        }
+        // The savepoint from which the running job has started may be gone, and the planning needs it.
+        if let Some(running) = self.check_claims(job, &spec, &Claims::of_spec(&spec))? {
+            return Ok(Submitted::repetition_of(running));
         }
         let planned = self.plan_submission(&mut spec, existing);
         let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
@@ -199,6 +216,13 @@ impl JobManagerHandle {
             return Err(fail(reason));
         }
 
+        // The decision on a restored job has the more precise refusal: it names the sink that is still written.
+        let claims = self.claims_of(&spec, &plan)?;
+        if settings.recovery_path.is_none()
+            && let Some(running) = self.check_claims(job, &spec, &claims)?
+        {
+            return Ok(Submitted::repetition_of(running));
+        }
         let warnings = match sinks {
             Sinks::Undecided => self.decide_submission(job, &mut spec, &plan)?,
             Sinks::Decided => Vec::new(),
@@ -210,12 +234,15 @@ impl JobManagerHandle {
             spec.submitted_ms = u64::try_from(now_ms()).unwrap_or(0);
         }
 
-        let submitted = match block_on(store.submit(&job.to_string(), &spec)) {
+        let outcome = match self.store_claiming(job, &spec, &claims) {
+            Ok((running, _)) if running != job => return Ok(Submitted::repetition_of(running)),
             // The stored spec may be the same, but encrypted with another key or not at all.
-            Err(CoordinationError::JobExists { .. }) if self.is_already_submitted(&store, job, &spec) => {
+            Err(Error::Coordination(CoordinationError::JobExists { .. }))
+                if self.is_already_submitted(&store, job, &spec) =>
+            {
                 SubmitOutcome::AlreadyThere
             }
-            submitted => submitted?,
+            stored => stored?.1,
         };
 
         if settings.recovery_path.is_some() {
@@ -225,7 +252,7 @@ impl JobManagerHandle {
 
         // Notify the dispatcher directly, so that a leader need not wait for the ZooKeeper watch.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
-        Ok((submitted, warnings))
+        Ok(Submitted { job, outcome, warnings })
     }
 
     /// Plans a submitted job with the plan version that its restored state requires, and stores the plan in

@@ -34,6 +34,7 @@
 
 pub(crate) mod backfill;
 mod catalog;
+mod claims;
 mod connections;
 mod default_interval;
 mod dispatcher;
@@ -52,6 +53,7 @@ mod leader;
 mod leader_store;
 mod main_thread;
 mod masters;
+mod names;
 mod overview;
 mod periodic_task;
 pub(crate) mod pipelines;
@@ -94,11 +96,12 @@ use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use self::catalog::CatalogCache;
+pub use self::claims::name_conflict_reason;
 pub(crate) use self::dispatcher::operations::{Operation, OperationKind};
 pub use self::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus};
 use self::event::Event;
-pub use self::handle::JobManagerHandle;
 use self::handle::SharedServices;
+pub use self::handle::{JobManagerHandle, Submitted};
 use self::main_thread::MainThread;
 use self::periodic_task::PeriodicTasks;
 pub use self::table_status::{TableReport, TableStatus};

@@ -19,8 +19,8 @@ use streamkeeper_zookeeper::block_on;
 use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
-use super::documents::successors::live_successor;
-use super::documents::{expiry, restore_point};
+use super::documents::successors::{direct_successor, live_successor};
+use super::documents::{expiry, restore_point, stop_savepoint};
 use super::handle::{JobManagerHandle, Sinks};
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::upgrades::fits_upgrade;
@@ -44,7 +44,7 @@ struct Successor {
 }
 
 impl JobManagerHandle {
-    /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
+    /// Reruns an ended job under the new `id`, from its stop's savepoint or its latest checkpoint, if any. The
     /// call is idempotent for the same `id`. `reset` is an optional value for the key that resets event time.
     /// `choice` is the key of the user's choice for its sinks. Also returns the notices about them.
     pub(crate) fn rerun_ended(
@@ -55,15 +55,25 @@ impl JobManagerHandle {
         choice: Option<&str>,
     ) -> Result<(Resumption, Vec<String>)> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
-        let result = resumable_result(job, &documents)?;
+        let stop = documents.result.as_ref().and_then(|result| stop_savepoint::load(&result.value));
+        let result = match (&documents.result, &stop) {
+            (Some(result), Some(stop)) if !stop.is_drained => &result.value,
+            _ => resumable_result(job, &documents)?,
+        };
         let Some(mut spec) = load(result) else {
             let reason =
                 format!("its script was not retained: resume it with `streamkeeper upgrade {job} -f FILE`");
             return Err(Error::invalid_job(result.name.clone(), reason));
         };
 
-        let restore_path =
-            restore_point(&documents, now_ms()).map(|point| point.path().display().to_string());
+        if let Some(successor) = self.successor_of(job)?.filter(|successor| *successor != id.to_string()) {
+            let reason = format!("it was resumed as job {successor}: upgrade or stop that job");
+            return Err(Error::invalid_job(result.name.clone(), reason));
+        }
+        spec.details.reruns = Some(job.to_string());
+
+        let checkpoint = restore_point(&documents, now_ms()).map(|point| point.path());
+        let restore_path = stop.map(|stop| stop.path).or(checkpoint).map(|path| path.display().to_string());
         if restore_path.is_none() && result.checkpoint.latest().is_some() {
             return Err(state_deleted_error(result));
         }
@@ -72,8 +82,8 @@ impl JobManagerHandle {
         }
         spec.configuration.extend(choice.map(|key| (key.to_owned(), true.to_string())));
         self.supersede_backfills(job)?;
-        let (outcome, notices) = self.submit_with_warnings(id, for_rerun(spec, restore_path.as_deref()))?;
-        Ok(((outcome, restore_path), notices))
+        let submitted = self.submit_or_find(id, for_rerun(spec, restore_path.as_deref()))?;
+        Ok(((submitted.outcome, restore_path), submitted.warnings))
     }
 
     /// Restarts a job that has not ended, as the upgrade `id`.
@@ -129,7 +139,7 @@ impl JobManagerHandle {
         let sinks = if current.is_some() { Sinks::Decided } else { Sinks::Undecided };
         let restore_path = point.map(|point| point.path().display().to_string());
         let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
-        Ok((self.submit_job(id, spec, sinks)?.0, restore_path))
+        Ok((self.submit_job(id, spec, sinks)?.outcome, restore_path))
     }
 
     /// Makes the checks of [`Self::upgrade_ended`], and changes nothing.
@@ -162,6 +172,7 @@ impl JobManagerHandle {
             spec.configuration.insert(PARALLELISM_KEY.to_owned(), parallelism.clone());
         }
         spec.details.resumes = Some(job.to_string());
+        spec.details.reruns = None;
         {
             let _deletion_guard = self.files().block_deletion();
             self.admit_files(&mut spec, current.as_ref())?;
@@ -187,7 +198,7 @@ impl JobManagerHandle {
         Ok(Successor { spec, current, point, graph })
     }
 
-    /// The id of the live job as which an upgrade has resumed `job`.
+    /// The id of the live job as which an upgrade or a rerun has resumed `job`.
     pub(super) fn successor_of(&self, job: JobId) -> Result<Option<String>> {
         // The cached documents may lack a successor that was submitted a moment ago.
         let jobs = block_on(JobStore::new(self.cluster().clone()).list())?;
@@ -216,6 +227,17 @@ impl JobManagerHandle {
         Ok(documents.result.and_then(|result| load(&result.value)))
     }
 
+    /// The savepoint with which a job was stopped.
+    pub(crate) fn savepoint_of_stop(&self, job: &str) -> Result<Option<PathBuf>> {
+        let jobs = self.job_documents()?;
+        Ok(jobs.and_then(|jobs| Some(stop_savepoint::load(&jobs.job(job)?.result.as_ref()?.value)?.path)))
+    }
+
+    /// The id of the job that has continued an ended one, whether or not it still runs.
+    pub(crate) fn direct_successor_of(&self, job: &str) -> Result<Option<String>> {
+        Ok(self.job_documents()?.and_then(|jobs| direct_successor(&jobs, job).map(str::to_owned)))
+    }
+
     /// When the checkpoints of an ended job expire, in milliseconds since 1970.
     pub(crate) fn checkpoint_expiry_ms(&self, job: &str) -> Result<Option<u64>> {
         let jobs = self.job_documents()?;
@@ -228,7 +250,9 @@ fn resumable_result(job: JobId, documents: &Job) -> Result<&JobResult> {
     let Some(result) = documents.result.as_ref().map(|result| &result.value) else {
         return Err(Error::StillRuns(job));
     };
-    let reason = if result.state == JobState::Finished {
+    let reason = if stop_savepoint::load(result).is_some_and(|savepoint| savepoint.is_drained) {
+        "it was drained, so its event time has ended: start it anew with `streamkeeper run`".to_owned()
+    } else if result.state == JobState::Finished {
         "it finished successfully, so there is nothing to rerun".to_owned()
     } else if result.kind != JobKind::Sql {
         "it is a compiled program: restart it with --from-checkpoint".to_owned()

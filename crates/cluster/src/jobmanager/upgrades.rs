@@ -194,6 +194,7 @@ impl JobManagerHandle {
         if let Some(resumed) = &current.details.resumes {
             next.details.resumes = Some(resumed.clone());
         }
+        next.details.reruns.clone_from(&current.details.reruns);
         if let Some(record) = pinned_plan {
             plan_version::store(&mut next, &record);
             return Ok(next);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use axum::extract::rejection::{BytesRejection, RawPathParamsRejection};
@@ -16,6 +16,7 @@ use streamkeeper_cluster_access::Role;
 use streamkeeper_cluster_access::audit::AuditLogWriter;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::monitoring::process::{ProcessMeter, ProcessStatus};
 use streamkeeper_net::cross_origin::OriginPolicy;
@@ -23,16 +24,18 @@ use streamkeeper_net::form::decoded;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::executions::Executions;
+use super::gateway::script::ScriptOutput;
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::origin_check;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
-use super::running_writes::Writes;
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::JobView;
 use crate::peer::forward_signature::ForwardSigner;
 use crate::peer::{self, PeerClient};
+use crate::tables::plain::WriteSummary;
 use crate::trends::Trends;
 
 /// Maximum size of a request body.
@@ -69,7 +72,10 @@ pub(super) struct ApiState {
     /// The SQL Gateway sessions that this JobManager owns.
     pub(super) sessions: Sessions,
     pub(super) query_owners: QueryOwners,
-    pub(super) writes: Writes,
+    pub(super) writes: Executions<WriteSummary>,
+    pub(super) scripts: Executions<(), ScriptOutput>,
+    /// This state, for work that outlives its request.
+    pub(super) this: Weak<Self>,
 }
 
 impl ApiState {
@@ -93,10 +99,12 @@ impl ApiState {
         let process = Mutex::default();
         let trends = Trends::default();
 
-        Ok(Arc::new(Self {
+        Ok(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             sessions: Sessions::new(handle.id(), options.gateway),
             query_owners: QueryOwners::default(),
-            writes: Writes::default(),
+            writes: Executions::default(),
+            scripts: Executions::default(),
             handle,
             options,
             address,
@@ -118,6 +126,23 @@ impl ApiState {
     /// A client for requests to other JobManagers with these credentials.
     pub(super) fn peer_client(&self, authorization: Option<HeaderValue>) -> PeerClient {
         PeerClient::new(self.handle.id(), self.options.tls.clone(), authorization, self.signer.clone())
+    }
+
+    /// Replaces a job's name in the `:jobid` path parameter with its id.
+    fn resolve_job_name(&self, request: &mut RestRequest) -> Result<(), RestError> {
+        let Some((_, job)) = request.params.iter_mut().find(|(name, _)| name == "jobid") else {
+            return Ok(());
+        };
+        match self.handle.resolve_job(job) {
+            Ok(id) => *job = id.to_string(),
+            Err(Error::InvalidJob { job, reason }) => {
+                return Err(RestError::new(StatusCode::CONFLICT, format!("job {job}: {reason}")));
+            }
+            // The handler rejects the parameter as Flink does.
+            Err(Error::Coordination(CoordinationError::NoJob { .. })) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
     }
 
     /// The job that a request is about.
@@ -153,6 +178,11 @@ impl RestRequest {
     /// Adds an affected table or job to the request's audit log entry.
     pub(super) fn audit(&self, object: String) {
         lock(&self.objects.0).push(object);
+    }
+
+    /// Removes the affected tables and jobs, for work that is audited after the response.
+    pub(super) fn take_audited(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.objects.0))
     }
 
     /// A path parameter.
@@ -291,7 +321,8 @@ pub(super) fn serve(
         let result = tokio::task::spawn_blocking(move || {
             // Hold the permit until the handler returns, even if the client disconnects.
             let _worker_permit = worker_permit;
-            let result = handler(&api, &request);
+            let mut request = request;
+            let result = api.resolve_job_name(&mut request).and_then(|()| handler(&api, &request));
             if is_journaled && method != MethodFilter::GET {
                 api.handle.journal().record(requests::journal_entry(&uri, &request, &result));
             }

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanInfo};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, pipelines, upgrade};
+use crate::jobmanager::Submitted;
 use crate::jobmanager::pipelines::source_tables;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, VertexView};
 
@@ -44,8 +45,9 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         None => JobId::random(),
     };
     request.audit(format!("submit job {id} ({})", spec.name));
-    let (outcome, warnings) = api.handle.submit_with_warnings(id, ownership::assign(spec, request))?;
-    let mut body = json!({ "jobid": id.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
+    let Submitted { job, outcome, warnings } =
+        api.handle.submit_or_find(id, ownership::assign(spec, request))?;
+    let mut body = json!({ "jobid": job.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }
@@ -60,8 +62,13 @@ pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
         job.problems.extend(blocked_backfills.remove(&job.id));
     }
     let plain_table_jobs = api.handle.plain_table_jobs()?;
-    let jobs: Vec<Value> =
-        view.jobs.iter().map(|job| job_summary_json(job, plain_table_jobs.contains(&job.id))).collect();
+    let named_jobs = api.handle.named_jobs()?;
+    let summarize = |job: &JobView| {
+        let mut summary = job_summary_json(job, plain_table_jobs.contains(&job.id));
+        summary["is_named"] = named_jobs.contains(&job.id).into();
+        summary
+    };
+    let jobs = Vec::from_iter(view.jobs.iter().map(summarize));
     Ok(json!({ "jobs": jobs }).into())
 }
 
@@ -120,6 +127,8 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "lag_ms": view.lag_ms(now_ms()),
         "latency_budget": view.settings.as_ref().and_then(|settings| Some(settings.latency_budget?.to_string())),
         "can_rerun": view.can_rerun,
+        "savepoint": api.handle.savepoint_of_stop(id)?,
+        "successor": api.handle.direct_successor_of(id)?,
         "problems": problems,
         "is_pipeline": api.handle.runs_pipeline(id)?,
         "table": view.table,

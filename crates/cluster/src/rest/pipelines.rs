@@ -22,6 +22,9 @@ struct RereadRequest {
 struct EditRequest {
     id: Option<String>,
     definition: Value,
+    /// Only reports whether the job already runs this definition.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 fn parse_body<T: DeserializeOwned>(request: &RestRequest) -> Result<T, RestError> {
@@ -37,7 +40,15 @@ pub(super) fn reread(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 
 /// `POST /v1/streamkeeper/jobs/:jobid/pipeline`.
 pub(super) fn edit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let EditRequest { id, definition } = parse_body(request)?;
+    let EditRequest { id, definition, dry_run } = parse_body(request)?;
+    if dry_run {
+        let job = api.job(request)?;
+        let is_same = api.handle.runs_definition(request.job()?, &definition)?;
+        return Ok(
+            json!({ "jobid": job.id, "already": is_same == Some(true), "has_ended": is_same.is_none() })
+                .into(),
+        );
+    }
     revise(api, request, id, RevisionCause::Edit, Some(definition))
 }
 

@@ -1,5 +1,5 @@
-//! REST handlers for clients without a planner: they plan scripts, render jobs as scripts, and render query
-//! rows as text.
+//! REST handlers for clients without a planner: they plan and redact scripts, and render jobs, lineage and query
+//! rows. `gateway::script` runs scripts.
 
 use std::sync::Arc;
 
@@ -14,6 +14,9 @@ use streamkeeper_zookeeper::block_on;
 use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
 use crate::console::{ScriptError, ScriptOptions, SqlConsole};
 use crate::jobmanager::pipelines::is_pipeline;
+
+/// The route that redacts a script. It changes nothing, so it is neither journaled nor audited.
+pub(super) const REDACT_PATH: &str = "/v1/streamkeeper/redact";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,13 +59,33 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
     }
 }
 
+/// `POST /v1/streamkeeper/redact`: a script without its secrets, which a browser may store.
+pub(super) fn redact(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let console = console(api)?;
+    let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
+    Ok(json!({ "script": console.redact(&script) }).into())
+}
+
+/// `GET /v1/streamkeeper/lineage?database=&name=`.
+pub(super) fn lineage(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let database = request.query("database").unwrap_or_default();
+    let name = request.query("name").unwrap_or_default();
+    let lineage =
+        console(api)?.lineage(&*api.handle.catalog()?, database, name).map_err(RestError::bad_request)?;
+    let missing =
+        || RestError::not_found(format!("There is no table or view `{name}` in database `{database}`."));
+    Ok(json!(lineage.ok_or_else(missing)?).into())
+}
+
 /// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script that `streamkeeper upgrade` accepts. Passwords
 /// are redacted for read-only users. Without `slots=false`, it plans the job, which is slow for a large one.
 pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let lists_slots = parse_choice(request, "slots", &[("true", true), ("false", false)])?;
     let job = api.job(request)?;
-    let spec = if job.can_rerun { api.handle.retained_spec(&job.id)? } else { read_spec(api, &job.id)? };
+    let has_script = job.can_rerun || api.handle.savepoint_of_stop(&job.id)?.is_some();
+    let spec = if has_script { api.handle.retained_spec(&job.id)? } else { read_spec(api, &job.id)? };
     let script = match &spec {
         Some(spec) if spec.kind == JobKind::Sql => Some(console.script_of(spec, &api.options.configuration)),
         _ => None,

@@ -134,6 +134,8 @@ pub struct JobDetails {
     pub input_jobs: Vec<String>,
     /// The id of the ended job that an upgrade has resumed as this one.
     pub resumes: Option<String>,
+    /// The id of the ended job that a rerun has repeated as this one.
+    pub reruns: Option<String>,
     /// The id of the job whose result this shadow job, or this refresh of a table, computes again.
     pub predecessor: Option<String>,
     /// The directory, lineage and id of the last checkpoint of the shadow job that this version takes over.

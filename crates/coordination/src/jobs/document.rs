@@ -10,6 +10,9 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::details::{JobDetails, JobRole};
 
+/// The configuration key with which a user names a job.
+pub const NAME_KEY: &str = "pipeline.name";
+
 /// Whether a job is a SQL script or a compiled program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -51,6 +54,18 @@ impl JobSpec {
     /// What the job does in its cluster.
     pub fn role(&self) -> &JobRole {
         &self.details.role
+    }
+
+    /// The name that the user has given to a SQL job or a mirror. It is unique among the live jobs.
+    pub fn given_name(&self) -> Option<&str> {
+        // A shadow job has its job's configuration, and another name.
+        let is_given = self.configuration.get(NAME_KEY) == Some(&self.name);
+        (is_given && self.is_user_job()).then_some(&self.name)
+    }
+
+    /// Whether the job runs a user's INSERT statements or pipeline.
+    pub fn is_user_job(&self) -> bool {
+        self.kind == JobKind::Sql && matches!(self.role(), JobRole::Ordinary | JobRole::Pipeline { .. })
     }
 
     /// Whether `other` describes the same job.

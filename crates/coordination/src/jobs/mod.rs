@@ -29,9 +29,9 @@ pub use details::{FileKind, JobDetails, JobFile, JobRole, TablePath};
 pub use details_json::KeyOrder;
 pub use document::{
     Assignment, CheckpointPointer, Desired, DesiredState, JobKind, JobResult, JobSpec, JobState, JobStatus,
-    RegionAssignment,
+    NAME_KEY, RegionAssignment,
 };
 pub use lead::{JobUpdate, PointerUpdate};
 pub(crate) use results::ResultCache;
-pub use store::{JobStore, SubmitOutcome};
+pub use store::{JobIds, JobStore, SubmitOutcome};
 pub use view::{Job, JobsView};

@@ -32,6 +32,15 @@ pub enum SubmitOutcome {
     AlreadyThere,
 }
 
+/// The ids of all jobs at one moment, including ended ones.
+#[derive(Debug, Clone)]
+pub struct JobIds {
+    /// The ids, in no order.
+    pub ids: Vec<String>,
+    /// The version of the jobs' parent znode, which each [`JobStore::submit_after`] raises.
+    version: i32,
+}
+
 /// The jobs of a cluster, for its clients.
 #[derive(Clone)]
 pub struct JobStore {
@@ -51,9 +60,31 @@ impl JobStore {
     /// [`Error::Unresolved`] if the outcome is unknown; [`Error::InvalidName`], [`Error::InvalidDocument`],
     /// [`Error::TooMany`], [`Error::ZooKeeper`].
     pub async fn submit(&self, job: &str, spec: &JobSpec) -> Result<SubmitOutcome> {
+        self.submit_at(job, spec, None).await
+    }
+
+    /// Lists the jobs, so that the caller can check a new job against them before [`Self::submit_after`].
+    ///
+    /// # Errors
+    /// [`Error::ZooKeeper`].
+    pub async fn ids(&self) -> Result<JobIds> {
+        self.cluster.sync().await?;
+        let (ids, stat) = self.cluster.zookeeper().children(&self.cluster.layout().jobs()).await?;
+        Ok(JobIds { ids, version: stat.version })
+    }
+
+    /// Like [`Self::submit`], unless this function has added another job since `checked` was read.
+    ///
+    /// # Errors
+    /// As [`Self::submit`], and [`Error::Changed`] if the caller must check the jobs again.
+    pub async fn submit_after(&self, checked: &JobIds, job: &str, spec: &JobSpec) -> Result<SubmitOutcome> {
+        self.submit_at(job, spec, Some(checked.version)).await
+    }
+
+    async fn submit_at(&self, job: &str, spec: &JobSpec, version: Option<i32>) -> Result<SubmitOutcome> {
         validate_name("job id", job)?;
         let mut attempt = Attempt::new(format!("submit job {job}"));
-        let result = self.try_submit(job, spec, &mut attempt.outcome_unknown).await;
+        let result = self.try_submit(job, spec, version, &mut attempt.outcome_unknown).await;
         attempt.classify_result(result)
     }
 
@@ -61,9 +92,11 @@ impl JobStore {
         &self,
         job: &str,
         spec: &JobSpec,
+        version: Option<i32>,
         outcome_unknown: &mut bool,
     ) -> Result<SubmitOutcome> {
         let layout = self.cluster.layout();
+        let mut is_overtaken = false;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Result, JobPart::Spec]).await?;
             if let Some((text, _)) = &found[0] {
@@ -78,10 +111,21 @@ impl JobStore {
                 return Ok(if is_own_submission { SubmitOutcome::New } else { SubmitOutcome::AlreadyThere });
             }
 
-            match self.cluster.zookeeper().multi(self.create_transaction(job, spec).await?).await {
+            // This follows the read, because the overtaking write may be this job's own lost one.
+            if is_overtaken {
+                return Err(Error::Changed { path: layout.jobs() });
+            }
+
+            let mut transaction = self.create_transaction(job, spec).await?;
+            if version.is_some() {
+                transaction = transaction.set(&layout.jobs(), "", version);
+            }
+            match self.cluster.zookeeper().multi(transaction).await {
                 Ok(_) => return Ok(SubmitOutcome::New),
                 Err(error) if error.is_outcome_unknown() => *outcome_unknown = true,
-                Err(ZkError::Multi { source, .. }) if is_race(&source) => {}
+                Err(ZkError::Multi { source, .. }) if is_race(&source) => {
+                    is_overtaken = matches!(*source, ZkError::BadVersion { .. });
+                }
                 Err(error) => return Err(error.into()),
             }
             self.cluster.sync().await?;

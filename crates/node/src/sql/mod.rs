@@ -5,7 +5,8 @@
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
 //! - `catalog_validation`: checks the definitions that a catalog change affects
 //! - `pipelines`: the jobs that mirror a database
-//! - `scripts`: plans scripts for the web UI
+//! - [`runner`]: the order in which every interface runs a script's statements
+//! - `scripts`: plans scripts for the web UI; `server_script`: runs them; `redaction`: hides their secrets
 //! - `session`, `gateway_rows`: SQL Gateway sessions and their results
 //! - [`postgres`]: serves the PostgreSQL protocol from a JobManager; `statement_summary`: audit log entries
 //! - `staged_catalog`: the catalog changes that a PostgreSQL transaction defers to its commit
@@ -15,14 +16,18 @@
 pub mod catalog;
 mod catalog_validation;
 pub mod completion;
+mod external_resources;
 mod gateway_rows;
 pub mod job_files;
 pub mod job_spec;
 pub mod pipelines;
 mod planner;
 pub mod postgres;
+mod redaction;
+pub mod runner;
 pub mod scan;
 mod scripts;
+mod server_script;
 mod session;
 mod shared_readers;
 mod staged_catalog;

@@ -14,7 +14,8 @@ use streamkeeper_cluster::tables::plain::{self, InheritedRows, NewRows, WriteSum
 use streamkeeper_cluster::tables::subscriptions::{self, Connection, CopyDefinition, SubscriptionRequest};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{
-    JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, TableDraft, known_sinks, plan_record,
+    ExternalResource, JobPlan, PlanError, Planner, ReplicationSlot, SHADOW_SUFFIX, TableDraft, known_sinks,
+    plan_record,
 };
 use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
@@ -293,6 +294,11 @@ impl Planner for SqlPlanner {
             }
         }
         Ok(slots)
+    }
+
+    fn external_resources(&self, spec: &JobSpec) -> Result<Vec<ExternalResource>, PlanError> {
+        let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        Ok(super::external_resources::of_job(&job))
     }
 
     fn drop_slot(&self, name: &str, source: &ReplicationSlot) -> Result<(), String> {

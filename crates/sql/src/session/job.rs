@@ -99,6 +99,11 @@ impl PlannedJob {
         self.outputs.iter().filter_map(earlier_output).collect()
     }
 
+    /// The tables of built-in connectors to which the job adds rows.
+    pub fn outputs(&self) -> &[TableDescriptor] {
+        &self.outputs
+    }
+
     /// The scanned tables of built-in connectors, with the options that their sources get.
     pub fn sources(&self) -> &[TableDescriptor] {
         &self.sources

@@ -93,7 +93,7 @@ fn job_is_selected_by_an_id_prefix() {
     let (code, text) = run_client(&["info", "AB34"]);
     assert!(code == Some(2) && ids.iter().all(|id| text.contains(&format!("{id}  RUNNING"))), "{text}");
     let (code, text) = run_client(&["checkpoint", "b"]);
-    assert!(code == Some(2) && text.contains("no job id starts with b"), "{text}");
+    assert!(code == Some(2) && text.contains("no job has the name or id `b`"), "{text}");
 
     let (code, text) = run_client(&["cancel", ids[0]]);
     assert!(code == Some(0) && text.starts_with(&format!("Cancelled job {}.\n", ids[0])), "{text}");

@@ -198,11 +198,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     for verb in
         [&["info"][..], &["cancel"], &["savepoint"], &["stop"], &["checkpoint"], &["rescale", "-p", "2"]]
     {
-        assert_rejected(
-            &[verb, &["xyz"]].concat(),
-            2,
-            "`xyz` is not a job id: expected 32 hexadecimal digits",
-        );
+        assert_rejected(&[verb, &["xyz"]].concat(), 2, "no job has the name or id `xyz`");
         assert_rejected(&[verb, &[UNKNOWN_JOB_ID]].concat(), 2, "ound");
     }
 
@@ -224,7 +220,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         assert_rejected(&[&["upgrade", &id, "--savepoint-dir", "kept"], extra].concat(), code, reason);
     };
 
-    assert_rejected(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
+    assert_rejected(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "no job has the name or id `xyz`");
     assert_rejected(
         &["upgrade", UNKNOWN_JOB_ID, "-e", &job_script("1", "out"), "--savepoint-dir", "kept"],
         2,

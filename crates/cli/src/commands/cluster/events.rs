@@ -34,8 +34,8 @@ Examples:
   streamkeeper events 26b91b04 --since 2h
   streamkeeper events --follow --json")]
 pub(crate) struct EventsArgs {
-    /// Show only this job's events. Takes a job ID or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// Show only this job's events. Takes a name, an ID, or a unique prefix of an ID.
+    #[arg(value_name = "JOB")]
     job: Option<String>,
     /// Keep printing new events.
     #[arg(short, long)]

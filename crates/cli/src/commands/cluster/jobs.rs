@@ -33,8 +33,8 @@ pub(crate) struct ListArgs {
 /// The arguments that select a job on a cluster.
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     #[command(flatten)]
     target: ClusterTarget,
@@ -139,6 +139,9 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
 
     if let Some(error) = job.get("error").and_then(Value::as_str) {
         lines.push_str(&format!("error: {error}\n"));
+    }
+    for key in ["savepoint", "successor"] {
+        lines.extend(job[key].as_str().map(|value| format!("{key}: {value}\n")));
     }
     for problem in array_field(&job, "problems").filter_map(Value::as_str) {
         lines.push_str(&format!("problem: {problem}\n"));

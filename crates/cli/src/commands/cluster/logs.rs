@@ -162,15 +162,20 @@ fn leader_id(client: &Client) -> Option<String> {
     response["leader"]["id"].as_str().map(str::to_owned)
 }
 
-/// Expands a job id prefix, and returns other words unchanged. A matching TaskManager id takes precedence.
+/// Expands a job's name or id prefix, and returns other words unchanged. A matching process takes precedence.
 fn expand_job_prefix(client: &Client, word: &str) -> Result<String, Failure> {
-    let Ok(prefix) = job_ids::parse_prefix(word) else { return Ok(word.to_owned()) };
+    if word == "jobmanager" {
+        return Ok(word.to_owned());
+    }
     let response = client.get("/taskmanagers")?;
     let mut ids = response["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
     if ids.any(|id| id.starts_with(word)) {
         return Ok(word.to_owned());
     }
-    client.resolve_job_id(&prefix)
+    if job_ids::is_id_prefix(word) {
+        return client.resolve_job_id(word);
+    }
+    Ok(client.find_job(word)?.unwrap_or_else(|| word.to_owned()))
 }
 
 /// Splits the arguments into a job and a process.
@@ -181,7 +186,7 @@ fn split_selectors(words: &[String]) -> Result<(Option<&str>, Option<&str>), Fai
     match words.len() - usize::from(job.is_some()) - usize::from(process.is_some()) {
         0 => Ok((job, process)),
         _ => Err(Failure::usage(
-            "logs accepts one TaskManager (or `jobmanager`) and one job id of 32 hexadecimal digits",
+            "logs accepts one TaskManager (or `jobmanager`) and one job id of 32 hexadecimal digits, or a job's name",
         )),
     }
 }

@@ -1,16 +1,17 @@
 //! Submits a pipeline to a cluster, or replaces the pipeline of a job. The leader then follows its source.
 
 use serde_json::{Value, json};
+use streamkeeper_cluster::name_conflict_reason;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{JobObservation, Rereads, printable_script};
 use streamkeeper_node::sql::pipelines::set_revision;
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
-use streamkeeper_text::one_line;
 
 use super::client::Client;
-use super::submit::{plan_submissions, submit, wait_for_job};
+use super::jobs::{array_field, str_field};
+use super::submit::{describe_submission, plan_submissions, submit, wait_for_job};
 use super::upgrade::{print_outcome, wait_for_first_checkpoint, wait_for_outcome};
 use super::{ClusterTarget, settings};
 use crate::Failure;
@@ -30,7 +31,7 @@ pub(crate) fn submit_pipeline(
     if target.json {
         print(&format!("{response}\n"))?;
     } else {
-        print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&pipeline.definition.name)))?;
+        print(&describe_submission(&response, &pipeline.definition.name))?;
     }
     if is_detached { Ok(()) } else { wait_for_job(&client, &id, target.json) }
 }
@@ -53,6 +54,11 @@ fn expand_and_submit(
         return Ok((id.clone(), json!({ "jobid": id, "already": true })));
     }
 
+    // The expansion creates and alters the targets, so the running job is looked for first.
+    if let Some(id) = find_running(pipeline, client, config.get(RESNAPSHOT) == Some("true"))? {
+        return Ok((id.clone(), json!({ "jobid": id, "already": true })));
+    }
+
     let mut observation = JobObservation::default();
     // A savepoint does not record which rules have produced the targets' rows.
     if config.get(RESNAPSHOT) == Some("true") || config.job().recovery_path.is_some() {
@@ -67,6 +73,27 @@ fn expand_and_submit(
     let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
     set_revision(&mut spec, &pipeline.definition, revision);
     submit(client, job_id, &spec)
+}
+
+/// The id of the live job that runs this pipeline. Fails if a different job has its name.
+fn find_running(pipeline: &Pipeline, client: &Client, resnapshots: bool) -> Result<Option<String>, Failure> {
+    let name = &pipeline.definition.name;
+    let jobs = client.get("/v1/streamkeeper/jobs")?;
+    let mut conflict = None;
+    for job in array_field(&jobs, "jobs").filter(|job| job["is_named"] == true && job["name"] == *name) {
+        let id = str_field(job, "jobid");
+        let body = json!({ "definition": pipeline.definition, "dry_run": true });
+        let compared = client.post(&format!("/v1/streamkeeper/jobs/{id}/pipeline"), &body)?;
+        if compared["has_ended"] == true {
+            continue;
+        }
+        conflict = Some(match (compared["already"] == true, resnapshots) {
+            (true, false) => return Ok(Some(id.to_owned())),
+            (true, true) => format!("it already runs as job {id}: cancel that job before a resnapshot"),
+            (false, _) => name_conflict_reason(id),
+        });
+    }
+    conflict.map_or(Ok(None), |reason| Err(Failure::usage(format!("job {name} cannot be run: {reason}"))))
 }
 
 /// Replaces a job's pipeline. Only the targets whose rows change are read again.

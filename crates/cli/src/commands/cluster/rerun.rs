@@ -21,8 +21,8 @@ Resubmits the job's SQL under a new job ID and restores its latest checkpoint, s
 processed twice. Without a checkpoint, the job starts as it did originally. A job that is restarting or stuck \
 is restarted at once, and keeps its ID. To change the SQL, use `streamkeeper upgrade`.")]
 pub(crate) struct RerunArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     /// Keep the rows of a sink that would not equal its query, instead of backfilling it or refusing the start.
     #[arg(long)]

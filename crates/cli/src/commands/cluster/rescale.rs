@@ -25,8 +25,8 @@ The tasks pause after a checkpoint and resume at the new parallelism. State that
 in memory; only the rest is read from the checkpoint. The job keeps its ID, and no row is lost or \
 processed twice. If there are too few free slots, the job runs unchanged until there are enough.")]
 pub(crate) struct RescaleArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     /// The new parallelism.
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]

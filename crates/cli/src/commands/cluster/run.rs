@@ -1,28 +1,20 @@
-//! `streamkeeper run`: submits a script's jobs to a cluster.
-//!
-//! The statements are planned locally first, so errors are reported with their source location, and nothing
-//! is submitted if a later statement is invalid. The script's catalog changes are applied in one transaction,
-//! once the first job is accepted. Each job carries the statements that it needs, so later changes to a table
-//! do not affect it.
+//! `streamkeeper run`: submits a script, a pipeline file or a program to a cluster.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::json;
 use streamkeeper_dataflow::config::{Config, FROM_NOW, RECOVERY_PATH, REREAD};
 use streamkeeper_flink_client::EntryPoint;
-use streamkeeper_text::one_line;
 
 use super::client::Client;
 use super::program::ProgramArgs;
+use super::run_script::{ScriptOptions, run_script};
 use super::savepoint::absolute_path;
 use super::script_args::ScriptArgs;
-use super::submit::{submit, wait_for_job};
-use super::{ClusterTarget, catalog, configuration, program, submit_pipeline, write};
+use super::{ClusterTarget, configuration, program, submit_pipeline};
 use crate::Failure;
 use crate::commands::recovery_args::RecoveryArgs;
 use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
-use crate::output::print;
 use crate::output::results::Format;
 use crate::pipeline::{Pipeline, is_pipeline_file};
 use crate::script::{read_script, script_session};
@@ -30,11 +22,12 @@ use crate::script::{read_script, script_session};
 /// The arguments of `streamkeeper run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Each INSERT or statement set is a job. Tables and views that are not TEMPORARY are stored in the cluster's \
-catalog. With --job-id, submission is idempotent.
+Statements run in order, and an error or an interrupt ends the script. Each INSERT or statement set is a job. \
+Tables and views that are not TEMPORARY are stored in the cluster's catalog. With --job-id, submission is idempotent.
 
 Without --detached, the command shows the jobs' printed output and waits for them. It exits with code 1 if \
-a job fails or is cancelled. Interrupting it leaves the jobs running.
+a job fails or is cancelled. A bounded job finishes before the next statement starts. Once all statements \
+have started, interrupting the command leaves the jobs running.
 
 With --target, the script runs on a Flink cluster and may contain SELECTs. Streamkeeper extensions are \
 omitted with a warning, or rejected.
@@ -117,67 +110,15 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
 
     args.script.apply(&mut config)?;
     let client = Client::new(&args.target, &config)?;
-    let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
-    let mut session = script_session(config, args.file.as_deref());
-    session.inherit_settings(&super::settings::fetch(&client)?);
-    let loaded_catalog = catalog::load(&client, &mut session)?;
-    let submissions = args.script.plan(&text, name.as_deref(), &mut session)?;
-    let job_count = submissions.iter().filter(|submission| !submission.is_write()).count();
-    let single_job_options =
-        [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
-    if let Some((option, _)) = single_job_options.iter().find(|(_, given)| *given && job_count > 1) {
-        return Err(Failure::usage(format!(
-            "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
-        )));
-    }
-
-    // Store the catalog as late as possible, because a rejected run must not change it. A job's spec includes
-    // the definitions of its tables.
-    let mut unstored_catalog = Some(loaded_catalog);
-    let mut store_catalog_once =
-        || unstored_catalog.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
-    // Store the catalog before submitting if the script has table writes or materialized tables. A write
-    // needs its table to exist, and jobs wait for the materialized tables that they read.
-    if job_count < submissions.len().max(1) || !session.table_jobs().is_empty() {
-        store_catalog_once()?;
-    }
-    if !args.target.json {
-        for (database, name) in session.table_jobs().keys() {
-            print(&format!(
-                "The cluster maintains the materialized table {}\n",
-                one_line(&format!("{database}.{name}"))
-            ))?;
-        }
-    }
-
-    let mut jobs = Vec::new();
-    for submission in submissions {
-        if submission.is_write() {
-            let summary = write::run(&client, &submission.spec)?;
-            print(&format!(
-                "{}\n",
-                if args.target.json { json!(summary).to_string() } else { summary.message }
-            ))?;
-            continue;
-        }
-        if !args.target.json {
-            submission.print_notices(args.from_savepoint.is_none());
-        }
-        let spec = submission.spec;
-        let (id, response) = submit(&client, args.job_id.clone(), &spec)?;
-        if args.target.json {
-            print(&format!("{response}\n"))?;
-        } else {
-            print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
-        }
-        jobs.push(id);
-        store_catalog_once()?;
-    }
-
-    if args.detached {
-        return Ok(());
-    }
-    jobs.iter().try_for_each(|job| wait_for_job(&client, job, args.target.json))
+    let source = read_script(args.file.as_deref(), args.execute.as_deref())?;
+    let session = script_session(config, args.file.as_deref());
+    let options = ScriptOptions {
+        job_id: args.job_id.clone(),
+        restores: args.from_savepoint.is_some(),
+        detached: args.detached,
+        json: args.target.json,
+    };
+    run_script(&client, session, &args.script, source, &options)
 }
 
 /// Sets the configuration keys for the parallelism and recovery options.

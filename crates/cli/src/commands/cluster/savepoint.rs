@@ -51,8 +51,8 @@ enum SavepointCommand {
 
 #[derive(Args, Debug)]
 struct TriggerSavepointArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB", required = true)]
     job: Option<String>,
     /// The directory for the savepoint [default: the job's execution.checkpointing.savepoint-dir].
     #[arg(value_name = "DIR")]
@@ -80,8 +80,8 @@ checkpoint, which becomes the savepoint.
 With --drain, all event-time windows fire first, and a resumed job treats later rows as late. Drain only a \
 job that you will not resume.")]
 pub(crate) struct StopArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     /// Take a savepoint. This is always done, so the flag has no effect.
     #[arg(long)]
@@ -99,8 +99,8 @@ pub(crate) struct StopArgs {
 /// The arguments of `streamkeeper checkpoint`.
 #[derive(Args, Debug)]
 pub(crate) struct CheckpointArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     #[command(flatten)]
     target: ClusterTarget,

@@ -10,9 +10,10 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
+use streamkeeper_node::sql::runner::ScriptPlan;
 use streamkeeper_sql::config::dialect;
-use streamkeeper_sql::session::{PlannedJob, ScriptOrder, Session, StatementResult};
-use streamkeeper_sql_parser::parser::Statement;
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::{ExplainDetail, Statement};
 
 use super::client::Client;
 use super::job_files;
@@ -69,7 +70,7 @@ impl Submission {
     }
 }
 
-/// Plans the script and returns the jobs to submit.
+/// Plans the script without running it, and returns its jobs. Its catalog changes remain in the session.
 pub(super) fn plan_submissions(
     text: &str,
     name: Option<&str>,
@@ -89,54 +90,48 @@ pub(super) fn plan_script(script: &Script, session: &mut Session) -> Result<Vec<
     session.set_base_directory(directory.clone());
     session.plan_provisionally();
 
-    let mut order =
-        ScriptOrder::start(&script.statements, session).map_err(|error| script.to_failure(&error))?;
-    let mut inserts = Vec::new();
+    let mut plan = ScriptPlan::default();
     let mut submissions = Vec::new();
+    reject_queries(script)?;
     for statement in &script.statements {
-        if let Statement::Query(_) = statement.node {
-            return Err(Failure::usage(
-                "`run` only submits INSERTs; to see the rows of a SELECT, use `streamkeeper sql -m \
-                 HOST:PORT`",
-            ));
-        }
-        order.check(statement, session).map_err(|error| script.to_failure(&error))?;
-        let result =
-            session.execute(&statement.node).map_err(|error| script.rejection(error, statement, session))?;
+        let result = plan.add(statement, &script.source(statement), session);
+        let result = result.map_err(|error| script.rejection(error, statement, session))?;
         for warning in session.take_warnings() {
             relay_warning!("{warning}");
         }
         crate::output::screen::print_notes(&session.take_notes());
 
-        let source = script.source(statement);
         match result {
-            StatementResult::Job(job) if job.analyzes => {
-                return Err(Failure::usage(
-                    "`run` only submits INSERTs; for EXPLAIN ANALYZE, use `streamkeeper sql -m HOST:PORT`",
-                ));
-            }
             StatementResult::Job(job) => {
-                order.record(statement.line, &job);
-                inserts.push(source);
-                let inserts = std::mem::take(&mut inserts);
-                submissions.push(Submission::new(*job, inserts, session, &directory));
+                submissions.push(Submission::new(*job, plan.take_job_statements(), session, &directory));
             }
             StatementResult::Table { columns, rows } => {
                 print(&crate::output::results::grid::table(&columns, &rows))?
             }
             StatementResult::Text(text) => print(&format!("{text}\n"))?,
-            // Collect the statements of an open statement set.
-            StatementResult::Ok(_)
-                if matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_)) =>
-            {
-                inserts.push(source);
-            }
             // Other statements need no submission: each job spec captures the session's tables, views and
             // configuration.
             StatementResult::Ok(_) => {}
         }
     }
     Ok(submissions)
+}
+
+/// Rejects a script with a statement whose rows only `streamkeeper sql` can show.
+pub(super) fn reject_queries(script: &Script) -> Result<(), Failure> {
+    for statement in &script.statements {
+        let purpose = match &statement.node {
+            Statement::Query(_) => "to see the rows of a SELECT",
+            Statement::Explain { details, .. } if details.contains(&ExplainDetail::Analyze) => {
+                "for EXPLAIN ANALYZE"
+            }
+            _ => continue,
+        };
+        return Err(Failure::usage(format!(
+            "`run` only submits INSERTs; {purpose}, use `streamkeeper sql -m HOST:PORT`"
+        )));
+    }
+    Ok(())
 }
 
 /// Submits a job, and returns its id and the response.
@@ -155,11 +150,19 @@ pub(super) fn submit(
     Ok((id, response))
 }
 
-/// Waits for the end of a job.
+/// The line that reports the response to a submission.
+pub(crate) fn describe_submission(response: &Value, name: &str) -> String {
+    let note = if response["already"] == true { " (already running, unchanged)" } else { "" };
+    let name = streamkeeper_text::one_line(name);
+    format!("Job has been submitted with JobID {}: {name}{note}\n", str_field(response, "jobid"))
+}
+
+/// Waits for the end of a job. If the client has an interrupt flag, an interrupt cancels the job.
 pub(super) fn wait_for_job(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
     let indicator = WaitIndicator::start("Running", quiet);
     let mut output = JobOutputReader::new(job);
     let mut printed_notices = PrintedNotices::default();
+    let mut is_cancelling = false;
     loop {
         let details = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
         if !quiet {
@@ -176,6 +179,9 @@ pub(super) fn wait_for_job(client: &Client, job: &str, quiet: bool) -> Result<()
             "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
             "FAILED" => return Err(Failure::job(format!("job {job} failed: {}", field("error")))),
             _ => {}
+        }
+        if client.is_interrupted() && !std::mem::replace(&mut is_cancelling, true) {
+            client.patch(&format!("/jobs/{job}?mode=cancel"))?;
         }
         if indicator.is_shown() {
             indicator.set_message(format_progress(&details));

@@ -48,8 +48,8 @@ more late rows or dead letters than the job, or would delete over nine tenths of
 A job that cannot take a savepoint is upgraded from its last checkpoint. So is a failed or cancelled job, \
 which gets a new ID.")]
 pub(crate) struct UpgradeArgs {
-    /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
+    /// The job's name, its ID, or a unique prefix of the ID.
+    #[arg(value_name = "JOB")]
     job: String,
     /// Read the new SQL from a file, or from standard input with `-`. It must define exactly one job.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present_any = ["execute", "cancel", "confirm"])]

@@ -22,8 +22,8 @@ use crate::pipeline::{Pipeline, environment, is_pipeline_file};
 /// The arguments of `streamkeeper mirror`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The target tables are created, and follow new tables and schema changes. Repeating the command resumes the \
-mirror. Passwords come from STREAMKEEPER_SOURCE_PASSWORD and STREAMKEEPER_TARGET_PASSWORD, or else from \
+The target tables are created, and follow new tables and schema changes. Repeating the command resumes a \
+local mirror, and leaves one that runs on a cluster unchanged. Passwords come from STREAMKEEPER_SOURCE_PASSWORD and STREAMKEEPER_TARGET_PASSWORD, or else from \
 PGPASSWORD and MYSQL_PWD.
 
 Examples:

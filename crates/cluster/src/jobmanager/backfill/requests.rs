@@ -9,7 +9,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
-use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore};
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore, NAME_KEY};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
@@ -172,6 +172,13 @@ impl JobManagerHandle {
             return Ok(planned);
         }
 
+        // A job keeps its name unless the new version sets one.
+        let next = &mut planned.request.spec;
+        if let Some(name) = current.given_name().filter(|_| !next.configuration.contains_key(NAME_KEY)) {
+            next.configuration.insert(NAME_KEY.to_owned(), name.to_owned());
+            name.clone_into(&mut next.name);
+        }
+
         let store = JobStore::new(self.cluster().clone());
         let id = job.to_string();
         let mut spec = self.resolve_upgrade(&store, &id, planned.request.spec.clone(), Some(current))?;
@@ -200,6 +207,7 @@ impl JobManagerHandle {
             );
         }
         let plan = self.planner.plan(&spec).map_err(|error| planned.error(error))?;
+        self.check_new_claims(job, current, &spec, &plan)?;
         let choice = if choice == Choice::Automatic { plan.settings.choice.clone() } else { choice };
         let old = match self.planner.plan(&old_spec) {
             Ok(old) => old,

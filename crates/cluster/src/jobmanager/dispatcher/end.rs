@@ -7,6 +7,7 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::{Dispatcher, Effect};
 use crate::jobmanager::job::journal_entries;
@@ -50,12 +51,18 @@ impl Dispatcher {
         // If the master is still starting, the job is finalized later, from `on_started`.
         if matches!(job.phase, Phase::Running(_)) {
             job.phase = Phase::Ending(None);
+            let mut stops =
+                self.triggers.iter().filter(|pending| pending.job == id && job.status == JobStatus::Finished);
+            let stop_savepoint = stops.find_map(|pending| match &pending.trigger {
+                Trigger::Stop { savepoint, .. } => Some(savepoint.clone()),
+                _ => None,
+            });
             self.effects.push(Effect::Finalize {
                 job: id,
                 master: job.master,
                 external_failure: job.external_failure.take(),
                 settings: job.graph.settings.clone().map(Box::new),
-                savepoint: job.stop_savepoint.clone(),
+                savepoint: stop_savepoint.or_else(|| job.stop_savepoint.clone()),
                 status: job.documents.status.clone(),
             });
         }

@@ -41,6 +41,6 @@ pub(super) enum TriggerStep {
     /// The request waits for the job to have a master.
     Queued,
     Sent(MasterId),
-    /// A replaced master has completed the savepoint of a stop, and its successor finishes the job.
+    /// The savepoint of a stop is complete, and the job has yet to end.
     Stopping(CheckpointId),
 }

@@ -128,6 +128,12 @@ impl Dispatcher {
         let pending = self.triggers.iter_mut().find(|pending| pending.operation == id);
         let job = pending.as_ref().and_then(|pending| self.jobs.get(&pending.job));
         let (Some(pending), Some(job)) = (pending, job) else { return self.end_operation(id, outcome) };
+        // A stop completes once the job has ended, so that the client can reuse the job's name at once.
+        if let (Trigger::Stop { .. }, Ok(checkpoint)) = (&pending.trigger, &outcome) {
+            pending.step = TriggerStep::Stopping(*checkpoint);
+            pending.fallback = StopFallback::Unavailable;
+            return;
+        }
         let Err(error) = &outcome else { return self.end_operation(id, outcome) };
         if pending.step == TriggerStep::Sent(job.master) {
             let obstacle = Obstacle::Failed(error.clone());

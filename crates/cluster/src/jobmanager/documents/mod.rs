@@ -6,7 +6,7 @@
 //! - `start_positions`: where the sources of a job without a checkpoint start
 //! - `final_takeover`: whether a job that was stopped during a backfill's takeover had completed it
 //! - `shadow_checkpoint`: the state that a new version takes over from its backfill
-//! - `successors`: the live job that continues an ended one
+//! - `successors`: the job that continues an ended one; `stop_savepoint`: the state of a stopped one
 //!
 //! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
 //! its state.
@@ -18,6 +18,7 @@ pub(crate) mod retained_spec;
 pub(crate) mod shadow_checkpoint;
 pub(crate) mod shadow_spec;
 pub(crate) mod start_positions;
+pub(crate) mod stop_savepoint;
 pub(crate) mod successors;
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Retains the spec of a job that did not finish in the job's result, so that the job can be rerun.
+//! Retains the spec of a job that was stopped or did not finish in the job's result, so that the job can be rerun.
 //!
 //! Invariant: the spec is retained as it was stored in ZooKeeper, so its passwords stay encrypted.
 
@@ -17,9 +17,10 @@ const MAX_BYTES: usize = 64 << 10;
 const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
 const DEPRECATED_CLAIM_MODE_KEY: &str = "execution.savepoint-restore-mode";
 
-/// Stores the spec in a result's details, if the job can be rerun.
+/// Stores the spec in a result's details, if the job can be rerun. The savepoint of a stop must be stored first.
 pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
-    if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
+    let is_complete = state == JobState::Finished && !super::stop_savepoint::is_stored(details);
+    if is_complete || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
     }
     // A table job's role must stay readable without decompression.
@@ -39,7 +40,8 @@ pub(crate) fn load(result: &JobResult) -> Option<JobSpec> {
 pub(crate) fn is_retained(result: &JobResult) -> bool {
     let is_table =
         |spec: &Value| JobDetails::deserialize(&spec["details"]).is_ok_and(|details| details.role.is_table());
-    result.details.get(SPEC_KEY).is_some_and(|spec| !is_table(spec))
+    let is_drained = super::stop_savepoint::load(result).is_some_and(|savepoint| savepoint.is_drained);
+    !is_drained && result.details.get(SPEC_KEY).is_some_and(|spec| !is_table(spec))
 }
 
 /// The spec for a rerun: from the checkpoint `from`, or else with the original restore settings.

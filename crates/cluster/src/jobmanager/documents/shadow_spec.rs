@@ -27,6 +27,7 @@ pub(crate) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
     spec.configuration.remove(RECOVERY_PATH);
     spec.configuration.remove(RESET_EVENT_TIME);
     spec.details.resumes = None;
+    spec.details.reruns = None;
     spec.configuration.extend(SHADOW_SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
     if parallelism > 1 {
         // Slots that are free now may be taken or lost, and the job must then continue with fewer.

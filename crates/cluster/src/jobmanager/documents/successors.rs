@@ -1,10 +1,16 @@
-//! Follows the jobs as which upgrades have resumed an ended job. They all write the same sinks.
+//! Follows the jobs as which upgrades and reruns have resumed an ended job. They all write the same sinks.
 //!
 //! Invariant: at most one of them is live.
 
-use streamkeeper_coordination::jobs::JobsView;
+use streamkeeper_coordination::jobs::{JobSpec, JobsView};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 
-use super::current_spec;
+use super::{current_spec, stop_savepoint};
+
+/// The id of the ended job that a job continues.
+pub(crate) fn predecessor(spec: &JobSpec) -> Option<&str> {
+    spec.details.reruns.as_deref().or(spec.details.resumes.as_deref())
+}
 
 /// The live job that continues the ended `job`: its successor, a successor of that one, or another successor of a job
 /// that it has resumed itself.
@@ -12,14 +18,31 @@ pub(crate) fn live_successor<'a>(jobs: &'a JobsView, job: &str) -> Option<&'a st
     let first = first_predecessor(jobs, job);
     let resumed = jobs
         .live()
-        .filter(|(_, job)| job.spec.as_ref().is_some_and(|spec| spec.value.details.resumes.is_some()));
+        .filter(|(_, job)| job.spec.as_ref().is_some_and(|spec| predecessor(&spec.value).is_some()));
     resumed.map(|(id, _)| id).find(|id| first_predecessor(jobs, id) == first)
 }
 
-/// The earliest known job from which upgrades have led to `job`.
-fn first_predecessor(jobs: &JobsView, job: &str) -> String {
-    let predecessor = |id: &String| current_spec(jobs.job(id)?)?.details.resumes;
+/// The latest job that has resumed the ended `job`, or has started from the savepoint of its stop.
+pub(crate) fn direct_successor<'a>(jobs: &'a JobsView, job: &str) -> Option<&'a str> {
+    let ended = &jobs.job(job)?.result.as_ref()?.value;
+    let savepoint = stop_savepoint::load(ended).map(|savepoint| savepoint.path);
+    let continues = |spec: &JobSpec| {
+        let restored = spec.configuration.get(RECOVERY_PATH).map(std::path::Path::new);
+        predecessor(spec) == Some(job) || (restored.is_some() && restored == savepoint.as_deref())
+    };
+
+    // Skip the jobs that had ended before, so that their specs are not decoded.
+    let later = jobs.jobs().filter(|(id, other)| {
+        *id != job && other.result.as_ref().is_none_or(|result| result.value.ended_ms >= ended.ended_ms)
+    });
+    let successors = later.filter_map(|(id, other)| Some((id, current_spec(other).filter(continues)?)));
+    successors.max_by_key(|(_, spec)| spec.submitted_ms).map(|(id, _)| id)
+}
+
+/// The earliest known job from which upgrades and reruns have led to `job`.
+pub(crate) fn first_predecessor(jobs: &JobsView, job: &str) -> String {
+    let previous = |id: &String| predecessor(&current_spec(jobs.job(id)?)?).map(str::to_owned);
     // A client can submit any details, so bound the search in case they form a cycle.
-    let chain = std::iter::successors(Some(job.to_owned()), predecessor).take(jobs.jobs().count() + 1);
+    let chain = std::iter::successors(Some(job.to_owned()), previous).take(jobs.jobs().count() + 1);
     chain.last().unwrap_or_default()
 }

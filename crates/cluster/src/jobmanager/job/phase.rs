@@ -86,7 +86,7 @@ pub(crate) struct Termination {
     pub(crate) error: Option<CodedError>,
     /// The job's settings. If they are unknown, all checkpoints are retained.
     pub(crate) settings: Option<JobSettings>,
-    /// Where to export the last checkpoint, for a stop that has fallen back to it.
+    /// The savepoint of a stop. Unless the job has finished, its last checkpoint is exported there.
     pub(crate) savepoint: Option<PathBuf>,
 }
 

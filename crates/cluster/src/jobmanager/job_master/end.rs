@@ -23,7 +23,8 @@ use streamkeeper_dataflow::checkpoint::export;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_dataflow::data::element::BarrierKind;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, open};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::warn;
 
@@ -31,6 +32,7 @@ use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
+use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
 use crate::jobmanager::documents::{
     AssignmentDetails, QUERY_KEY, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
     start_positions,
@@ -143,6 +145,12 @@ fn write_result(
         .as_ref()
         .map(|settings| CheckpointSettingsView::from(settings).to_details())
         .unwrap_or_default();
+    if *state == JobState::Finished
+        && spec.is_user_job()
+        && let Some(savepoint) = savepoint.as_deref().and_then(read_stop_savepoint)
+    {
+        stop_savepoint::store(&mut details, &savepoint);
+    }
     match spec.role().is_query() {
         true => details[QUERY_KEY] = true.into(),
         false if is_discarded => {}
@@ -197,6 +205,15 @@ fn write_result(
         }
         Err(failure) => Err(failure),
     }
+}
+
+/// The savepoint of a stop. There is none if the job's input has ended before the stop's barrier.
+fn read_stop_savepoint(path: &Path) -> Option<StopSavepoint> {
+    let (_, manifest) = open(path).ok()?;
+    Some(StopSavepoint {
+        path: path.to_owned(),
+        is_drained: manifest.kind == BarrierKind::Stop { drain: true },
+    })
 }
 
 /// A job's spec, with the parallelism to which the job was rescaled.

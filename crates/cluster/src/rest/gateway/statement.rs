@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_cluster_common::journal::{self, JournalEntry};
 use streamkeeper_coordination::catalog::Change;
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_files::path::uri;
 
@@ -18,6 +18,7 @@ use super::leader;
 use super::operation::{AwaitedEvent, Operation, cancel};
 use super::page::{ColumnKind, ResultTable};
 use crate::console::{Session, Settings, StatementError, StatementOutcome};
+use crate::jobmanager::Submitted;
 use crate::rest::writes;
 
 /// How long to wait until a submitted job appears in the job list.
@@ -45,28 +46,31 @@ pub(super) fn execute_outcome(
     request: &RestRequest,
     outcome: StatementOutcome,
     changes: Vec<Change>,
+    notify: &mut dyn FnMut(String),
 ) -> Result<Operation, RestError> {
     let is_job = matches!(&outcome, StatementOutcome::Job { spec, .. } if !spec.role().is_write());
     if !is_job {
-        change_catalog(api, request, &changes)?;
+        change_catalog(api, request, &changes, notify)?;
     }
     Ok(match outcome {
         StatementOutcome::Done => Operation::done(ResultTable::ok()),
         StatementOutcome::Table(names, rows) => Operation::done(ResultTable::new(&names, rows)),
         StatementOutcome::Text(text) => Operation::done(ResultTable::single_value("result", text)),
         StatementOutcome::Jobs => Operation::done(jobs_table(api)?),
-        StatementOutcome::Query { spec, rows, limit } => {
-            Operation::query(submit(api, request, spec)?, rows, limit)
+        StatementOutcome::Query { spec, rows, limit, .. } => {
+            Operation::query(submit(api, request, spec)?.job, rows, limit)
         }
         StatementOutcome::Job { spec, .. } if !is_job => {
-            Operation::writing(writes::start(api, request, spec)?.1)
+            Operation::writing(writes::register(api, request, spec)?.1)
         }
         StatementOutcome::Job { spec, is_awaited } => {
-            let job = submit(api, request, spec)?;
+            let Submitted { job, outcome, .. } = submit(api, request, spec)?;
             // The job and the catalog changes succeed or fail together. Submit the job first, and cancel it
             // if the changes are rejected.
-            if let Err(error) = change_catalog(api, request, &changes) {
-                cancel(&api.handle, job)?;
+            if let Err(error) = change_catalog(api, request, &changes, notify) {
+                if outcome == SubmitOutcome::New {
+                    cancel(&api.handle, job)?;
+                }
                 return Err(error);
             }
             wait_until_listed(api, job);
@@ -77,14 +81,14 @@ pub(super) fn execute_outcome(
             }
         }
         StatementOutcome::Cancel(job) => {
-            let job: JobId = job.parse().map_err(RestError::bad_request)?;
+            let job = api.handle.resolve_job(&job)?;
             api.handle.cancel(job)?;
             request.audit(format!("cancel job {job}"));
             journal_statement(api, request, "cancel", job);
             Operation::awaiting_job(job, AwaitedEvent::End)
         }
         StatementOutcome::Stop { job, directory, drain } => {
-            let job: JobId = job.parse().map_err(RestError::bad_request)?;
+            let job = api.handle.resolve_job(&job)?;
             let directory = directory.map_or(Value::Null, |path| uri(&path.to_string_lossy()).into());
             let trigger =
                 leader::stop(api, request, job, json!({ "targetDirectory": directory, "drain": drain }))?;
@@ -95,9 +99,14 @@ pub(super) fn execute_outcome(
     })
 }
 
-fn change_catalog(api: &ApiState, request: &RestRequest, changes: &[Change]) -> Result<(), RestError> {
+fn change_catalog(
+    api: &ApiState,
+    request: &RestRequest,
+    changes: &[Change],
+    notify: &mut dyn FnMut(String),
+) -> Result<(), RestError> {
     if !changes.is_empty() {
-        api.handle.change_catalog(changes)?;
+        api.handle.change_catalog_with_notices(changes)?.into_iter().for_each(notify);
         changes.iter().for_each(|change| request.audit(catalog_object(change)));
         journal_statement(api, request, "catalog change", "");
     }
@@ -107,16 +116,16 @@ fn change_catalog(api: &ApiState, request: &RestRequest, changes: &[Change]) -> 
 /// Records the statement and its client in the journal, like other requests.
 fn journal_statement(api: &ApiState, request: &RestRequest, subject: &str, job: impl std::fmt::Display) {
     let entry = JournalEntry::new(journal::Kind::Request).actor(format!("client {}", request.client));
-    api.handle.journal().record(entry.job(job).subject(subject).reason("in a SQL Gateway session"));
+    let reason = if super::serves_path(&request.path) { "in a SQL Gateway session" } else { "in a script" };
+    api.handle.journal().record(entry.job(job).subject(subject).reason(reason));
 }
 
-fn submit(api: &ApiState, request: &RestRequest, spec: JobSpec) -> Result<JobId, RestError> {
-    let job = JobId::random();
-    let object = format!("submit job {job} ({})", spec.name);
-    api.handle.submit(job, ownership::assign(spec, request))?;
-    request.audit(object);
-    journal_statement(api, request, "submit", job);
-    Ok(job)
+pub(super) fn submit(api: &ApiState, request: &RestRequest, spec: JobSpec) -> Result<Submitted, RestError> {
+    let name = spec.name.clone();
+    let submitted = api.handle.submit_or_find(JobId::random(), ownership::assign(spec, request))?;
+    request.audit(format!("submit job {} ({name})", submitted.job));
+    journal_statement(api, request, "submit", submitted.job);
+    Ok(submitted)
 }
 
 /// Waits until the job is listed, because the next statement may be `SHOW JOBS`. A timeout does not undo

@@ -286,11 +286,11 @@ impl PostgresClient {
         action: &str,
         job: Option<JobId>,
         work: impl FnOnce(&JobManagerHandle) -> streamkeeper_cluster_common::error::Result<T>,
-    ) -> Result<(), Error> {
+    ) -> Result<T, Error> {
         self.affected_objects.extend(job.map(|job| format!("{action} job {job}")));
-        work(&self.shared.handle).map_err(system_error)?;
+        let outcome = work(&self.shared.handle).map_err(system_error)?;
         self.record_in_journal(action, job);
-        Ok(())
+        Ok(outcome)
     }
 
     fn record_in_journal(&self, action: &str, job: Option<JobId>) {
@@ -375,17 +375,22 @@ impl PostgresClient {
             }
             StatementOutcome::Job { spec, is_awaited } => {
                 let job = JobId::random();
-                self.change_cluster("submit", Some(job), |handle| handle.submit(job, spec))?;
+                let submitted =
+                    self.change_cluster("submit", Some(job), |handle| handle.submit_or_find(job, spec))?;
+                let is_new = submitted.job == job;
+                let job = submitted.job;
                 // Create the table only after the job is accepted, and cancel the job if the table is
                 // rejected.
                 if let Err(error) = self.change_catalog(changes) {
-                    return self
-                        .change_cluster("cancel", Some(job), |handle| handle.cancel(job))
-                        .and(Err(error));
+                    if is_new {
+                        self.change_cluster("cancel", Some(job), |handle| handle.cancel(job))?;
+                    }
+                    return Err(error);
                 }
                 let ended = if is_awaited { Some(self.wait_for_job(job, check_cancelled)?) } else { None };
                 match ended {
-                    None => output.notes.push(format!("job {job} has been submitted")),
+                    None if is_new => output.notes.push(format!("job {job} has been submitted")),
+                    None => output.notes.push(format!("job {job} already runs")),
                     Some((JobState::Finished, _)) => {}
                     Some((state, reason)) => {
                         return Err(system_error(reason.context(format_args!("job {job} ended as {state}"))));
@@ -393,7 +398,7 @@ impl PostgresClient {
                 }
             }
             StatementOutcome::Cancel(job) => {
-                let job = job.parse().map_err(system_error)?;
+                let job = self.shared.handle.resolve_job(&job).map_err(system_error)?;
                 self.change_cluster("cancel", Some(job), |handle| handle.cancel(job))?;
                 self.wait_for_job(job, check_cancelled)?;
             }

@@ -31,7 +31,7 @@ use self::mirror_job::MirrorJob;
 use self::passwords::Passwords;
 use self::report::{Report, SkippedTable, short_name};
 use super::client::Client;
-use super::job_ids::parse_prefix;
+use super::job_ids::is_id_prefix;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
@@ -49,7 +49,7 @@ that change meanwhile are not compared.
 Exit codes: 0 the tables are equal, 3 they differ, 1 the comparison failed or a table is not mirrored, \
 2 there is nothing to compare.")]
 pub(crate) struct VerifyArgs {
-    /// The job ID or a unique prefix, or the state directory of a local mirror, such as shop.mirror.
+    /// The job's name, ID or unique ID prefix, or the state directory of a local mirror, such as shop.mirror.
     #[arg(value_name = "JOB")]
     job: String,
     /// Compare only this sink table. May be repeated.
@@ -75,20 +75,19 @@ pub(crate) struct VerifyArgs {
 pub(crate) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let config = configuration(&args.target.set)?;
     let state_directory = Path::new(&args.job);
-    match parse_prefix(&args.job) {
-        Ok(prefix) => {
-            let client = Client::new(&args.target, &config)?;
-            client.check_operate_role()?;
-            let job = ClusterJob::new(&client, &args.target, client.resolve_job_id(&prefix)?);
-            verify_job(args, &job, &config)
-        }
-        Err(_) if state_directory.is_dir() && args.target.jobmanager.is_none() => {
-            verify_job(args, &LocalMirror { state_directory, timeout: args.timeout }, &config)
-        }
-        Err(reason) => Err(Failure::usage(format!(
-            "{reason}. For a local mirror, name its state directory, such as NAME.mirror, without -m"
-        ))),
+    if state_directory.is_dir() && args.target.jobmanager.is_none() && !is_id_prefix(&args.job) {
+        return verify_job(args, &LocalMirror { state_directory, timeout: args.timeout }, &config);
     }
+    if args.job.ends_with(".mirror") {
+        return Err(Failure::usage(
+            "for a local mirror, name its state directory, such as NAME.mirror, without -m",
+        ));
+    }
+
+    let client = Client::new(&args.target, &config)?;
+    client.check_operate_role()?;
+    let job = ClusterJob::new(&client, &args.target, client.resolve_job_id(&args.job)?);
+    verify_job(args, &job, &config)
 }
 
 fn verify_job(args: &VerifyArgs, job: &dyn MirrorJob, config: &Config) -> Result<(), Failure> {

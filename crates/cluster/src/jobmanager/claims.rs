@@ -1,0 +1,313 @@
+//! Keeps two live jobs from sharing a name, a replication slot, a transactional id prefix or a resumed state.
+//!
+//! A job's claims follow from its spec, so they need no znode, and end with the job. Invariant: a job with claims is
+//! stored only if no other such job was stored since its check, whichever JobManager accepts them.
+
+use std::time::{Duration, Instant};
+
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_coordination::Error as CoordinationError;
+use streamkeeper_coordination::jobs::{
+    DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
+};
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_diagnostics::warn;
+use streamkeeper_zookeeper::block_on;
+
+use super::documents::successors::{first_predecessor, predecessor};
+use super::handle::JobManagerHandle;
+use crate::plan_version::generations;
+use crate::planner::{ExternalResource, JobPlan};
+
+/// How long a submission waits for a job that is ending, and has one of its claims.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Each failed attempt means that a concurrent submission has succeeded.
+const MAX_STORE_ATTEMPTS: usize = 100;
+
+/// Only a script that contains one of these words can have an external resource. Others are not planned again.
+const RESOURCE_WORDS: [&str; 2] = ["kafka", "postgres"];
+
+/// What a job must not share with another live job.
+#[derive(Default)]
+pub(super) struct Claims {
+    name: Option<String>,
+    resources: Vec<ExternalResource>,
+    /// The ended job that this one continues.
+    predecessor: Option<String>,
+    /// The restored state, if two jobs with the same statements would write each row twice from it.
+    restore_path: Option<String>,
+}
+
+impl Claims {
+    /// The claims that are known without a plan.
+    pub(super) fn of_spec(spec: &JobSpec) -> Self {
+        if !has_claims(spec) {
+            return Self::default();
+        }
+        let name = spec.given_name().map(str::to_owned);
+        Self { name, predecessor: predecessor(spec).map(str::to_owned), ..Self::default() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.name.is_none()
+            && self.resources.is_empty()
+            && self.predecessor.is_none()
+            && self.restore_path.is_none()
+    }
+}
+
+/// The claim that a job shares with a live one.
+enum Conflict {
+    Name,
+    Resource(ExternalResource),
+    State,
+}
+
+impl Conflict {
+    fn into_error(self, spec: &JobSpec, holder: &str) -> Error {
+        let reason = match self {
+            Self::Name => name_conflict_reason(holder),
+            Self::Resource(ExternalResource { description, option, .. }) => format!(
+                "job {holder} already uses {description}. To change that job, use `streamkeeper upgrade {holder} -f \
+                 FILE`, or `streamkeeper apply`. To run both, give this one its own '{option}'"
+            ),
+            Self::State => format!("its state was already resumed as job {holder}: upgrade or stop that job"),
+        };
+        Error::invalid_job(spec.name.clone(), reason)
+    }
+}
+
+/// Why a job cannot have the name of the live job `holder`.
+pub fn name_conflict_reason(holder: &str) -> String {
+    format!(
+        "job {holder} already runs under this name, with another definition. To change that job, use `streamkeeper \
+         apply`, or `streamkeeper upgrade {holder} -f FILE`. To run both, give this one its own name \
+         ('pipeline.name', or --name for a mirror)"
+    )
+}
+
+/// A shadow job writes no sink, and reads slots of its own.
+fn has_claims(spec: &JobSpec) -> bool {
+    spec.is_user_job() && !generations(spec).is_shadow()
+}
+
+fn is_ending(job: &Job) -> bool {
+    let is_cancelled =
+        job.desired.as_ref().is_some_and(|desired| desired.value.state == DesiredState::Canceled);
+    let state = job.status.as_ref().map(|status| status.value.state);
+    is_cancelled || matches!(state, Some(JobState::Failing | JobState::Cancelling))
+}
+
+fn mentions(spec: &JobSpec, word: &str) -> bool {
+    spec.statements.iter().any(|statement| statement.contains(word))
+}
+
+impl JobManagerHandle {
+    /// All claims of a planned job.
+    pub(super) fn claims_of(&self, spec: &JobSpec, plan: &JobPlan) -> Result<Claims> {
+        let mut claims = Claims::of_spec(spec);
+        // Bounded jobs, such as INSERT … VALUES, may follow each other into one table without waiting.
+        if !has_claims(spec) || !plan.graph.is_unbounded() {
+            return Ok(claims);
+        }
+
+        if RESOURCE_WORDS.iter().any(|word| mentions(spec, word)) {
+            let resources = self.planner.external_resources(spec);
+            claims.resources = resources.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
+        }
+        if plan.graph.plan_info().is_some_and(|info| info.results.iter().any(|sink| sink.is_external)) {
+            claims.restore_path = spec.configuration.get(RECOVERY_PATH).cloned();
+        }
+        Ok(claims)
+    }
+
+    /// Checks the claims of a job that is being submitted. Returns the live job that it repeats, if any.
+    pub(super) fn check_claims(&self, job: JobId, spec: &JobSpec, claims: &Claims) -> Result<Option<JobId>> {
+        if claims.is_empty() {
+            return Ok(None);
+        }
+        let listed = block_on(JobStore::new(self.cluster().clone()).ids())?;
+        // The store compares a job that is submitted again under its id.
+        if listed.ids.contains(&job.to_string()) {
+            return Ok(None);
+        }
+        self.check_against(&listed, job, spec, claims)
+    }
+
+    /// Stores a job, unless it repeats a live one. Returns the id of the job that runs.
+    pub(super) fn store_claiming(
+        &self,
+        job: JobId,
+        spec: &JobSpec,
+        claims: &Claims,
+    ) -> Result<(JobId, SubmitOutcome)> {
+        let store = JobStore::new(self.cluster().clone());
+        let id = job.to_string();
+        if claims.is_empty() {
+            return Ok((job, block_on(store.submit(&id, spec))?));
+        }
+
+        for _ in 0..MAX_STORE_ATTEMPTS {
+            let listed = block_on(store.ids())?;
+            if !listed.ids.contains(&id)
+                && let Some(running) = self.check_against(&listed, job, spec, claims)?
+            {
+                return Ok((running, SubmitOutcome::AlreadyThere));
+            }
+            match block_on(store.submit_after(&listed, &id, spec)) {
+                Err(CoordinationError::Changed { .. }) => {}
+                outcome => return Ok((job, outcome?)),
+            }
+        }
+        Err(CoordinationError::Contended { scope: "the jobs".to_owned(), attempts: MAX_STORE_ATTEMPTS }
+            .into())
+    }
+
+    /// Rejects a job's next version if it gains a name or a resource that another live job has.
+    pub(super) fn check_new_claims(
+        &self,
+        job: JobId,
+        current: &JobSpec,
+        next: &JobSpec,
+        plan: &JobPlan,
+    ) -> Result<()> {
+        let Claims { name, mut resources, .. } = self.claims_of(next, plan)?;
+        // Jobs that an earlier release has accepted may share a claim already.
+        resources.retain(|resource| {
+            let quoted = resource.value.as_ref().map(|value| format!("'{value}'"));
+            quoted.is_some_and(|quoted| !mentions(current, &quoted))
+        });
+        let name = name.filter(|name| current.given_name() != Some(name));
+        let claims = Claims { name, resources, ..Claims::default() };
+        if claims.is_empty() {
+            return Ok(());
+        }
+
+        let listed = block_on(JobStore::new(self.cluster().clone()).ids())?;
+        match self.check_against(&listed, job, next, &claims)? {
+            Some(twin) => {
+                Err(Error::invalid_job(next.name.clone(), format!("job {twin} already runs this version")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn check_against(
+        &self,
+        listed: &JobIds,
+        job: JobId,
+        spec: &JobSpec,
+        claims: &Claims,
+    ) -> Result<Option<JobId>> {
+        let cached = self.job_documents()?.unwrap_or_default();
+        let mut error = None;
+        for id in &listed.ids {
+            let Some(other) = id.parse::<JobId>().ok().filter(|other| *other != job) else { continue };
+            // The cache may lack a job that was submitted a moment ago.
+            let known = cached.job(id).filter(|job| job.spec.is_some() || job.result.is_some()).cloned();
+            let documents = match known {
+                Some(documents) => Some(documents),
+                None => self.read_job_documents(other)?.map(Into::into),
+            };
+            let Some(theirs) = documents.as_ref().and_then(|job| job.spec.as_ref()) else { continue };
+            let Some(conflict) = self.find_conflict(&cached, spec, claims, &theirs.value) else { continue };
+            let Some(theirs) = self.spec_unless_ended(other)? else { continue };
+
+            let is_repetition = claims.predecessor.is_none() && self.repeats(spec, &theirs.spec);
+            match conflict {
+                Conflict::Name | Conflict::Resource(_) if is_repetition && !theirs.is_ending => {
+                    return Ok(Some(other));
+                }
+                // Different jobs derive different transactional ids from a default prefix.
+                Conflict::Resource(ExternalResource { value: None, .. }) => {}
+                _ if theirs.is_ending => {
+                    let reason =
+                        format!("job {id} is still ending: retry once `streamkeeper list` shows its end");
+                    error.get_or_insert(Error::invalid_job(spec.name.clone(), reason));
+                }
+                conflict => drop(error.get_or_insert(conflict.into_error(spec, id))),
+            }
+        }
+        error.map_or(Ok(None), Err)
+    }
+
+    fn find_conflict(
+        &self,
+        jobs: &JobsView,
+        spec: &JobSpec,
+        claims: &Claims,
+        theirs: &JobSpec,
+    ) -> Option<Conflict> {
+        if !has_claims(theirs) {
+            return None;
+        }
+        if let Some((ours, other)) = claims.predecessor.as_deref().zip(predecessor(theirs))
+            && first_predecessor(jobs, ours) == first_predecessor(jobs, other)
+        {
+            return Some(Conflict::State);
+        }
+
+        // A job that an earlier release ran beside another of its name can be resumed beside it.
+        let ended = claims.predecessor.as_ref().and_then(|id| jobs.job(id)?.result.as_ref());
+        let ran_beside = ended.is_some_and(|ended| {
+            ended.value.name == theirs.name && theirs.submitted_ms < ended.value.ended_ms
+        });
+        if claims.name.is_some() && claims.name.as_deref() == theirs.given_name() && !ran_beside {
+            return Some(Conflict::Name);
+        }
+
+        if claims.restore_path.is_some()
+            && claims.restore_path.as_ref() == theirs.configuration.get(RECOVERY_PATH)
+            && spec.statements == theirs.statements
+        {
+            return Some(Conflict::State);
+        }
+        self.shared_resource(spec, claims, theirs).map(Conflict::Resource)
+    }
+
+    /// A resource of both jobs. One that the user has chosen takes precedence.
+    fn shared_resource(&self, spec: &JobSpec, claims: &Claims, theirs: &JobSpec) -> Option<ExternalResource> {
+        let may_share = |resource: &ExternalResource| match &resource.value {
+            Some(value) => mentions(theirs, value),
+            None => spec.statements == theirs.statements,
+        };
+        if !claims.resources.iter().any(may_share) {
+            return None;
+        }
+
+        let used = self.planner.external_resources(theirs).unwrap_or_else(|error| {
+            warn!(
+                NoEffect,
+                "cannot compare the slots and prefixes of jobs {} and {}: {error}", spec.name, theirs.name
+            );
+            Vec::new()
+        });
+        let is_used =
+            |ours: &&ExternalResource| used.iter().any(|other| other.description == ours.description);
+        claims.resources.iter().filter(is_used).max_by_key(|resource| resource.value.is_some()).cloned()
+    }
+
+    /// Reads a job's spec from ZooKeeper. If the job is ending, waits for its end first.
+    pub(super) fn spec_unless_ended(&self, job: JobId) -> Result<Option<LiveSpec>> {
+        let started_at = Instant::now();
+        loop {
+            let Some(documents) = self.read_job_documents(job)? else { return Ok(None) };
+            let is_ending = is_ending(&documents);
+            let Some(spec) = documents.spec else { return Ok(None) };
+            if !is_ending || started_at.elapsed() >= RELEASE_TIMEOUT {
+                return Ok(Some(LiveSpec { spec: spec.value, is_ending }));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+/// The spec of a job that has not ended.
+pub(super) struct LiveSpec {
+    pub(super) spec: JobSpec,
+    /// Whether the job is being cancelled, or is failing.
+    pub(super) is_ending: bool,
+}

@@ -1,0 +1,47 @@
+//! Lists the resources in external systems that two jobs must not share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use streamkeeper_cluster::ExternalResource;
+use streamkeeper_connectors::change_logs::source_slot;
+use streamkeeper_sql::session::PlannedJob;
+
+const SLOT_OPTION: &str = "slot.name";
+const PREFIX_OPTION: &str = "sink.transactional-id-prefix";
+
+/// The replication slots that a job reads, and the transactional id prefixes with which it writes.
+pub(super) fn of_job(job: &PlannedJob) -> Vec<ExternalResource> {
+    let slots = job.sources().iter().filter_map(|table| replication_slot(&table.options));
+    let prefixes = job.outputs().iter().filter_map(|table| transactional_prefix(&table.options));
+    slots.chain(prefixes).collect()
+}
+
+fn replication_slot(options: &BTreeMap<String, String>) -> Option<ExternalResource> {
+    let slot = source_slot(options)?;
+    Some(ExternalResource {
+        description: format!("the replication slot '{}' at {}", slot.name, slot.place),
+        option: SLOT_OPTION,
+        value: options.get(SLOT_OPTION).cloned(),
+    })
+}
+
+fn transactional_prefix(options: &BTreeMap<String, String>) -> Option<ExternalResource> {
+    let option = |name: &str| options.get(name).map(String::as_str);
+    let guarantee = option("sink.delivery-guarantee").or(option("sink.semantic"));
+    let is_transactional = matches!(
+        (option("connector")?, guarantee),
+        ("kafka", None) | ("kafka" | "upsert-kafka", Some("exactly-once"))
+    );
+    if !is_transactional {
+        return None;
+    }
+
+    let brokers = BTreeSet::from_iter(option("properties.bootstrap.servers")?.split(',').map(str::trim));
+    let brokers = Vec::from_iter(brokers).join(",");
+    let value = options.get(PREFIX_OPTION).cloned();
+    let description = match &value {
+        Some(prefix) => format!("the transactional id prefix '{prefix}' at {brokers}"),
+        None => format!("the transactions of the topic '{}' at {brokers}", option("topic")?),
+    };
+    Some(ExternalResource { description, option: PREFIX_OPTION, value })
+}
