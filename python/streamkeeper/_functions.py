@@ -87,7 +87,7 @@ class _Interpreter:
         if self._server is None and hasattr(os, "pidfd_open"):
             self._directory = tempfile.TemporaryDirectory(prefix="streamkeeper-python-")
             here, place = Path(__file__).parent, Path(self._directory.name, "socket")
-            # Arrow imports pandas, if it is there, for the first column that it makes.
+            # Import pandas once here, because otherwise a function that uses it would import it for each query.
             modules = ["pyarrow.ipc", "pandas", "cloudpickle", "decimal", "inspect", "traceback"]
             launcher = Path(self._directory.name, "python")
             command = [sys.executable, "-S", "-E", str(here / "_launcher.py"), str(place)]

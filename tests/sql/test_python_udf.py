@@ -89,6 +89,24 @@ def test_results(binary, python):
     check_queries(binary, python, QUERIES, [])
 
 
+def test_pandas_is_imported_only_by_a_function_that_uses_it(binary, python, tmp_path):
+    (tmp_path / "imports.py").write_text(
+        "import sys, numpy, pyarrow\n"
+        "def number(n) -> int:\n"
+        "    return numpy.int32(n)\n"
+        "def has_pandas(_) -> bool:\n"
+        "    return 'pandas' in sys.modules\n"
+        "def nulls(_) -> int:\n"
+        "    import pandas\n"
+        "    return pyarrow.array(pandas.Series([1.0, numpy.nan])).null_count\n"
+    )
+    script = f"SET 'python.files' = '{tmp_path}';"
+    script += "".join(f"CREATE TEMPORARY FUNCTION {name} AS 'imports.{name}' LANGUAGE PYTHON;" for name in ("number", "has_pandas", "nulls"))
+    # The calls are nested, so each follows the conversion of another's result. NaN is NULL only if pyarrow recognizes the Series.
+    script += "SELECT has_pandas(number(n)) FROM (VALUES (1)) AS t (n); SELECT nulls(number(n)) FROM (VALUES (1)) AS t (n)"
+    check_queries(binary, python, [(script, ["false", "1"])], [])
+
+
 def test_failures(binary, python):
     check_queries(binary, python, [], FAILURES)
 

@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 HERE = "<streamkeeper>"
 JOB_PARAMETERS: dict[str, str] = {}
 MAX_LINKED_FILES = 1000
+# The main thread, and that of `Progress`.
+WORKER_THREADS = 2
 
 
 class RowKind(enum.Enum):
@@ -604,6 +606,23 @@ def values(column: pyarrow.Array) -> list[object]:
     return column.to_pylist() if convert is None else [_apply(convert, value) for value in column.to_pylist()]
 
 
+def to_column(items: list[Any], data_type: pyarrow.DataType) -> pyarrow.Array:
+    """Converts a list like `pyarrow.array`, but does not import pandas, which takes twice as long as the rest of the worker's start.
+
+    pyarrow imports pandas only to check whether the list is a `Series`. It skips that check if it has no NumPy, so NumPy is hidden for this call.
+    Hiding pandas itself would disable it for the function too, because pyarrow remembers a failed import.
+    """
+    # Before version 18, pyarrow requires NumPy. A thread that a function has started may be using it.
+    if "pandas" in sys.modules or int(pyarrow.__version__.split(".")[0]) < 18 or threading.active_count() > WORKER_THREADS:
+        return pyarrow.array(items, type=data_type)
+
+    numpy, pyarrow.lib.np = getattr(pyarrow.lib, "np", None), None
+    try:
+        return pyarrow.array(items, type=data_type)
+    finally:
+        pyarrow.lib.np = numpy
+
+
 class Progress:
     """Sends a heartbeat whenever the worker has begun further calls, so that the timeout applies to a call and not to a batch.
 
@@ -662,7 +681,7 @@ def evaluate(function: Function, columns: list[pyarrow.Array], rows: int, result
         if function.kind == "table":
             given = [table_rows(each, len(result.value_type)) for each in PROGRESS.track(given)]
     convert = to_arrow(result)
-    return pyarrow.array(given if convert is None else [_apply(convert, value) for value in given], type=result)
+    return to_column(given if convert is None else [_apply(convert, value) for value in given], result)
 
 
 def table_rows(given: Any, width: int) -> list[object]:
@@ -740,16 +759,16 @@ def update_accumulators(aggregate: Any, content: memoryview, gives_values: bool,
             given.append(_apply(convert, aggregate.get_value(accumulator)))
 
     try:
-        stored = pyarrow.array([pickled(each) for each in PROGRESS.track(accumulators)], type=pyarrow.binary())
+        stored = to_column([pickled(each) for each in PROGRESS.track(accumulators)], pyarrow.binary())
     except Exception as error:  # noqa: BLE001 (pickle passes on whatever an object raises)
         raise AccumulatorError(f"cannot store an accumulator; use only objects that pickle supports: {error!r}") from None
     changed = write_column(stored, pyarrow.schema([("accumulator", stored.type)]))
-    return len(changed).to_bytes(4, "big") + changed + write_column(pyarrow.array(given, type=result.field(0).type), result)
+    return len(changed).to_bytes(4, "big") + changed + write_column(to_column(given, result.field(0).type), result)
 
 
 def accumulator_values(aggregate: Any, stored: pyarrow.Array, result: pyarrow.DataType) -> pyarrow.Array:
     convert = to_arrow(result)
-    return pyarrow.array([_apply(convert, aggregate.get_value(each)) for each in PROGRESS.track(unpickled(aggregate, stored))], type=result)
+    return to_column([_apply(convert, aggregate.get_value(each)) for each in PROGRESS.track(unpickled(aggregate, stored))], result)
 
 
 def read_batch(content: memoryview) -> pyarrow.RecordBatch:
