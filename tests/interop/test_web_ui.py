@@ -51,6 +51,9 @@ class WebUi(Browser):
         self.click("Run")
         self.see(*patterns)
 
+    def wait_for_script(self):
+        until("the script ends", lambda: self.find("//button[.='Run' and not(@disabled)]"), TIMEOUT_S)
+
     def select_dialect(self, name):
         self.write("//select[@id='dialect']", name)
 
@@ -108,6 +111,60 @@ INSERT INTO rides VALUES (TIMESTAMP '2025-03-14 09:10:05')""", "1 row inserted")
     ui.capture("jobs")
 
 
+def test_editor_runs_statements_in_order_until_it_is_stopped(ui):
+    ui.execute("""CREATE DATABASE moves; USE moves; CREATE TABLE a AS SELECT 6 * 707 AS n;
+CREATE TABLE b AS SELECT * FROM a; DROP TABLE a; SELECT *, '******' AS mask FROM b""", r"4242\s+\*{6}", "complete", "Database: moves")
+    slow = "CREATE TEMPORARY TABLE slow (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1', 'number-of-rows' = '9999')"
+    for statement, outcome in ("SELECT * FROM slow", "rows? · stopped"), ("INSERT INTO b SELECT * FROM slow", "statement was cancelled"):
+        ui.execute(f"{slow};\n{statement};\nDELETE FROM b", r"Statement 2 of 3, line 2 · [1-9]\d* s")
+        ui.capture("running")
+        ui.click("Stop script")
+        ui.see(outcome)
+        ui.wait_for_script()
+
+    # A script outlasts a lost connection, and runs once.
+    ui.cdp("Network.enable")
+    ui.cdp("Network.setBlockedURLs", urls=["*from=*"])
+    ui.execute("INSERT INTO b VALUES (1); SELECT SUM(n) FROM b; DROP TABLE b; USE default_database", "Retrying")
+    ui.cdp("Network.setBlockedURLs", urls=[])
+    ui.see("1 row inserted", "4243", "complete")
+    ui.wait_for_script()
+
+
+def test_document_keeps_its_numbers_and_is_not_replaced_by_a_new_one(ui):
+    content = '{"account": 1234567890123456789, "rate": 1.0, "limit": 5}'
+
+    def create(name):
+        ui.visit("configuration")
+        ui.click("New document")
+        ui.write("//dialog//input[@name='scope']", name)
+        ui.write("//dialog//textarea", content)
+        ui.click("Save")
+
+    create("limits")
+    ui.see("shared/limits: revision 1")
+    for name, error in ("limits", "already exists"), ("limits#2", "invalid|limits#2: revision 1"):
+        create(name)
+        ui.see(error)
+        ui.js("document.querySelector('dialog')?.close()")
+
+    ui.visit("configuration/shared/limits")
+    ui.click("Edit")
+    ui.write("//dialog//textarea", ui.js("document.querySelector('dialog textarea').value").replace(": 5", ": 6"))
+    ui.click("Save")
+    ui.see("revision 2", '"account": 1234567890123456789,', r'"rate": 1\.0,', '"limit": 6')
+
+    ui.run("fetch('/v1/streamkeeper/config/shared/limits', { method: 'DELETE' }).then(() => arguments[0]())")
+    ui.visit("configuration")
+    ui.see("shared/limits deleted")
+    ui.click("shared/limits")
+    ui.see("This document was deleted")
+    ui.click("Roll back")
+    ui.capture("rollback")
+    ui.click("Save")
+    ui.see("revision 4", '"account": 1234567890123456789,', r'"rate": 1\.0,', '"limit": 5')
+
+
 def test_editor_executes_catalog_ddl(ui, tmp_path):
     catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{tmp_path}');\n"
     ui.execute(catalog + "CREATE DATABASE lake.shop; CREATE TABLE lake.shop.t (n INT);\nINSERT INTO lake.shop.t VALUES (6 * 707)", "Submitted")
@@ -115,11 +172,10 @@ def test_editor_executes_catalog_ddl(ui, tmp_path):
     ui.see("Finished")
     ui.visit("sql")
 
-    # The table would be gone before the query starts.
-    ui.execute(catalog + "SELECT * FROM lake.shop.t; DROP TABLE lake.shop.t", "run it in a separate script")
     ui.execute(catalog + "ALTER TABLE lake.shop.t ADD note STRING; SELECT * FROM lake.shop.t", r"4242\s+NULL", "complete")
     ui.capture("catalog")
-    ui.execute(catalog + "DROP TABLE lake.shop.t", "Done")
+    ui.execute(catalog + "INSERT INTO lake.shop.t VALUES (7 * 707, 'x'); SELECT * FROM lake.shop.t; DROP TABLE lake.shop.t", r"4949\s+x", "complete")
+    ui.wait_for_script()
     assert not list(tmp_path.glob("shop/t/metadata/*"))
 
 
@@ -130,7 +186,7 @@ SELECT COUNT(*) FROM TUMBLE(TABLE t, DESCRIPTOR(ts), INTERVAL '1' HOUR) GROUP BY
     for parallelism, message in (9, "9 needed.*lower parallelism.default"), (1, "windows wait for"):
         ui.execute(f"SET 'parallelism.default' = '{parallelism}';\n{script}", message)
         ui.capture(f"waiting-{parallelism}")
-        ui.click("Stop query")
+        ui.click("Stop script")
         ui.see("stopped")
 
 

@@ -7,7 +7,6 @@ import { complete } from "../../crates/cluster/src/rest/page/completion.js";
 import { csv } from "../../crates/cluster/src/rest/page/csv.js";
 import { bytes, duration, instant, percent, period } from "../../crates/cluster/src/rest/page/format.js";
 import { layout } from "../../crates/cluster/src/rest/page/layout.js";
-import { inputsOf, readersOf } from "../../crates/cluster/src/rest/page/lineage.js";
 import { bottleneck, loadOf } from "../../crates/cluster/src/rest/page/load.js";
 import { keysOf, operatorsOf, splitAlert } from "../../crates/cluster/src/rest/page/names.js";
 import { Rows } from "../../crates/cluster/src/rest/page/rows.js";
@@ -224,18 +223,6 @@ test("tokens: every prefix of a script is covered without gaps", () => {
 test("tokens: the columns of declared tables", () => {
   const script = "CREATE TABLE IF NOT EXISTS db.`t` (a INT, `b c` MAP<INT, INT>, WATERMARK FOR a AS a)";
   assert.deepEqual([...tablesOf(script)], [["t", ["a", "b c"]]]);
-});
-
-test("lineage finds the tables of a query, and nothing else", () => {
-  const object = (name, statement = `CREATE TABLE ${name} (a INT)`, database = "d") => ({ database, object: name, content: { statement } });
-  const tables = [object("a"), object("b"), object("odd name"), object("a", "CREATE TABLE a (x INT)", "other")];
-  const inputs = (query) => inputsOf(object("v", `CREATE VIEW v AS ${query}`), tables).map((one) => `${one.database}.${one.object}`);
-  assert.deepEqual(inputs("SELECT b, 'FROM b' FROM a -- JOIN b"), ["d.a"]);
-  assert.deepEqual(inputs("SELECT * FROM (SELECT 1, a FROM b) x, `odd name` ORDER BY 1, a"), ["d.b", "d.odd name"]);
-  assert.deepEqual(inputs("SELECT * FROM TABLE(TUMBLE(TABLE b, DESCRIPTOR(a))) JOIN default_catalog.other.a ON TRUE"), ["d.b", "other.a"]);
-  assert.deepEqual(inputs(`POSTGRES 'SELECT ''x'' FROM public."odd name"'`), ["d.odd name"]);
-  const view = object("v", "CREATE VIEW v AS SELECT * FROM b");
-  assert.deepEqual(readersOf(tables[1], [...tables, view]), [view]);
 });
 
 test("an alert's headline has the cause, and its details the tasks", () => {

@@ -2,15 +2,16 @@
 //! CLI plans locally instead. The implementation is supplied from outside this crate.
 //!
 //! Invariant: planning has no side effects, unless the client asks for the DDL of external catalogs to be
-//! executed. The client submits the planned jobs and catalog changes through the same REST endpoints as the CLI.
+//! executed. A running script changes the cluster only through its [`ScriptHost`].
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
-use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_coordination::catalog::{Catalog, Change, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 
 /// How a script is planned.
@@ -87,6 +88,148 @@ pub struct ScriptError {
     pub place: Option<[u64; 4]>,
 }
 
+impl From<String> for ScriptError {
+    fn from(message: String) -> Self {
+        Self { message, place: None }
+    }
+}
+
+/// How a script is run.
+#[derive(Debug, Default)]
+pub struct RunOptions {
+    /// The value of `table.sql-dialect` with which the script starts, in place of the cluster's.
+    pub dialect: Option<String>,
+    /// The database in which the script starts.
+    pub database: Option<String>,
+    /// The parallelism of the script's jobs and materialized tables.
+    pub parallelism: Option<u16>,
+    /// The savepoint or checkpoint from which the script's only job restores.
+    pub restore_from: Option<String>,
+    /// Whether that job may discard state.
+    pub allow_non_restored_state: bool,
+}
+
+/// An event of a running script, for its client to display.
+#[derive(Debug, Serialize)]
+#[serde(tag = "what", rename_all = "kebab-case")]
+pub enum ScriptEvent {
+    /// A statement starts.
+    Statement {
+        /// The statement's position in the script, from 1.
+        number: usize,
+        /// The number of statements in the script.
+        count: usize,
+        /// The line on which the statement starts.
+        line: u64,
+    },
+    /// A warning, or a note of the planner.
+    Note {
+        /// One sentence.
+        text: String,
+    },
+    /// The outcome of a statement, such as the number of inserted rows.
+    Message {
+        /// One sentence.
+        text: String,
+    },
+    /// A statement has changed the cluster's catalog.
+    CatalogChanged,
+    /// A multi-line result, such as that of EXPLAIN.
+    Text {
+        /// The text.
+        text: String,
+    },
+    /// A result that needs no job, such as that of SHOW.
+    Table {
+        /// Names of the columns.
+        columns: Vec<String>,
+        /// The rows.
+        rows: Vec<Row>,
+    },
+    /// A job was submitted.
+    Job {
+        /// The job's id.
+        jobid: String,
+        /// The job's name.
+        name: String,
+    },
+    /// The script waits for a job to finish.
+    Waiting {
+        /// The job's id.
+        jobid: String,
+    },
+    /// A query starts.
+    Query {
+        /// The columns of the result.
+        columns: Vec<Column>,
+    },
+    /// More rows of the current query.
+    Rows {
+        /// The rows, each starting with its row kind.
+        rows: Vec<Row>,
+    },
+    /// The current query has ended without an error.
+    QueryEnd {
+        /// The number of rows after which the result was cut off, if it was.
+        truncated_at: Option<u64>,
+    },
+    /// The problems and warnings of the current query, or of the awaited job, have changed.
+    Problems {
+        /// All current ones.
+        texts: Vec<String>,
+    },
+    /// The current database has changed.
+    Database {
+        /// Its name, or `None` for the default database.
+        name: Option<String>,
+    },
+    /// An error or the cancellation has ended the script.
+    Error {
+        /// The error message.
+        message: String,
+        /// The start and end of the error, as 1-based line and column.
+        place: Option<[u64; 4]>,
+    },
+}
+
+/// The JobManager in which a script runs. An error is a message for the user.
+pub trait ScriptHost {
+    /// The current catalog.
+    ///
+    /// # Errors
+    /// When ZooKeeper is unavailable.
+    fn catalog(&self) -> Result<Arc<Catalog>, String>;
+
+    /// Executes a planned statement. Returns the id of the job that it leaves running, if any.
+    ///
+    /// # Errors
+    /// When the statement fails or is cancelled.
+    fn execute(&mut self, outcome: StatementOutcome, changes: Vec<Change>) -> Result<Option<String>, String>;
+
+    /// Waits for a job to finish, and cancels it if the script is cancelled.
+    ///
+    /// # Errors
+    /// When the job fails or is cancelled.
+    fn wait(&mut self, job: &str) -> Result<(), String>;
+
+    /// Whether the client has cancelled or abandoned the script.
+    fn is_cancelled(&self) -> bool;
+
+    /// Passes an event to the client.
+    fn report(&mut self, event: ScriptEvent);
+}
+
+/// A catalog object's direct neighbors and its definition.
+#[derive(Debug, Serialize)]
+pub struct Lineage {
+    /// The objects that its query names.
+    pub inputs: Vec<ObjectName>,
+    /// The views and materialized tables whose queries name it.
+    pub readers: Vec<ObjectName>,
+    /// Its statement, without secrets.
+    pub definition: String,
+}
+
 /// One string per column, or `None` for NULL. A query's row starts with its row kind, such as `+I`.
 pub type Row = Vec<Option<String>>;
 
@@ -150,6 +293,10 @@ pub enum StatementOutcome {
     Query {
         /// The spec of the query's job.
         spec: JobSpec,
+        /// The columns of the result.
+        columns: Vec<Column>,
+        /// Whether rows may be retracted.
+        is_changelog: bool,
         /// The serializer for the query's rows.
         rows: Box<dyn RowSerializer>,
         /// The row limit, which ends the result even if the input continues.
@@ -210,6 +357,21 @@ pub trait SqlConsole: Debug + Send + Sync {
         catalog: &Catalog,
         options: ScriptOptions<'_>,
     ) -> Result<PlannedScript, ScriptError>;
+
+    /// Runs a script's statements in order.
+    ///
+    /// # Errors
+    /// The error or the cancellation that has ended the script.
+    fn run(&self, script: &str, options: &RunOptions, host: &mut dyn ScriptHost) -> Result<(), ScriptError>;
+
+    /// Redacts the secrets of a script, which need not be valid.
+    fn redact(&self, script: &str) -> String;
+
+    /// The lineage of a table or view, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// When no session can be opened.
+    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, String>;
 
     /// Opens a session with the cluster's configuration and these settings. Process-level settings are
     /// ignored, because clients send their whole configuration.

@@ -5,7 +5,8 @@
 //! Invariant: the process finally terminates by the signal, because shells and service managers distinguish
 //! that from a failure.
 
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
 use signal_hook::low_level::emulate_default_handler;
@@ -35,6 +36,28 @@ pub fn cancel_jobs_on_signal() {
             );
         }
     });
+}
+
+/// Returns a flag that a termination signal sets, so that the program can cancel its work on a cluster first.
+/// While the flag is set, a signal terminates the process.
+///
+/// # Errors
+/// When the signal handler cannot be installed.
+pub fn defer_signal() -> std::io::Result<Arc<AtomicBool>> {
+    let flag = Arc::new(AtomicBool::new(false));
+    let handler_flag = flag.clone();
+    signals::on_end_if_unseen(move |signal| {
+        RECEIVED_SIGNAL.store(signal, Ordering::Relaxed);
+        if handler_flag.swap(true, Ordering::Relaxed) {
+            exit_with_signal(signal);
+        }
+    })?;
+    Ok(flag)
+}
+
+/// Whether a termination signal has been received.
+pub fn is_interrupted() -> bool {
+    RECEIVED_SIGNAL.load(Ordering::Relaxed) != 0
 }
 
 /// Terminates the process with the signal that interrupted it, if any. Call this after the final output.

@@ -10,7 +10,9 @@ use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::monitoring::resource_usage::{Usage, process_start_ms};
 use streamkeeper_diagnostics::{relay_warning, warn};
-use streamkeeper_sql::session::{PlannedJob, StatementResult};
+use streamkeeper_node::sql::runner::{Runner, RunningJob, Target};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Spanned, Statement};
 
 use super::sql_args::{SqlArgs, configuration};
@@ -46,26 +48,52 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     streamkeeper_node::interrupt::cancel_jobs_on_signal();
     let mut session = script_session(configuration(args)?, args.file.as_deref());
     let open = |path| SessionFile::open(path, &args.table, args.file.as_deref(), &mut session);
-    let mut saved_session = args.session.as_deref().map(open).transpose()?;
+    let saved_session = args.session.as_deref().map(open).transpose()?;
     let dialect = streamkeeper_sql::config::dialect(session.config());
     let init = args.init.as_deref().map(|path| Script::init(path, dialect)).transpose()?;
     let script = args.script(init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
     session_file::register_tables(&args.table, &mut session)?;
 
     let output = output_file(args, &script.statements)?;
-    let results = Arc::new(Results::default());
-    let mut from_checkpoint = args.from_checkpoint.clone();
-    let mut job_count = 0;
-    let scripts = init.iter().chain([&script]);
-    for (script, statement) in scripts.flat_map(|script| script.statements.iter().map(move |s| (script, s))) {
+    let mut target = LocalScript {
+        args,
+        script: &script,
+        session,
+        saved_session,
+        output,
+        results: Arc::default(),
+        job_count: 0,
+    };
+    init.iter().chain([&script]).try_for_each(|part| {
+        target.script = part;
+        Runner::default().run(&part.statements, &mut target)
+    })
+}
+
+/// A script that runs in this process.
+struct LocalScript<'a> {
+    args: &'a SqlArgs,
+    script: &'a Script,
+    session: Session,
+    saved_session: Option<SessionFile>,
+    output: Option<(PathBuf, Format)>,
+    results: Arc<Results>,
+    job_count: usize,
+}
+
+impl Target for LocalScript<'_> {
+    type Error = Failure;
+
+    fn execute(&mut self, _: usize, statement: &Spanned<Statement>) -> Result<Option<RunningJob>, Failure> {
+        let Self { args, script, session, saved_session, output, results, job_count } = self;
         match display_settings(args, output.as_ref(), session.config()) {
             None => session.collect_into(None),
             Some(settings) if settings.shows_changelog => session.collect_into(Some(results.clone())),
             Some(_) => session.collect_final_rows_into(results.clone()),
         }
 
-        if let Some(saved_session) = &mut saved_session {
-            saved_session.begin(&statement.node, &mut session)?;
+        if let Some(saved_session) = saved_session {
+            saved_session.begin(&statement.node, session)?;
         }
         let result = session.execute(&statement.node);
         for warning in session.take_warnings() {
@@ -76,9 +104,9 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             print_notes(&notes);
         }
         // Check the result only after printing the notes, which may explain why the statement is rejected.
-        let result = result.map_err(|error| script.rejection(error, statement, &session))?;
-        if let Some(saved_session) = &mut saved_session {
-            saved_session.end(&statement.node, &script.source(statement), &result, &session)?;
+        let result = result.map_err(|error| script.rejection(error, statement, session))?;
+        if let Some(saved_session) = saved_session {
+            saved_session.end(&statement.node, &script.source(statement), &result, session)?;
         }
 
         match result {
@@ -97,22 +125,35 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
                 print(&explain_analyze::run_locally(*job, session.config(), args.quiet, &|| false)?)?;
             }
             StatementResult::Job(job) => {
-                job_count += 1;
-                if job_count > 1 && args.from_checkpoint.is_some() {
+                *job_count += 1;
+                if *job_count > 1 && args.from_checkpoint.is_some() {
                     return Err(Failure::usage(
                         "--from-checkpoint requires a script with one job; put its INSERTs into one \
                          EXECUTE STATEMENT SET",
                     ));
                 }
-                let restore_path = from_checkpoint.take().or(session.config().job().recovery_path);
-                run_job(args, *job, session.config(), restore_path, &results, output.as_ref())?;
-                if let Some(saved_session) = &mut saved_session {
-                    saved_session.add_created_table(&statement.node, &session)?;
+                let restore_path = args.from_checkpoint.clone().or(session.config().job().recovery_path);
+                run_job(args, *job, session.config(), restore_path, results, output.as_ref())?;
+                if let Some(saved_session) = saved_session {
+                    saved_session.add_created_table(&statement.node, session)?;
                 }
             }
         }
+        Ok(None)
     }
-    Ok(())
+
+    /// A local job has finished when its statement returns.
+    fn wait(&mut self, _: &str) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn is_cancelled(&self) -> bool {
+        streamkeeper_node::interrupt::is_interrupted()
+    }
+
+    fn to_error(&self, error: SqlError) -> Failure {
+        self.script.to_failure(&error)
+    }
 }
 
 /// The result's output file and format.

@@ -29,6 +29,7 @@ use super::gateway::script::ScriptOutput;
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::origin_check;
+use super::projects::{ProjectLocks, run_fenced};
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
 use crate::jobmanager::JobManagerHandle;
@@ -72,6 +73,7 @@ pub(super) struct ApiState {
     /// The SQL Gateway sessions that this JobManager owns.
     pub(super) sessions: Sessions,
     pub(super) query_owners: QueryOwners,
+    pub(super) project_locks: ProjectLocks,
     pub(super) writes: Executions<WriteSummary>,
     pub(super) scripts: Executions<(), ScriptOutput>,
     /// This state, for work that outlives its request.
@@ -103,6 +105,7 @@ impl ApiState {
             this: this.clone(),
             sessions: Sessions::new(handle.id(), options.gateway),
             query_owners: QueryOwners::default(),
+            project_locks: ProjectLocks::default(),
             writes: Executions::default(),
             scripts: Executions::default(),
             handle,
@@ -322,7 +325,7 @@ pub(super) fn serve(
             // Hold the permit until the handler returns, even if the client disconnects.
             let _worker_permit = worker_permit;
             let mut request = request;
-            let result = api.resolve_job_name(&mut request).and_then(|()| handler(&api, &request));
+            let result = api.resolve_job_name(&mut request).and_then(|()| run_fenced(&api, &request, handler));
             if is_journaled && method != MethodFilter::GET {
                 api.handle.journal().record(requests::journal_entry(&uri, &request, &result));
             }

@@ -49,6 +49,8 @@ fn document_json(scope: &Scope, document: &Document, with_content: bool) -> Valu
             Scope::Alerts => settings::shown(document.data.clone()),
             _ => document.data.clone(),
         };
+        // JavaScript rounds the numbers of `data` when it parses the response.
+        object["text"] = format!("{:#}", object["data"]).into();
     }
     object
 }
@@ -58,10 +60,12 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     let store = synced_store(api)?;
     let mut scopes = Vec::new();
     let mut in_force = Vec::new();
+    let mut deleted = Vec::new();
     for scope in &block_on(store.list()).map_err(streamkeeper_cluster_common::error::Error::from)? {
         let resolved =
             block_on(store.find(scope)).map_err(streamkeeper_cluster_common::error::Error::from)?.followed();
         if resolved.in_force().is_some_and(Document::is_deleted) {
+            deleted.push(scope.to_string());
             continue;
         }
         scopes.push(scope.to_string());
@@ -71,7 +75,7 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
         document["problem"] = resolved.problem().into();
         in_force.push(document);
     }
-    Ok(json!({ "documents": scopes, "in_force": in_force }).into())
+    Ok(json!({ "documents": scopes, "in_force": in_force, "deleted": deleted }).into())
 }
 
 /// `GET /v1/streamkeeper/config/:scope`: the current revision, or the one that `revision` selects.

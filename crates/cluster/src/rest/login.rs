@@ -19,8 +19,8 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_net::http::ClientCertificate;
 
 use super::api::{AffectedObjects, ApiState, RestError};
-use super::requests;
 use super::routes::{self, RequiredRole};
+use super::{requests, scripts};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// Authenticates, authorizes and audits a request.
@@ -35,7 +35,8 @@ pub(super) async fn authorize_and_audit(
     let is_unmatched = path.is_none();
     let required = routes::required_role(request.method(), path);
     let mut entry = audit_entry(&request);
-    let is_change = ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
+    let is_change = ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method())
+        && path != Some(scripts::REDACT_PATH);
 
     let authorized = match (&api.options.access, required) {
         (None, _) | (_, RequiredRole::Unauthenticated) => Ok(None),

@@ -13,7 +13,7 @@
 //!   `zookeeper`: extensions, described by `openapi.json`
 //! - `alerts`: alerts, rules and receivers; `job_list`: the web UI's job list; `drain`: draining TaskManagers
 //! - `results`: query results, restricted by `ownership`; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager
-//! - `writes`: writes to plain tables, which `running_writes` runs and tracks
+//! - `writes`: writes to plain tables; `executions`: runs and tracks them, and scripts
 //! - `page`: the web UI; `scripts`: SQL planning for it; `restorable`: available checkpoints and savepoints;
 //!   `trend`: metric history for its charts
 //! - `throwable`: exceptions in the form that Flink's Java clients read
@@ -22,12 +22,14 @@
 
 mod alerts;
 mod api;
+mod backup;
 mod checkpoints;
 mod cluster;
 mod configuration;
 mod documents;
 mod drain;
 mod events;
+mod executions;
 mod extensions;
 mod files;
 mod flame_graph;
@@ -45,6 +47,7 @@ mod origin_check;
 mod ownership;
 mod page;
 mod pipelines;
+mod projects;
 mod prometheus;
 mod reply;
 mod requests;
@@ -53,7 +56,6 @@ mod rescaling;
 mod restorable;
 mod results;
 mod routes;
-mod running_writes;
 mod savepoints;
 mod scripts;
 mod statistics;

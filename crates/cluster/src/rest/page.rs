@@ -1,9 +1,6 @@
 //! Serves the web UI: static files embedded in the binary, which load all data through the REST API. Every
 //! JobManager serves them, leader or not.
 
-use axum::body::Body;
-use streamkeeper_diagnostics::secret::secret_names;
-
 use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// The URL prefix of the web UI's files.
@@ -39,22 +36,21 @@ const FILES: &[(&str, &str)] = files![
     "job.js",
     "jobs.js",
     "layout.js",
-    "lineage.js",
     "load.js",
     "logs.js",
     "names.js",
     "operations.js",
+    "output.js",
     "package.json",
     "page.css",
     "page.js",
     "plot.js",
-    "query.js",
     "remedies.js",
     "results.js",
     "rows.js",
     "rules.js",
     "savepoints.js",
-    "secrets.js",
+    "script.js",
     "sections.js",
     "session.js",
     "settings.js",
@@ -88,10 +84,6 @@ pub(super) fn html(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
 /// `GET /page/:file`.
 pub(super) fn file(_: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let name = request.param("file");
-    if name == "secret_names.js" {
-        // This script is generated, so that the editor redacts exactly the same names as the server.
-        return Ok(Reply::Text(JAVASCRIPT, Body::from(format!("export default {};\n", secret_names()))));
-    }
     let found = FILES.iter().find(|(file_name, _)| *file_name == name);
     let (_, text) = found.ok_or_else(|| RestError::not_found(format!("The web UI has no file {name}.")))?;
     Ok(Reply::File(if name.ends_with(".css") { CSS } else { JAVASCRIPT }, text))

@@ -107,6 +107,7 @@ fn operation_name(path: &str) -> &str {
         ["streamkeeper", "jobs"] => "submit",
         ["streamkeeper", "jobs", _, "upgrade"] => "upgrade",
         ["streamkeeper", "sql"] => "plan",
+        ["streamkeeper", "scripts", ..] => "script",
         ["streamkeeper", "catalog"] => "catalog change",
         ["streamkeeper", "config", ..] => "configuration change",
         ["streamkeeper", "alerts"] => "alerts change",

@@ -23,7 +23,7 @@ const DEFAULT_BYTES: u64 = 1 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a query is waiting for, with the remedy for a lack of slots.
-fn wait_reasons(job: &JobView) -> Vec<String> {
+pub(super) fn wait_reasons(job: &JobView) -> Vec<String> {
     let with_remedy = |problem: &String| {
         if job.slot_shortage.as_ref() != Some(problem) {
             return problem.clone();

@@ -14,10 +14,10 @@ use streamkeeper_cluster_access::Role;
 
 use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
-    alerts, checkpoints, cluster, configuration, documents, drain, events, extensions, files, flame_graph,
-    forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check, page, pipelines,
-    prometheus, rerun, rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade,
-    vertices, writes, zookeeper,
+    alerts, backup, checkpoints, cluster, configuration, documents, drain, events, extensions, files,
+    flame_graph, forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check,
+    page, pipelines, projects, prometheus, rerun, rescaling, restorable, results, savepoints, scripts,
+    task_managers, trend, upgrade, vertices, writes, zookeeper,
 };
 use crate::peer::{self, forward_signature};
 
@@ -144,6 +144,12 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, "/v1/streamkeeper/files", files::limits),
     (POST, OPERATE, "/v1/streamkeeper/files", files::upload),
     (POST, OPERATE, "/v1/streamkeeper/sql", scripts::plan),
+    (POST, OPERATE, "/v1/streamkeeper/scripts", gateway::script::register),
+    (MethodFilter::PUT, OPERATE, "/v1/streamkeeper/scripts/{scriptid}", gateway::script::start),
+    (GET, OPERATE, "/v1/streamkeeper/scripts/{scriptid}", gateway::script::poll),
+    (DELETE, OPERATE, "/v1/streamkeeper/scripts/{scriptid}", gateway::script::cancel),
+    (POST, OPERATE, scripts::REDACT_PATH, scripts::redact),
+    (GET, OPERATE, "/v1/streamkeeper/lineage", scripts::lineage),
     (GET, SEE, "/v1/streamkeeper/overview", job_list::list),
     (GET, SEE, "/v1/streamkeeper/connectors", scripts::connectors),
     (GET, SEE, "/v1/streamkeeper/doctor", scripts::doctor),
@@ -154,13 +160,21 @@ const EXTENSION_ROUTES: Routes = &[
     // Clients that submit jobs need the unredacted statements, which may contain passwords.
     (GET, OPERATE, "/v1/streamkeeper/catalog", extensions::catalog),
     (POST, OPERATE, "/v1/streamkeeper/catalog", extensions::change_catalog),
+    (POST, OPERATE, "/v1/streamkeeper/catalog/inspect", extensions::inspect),
     (POST, OPERATE, "/v1/streamkeeper/writes", writes::submit),
+    (MethodFilter::PUT, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::start),
     (GET, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::poll),
     (DELETE, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::cancel),
+    (GET, OPERATE, "/v1/streamkeeper/projects", projects::list),
+    (MethodFilter::PUT, OPERATE, "/v1/streamkeeper/projects/{project}", projects::write),
+    (POST, OPERATE, "/v1/streamkeeper/projects/{project}/compare", projects::compare),
+    (POST, OPERATE, "/v1/streamkeeper/projects/{project}/preview", projects::preview),
     (GET, SEE, "/v1/streamkeeper/tables", extensions::tables),
     (GET, SEE, "/v1/streamkeeper/taskmanagers", drain::list),
     (POST, ADMINISTER, "/v1/streamkeeper/taskmanagers/{taskmanagerid}/drain", drain::drain),
     (POST, ADMINISTER, "/v1/streamkeeper/taskmanagers/{taskmanagerid}/undrain", drain::undrain),
+    (POST, ADMINISTER, "/v1/streamkeeper/backup", backup::back_up),
+    (POST, ADMINISTER, "/v1/streamkeeper/restore", backup::restore),
     (GET, SEE, "/v1/streamkeeper/config", documents::list),
     (GET, SEE, "/v1/streamkeeper/config/{*scope}", documents::get),
     (MethodFilter::PUT, ADMINISTER, "/v1/streamkeeper/config/{*scope}", documents::put),
@@ -246,7 +260,7 @@ pub(super) fn router(api: Arc<ApiState>) -> Router {
         router = router.route(&format!("/v1{path}"), serve(*method, *handler, true));
     }
     for (method, _, path, handler) in EXTENSION_ROUTES {
-        router = router.route(path, serve(*method, *handler, true));
+        router = router.route(path, serve(*method, *handler, *path != scripts::REDACT_PATH));
     }
 
     // The gateway journals its own changes, because most of its requests do not change the cluster.

@@ -8,10 +8,10 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::running_writes::{RESPONSE_DELAY, Write};
+use super::executions::{RESPONSE_DELAY, Write};
 
-/// Starts the write to a plain table that a spec describes.
-pub(super) fn start(
+/// Registers the write to a plain table that a spec describes.
+pub(super) fn register(
     api: &ApiState,
     request: &RestRequest,
     spec: JobSpec,
@@ -20,7 +20,7 @@ pub(super) fn start(
 
     let id = JobId::random();
     let handle = api.handle.clone();
-    let write = api.writes.start(id, move |write| handle.write(spec, &|| write.check_cancelled()))?;
+    let write = api.writes.register(id, (), move |write| handle.write(spec, &|| write.check_cancelled()))?;
     Ok((id, write))
 }
 
@@ -32,18 +32,32 @@ fn status_reply(id: &str, write: &Write) -> Result<Reply, RestError> {
 #[serde(deny_unknown_fields)]
 struct WriteRequest {
     spec: JobSpec,
+    /// Whether the write waits for a PUT, which a client can safely repeat.
+    #[serde(default)]
+    deferred: bool,
 }
 
 /// `POST /v1/streamkeeper/writes`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let WriteRequest { spec } = serde_json::from_slice(&request.body)
+    let WriteRequest { spec, deferred } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a write: {e}")))?;
     if !spec.role().is_write() {
         return Err(RestError::bad_request("The spec is that of a job: submit it to /v1/streamkeeper/jobs."));
     }
 
-    let (id, write) = start(api, request, spec)?;
+    let (id, write) = register(api, request, spec)?;
+    if deferred {
+        return Ok(json!({ "writeid": id.to_string(), "result": null }).into());
+    }
+    write.start();
     status_reply(&id.to_string(), &write)
+}
+
+/// `PUT /v1/streamkeeper/writes/:writeid`: starts a deferred write, unless it has been started.
+pub(super) fn start(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let write = api.writes.get(request.param("writeid"))?;
+    write.start();
+    status_reply(request.param("writeid"), &write)
 }
 
 /// `GET /v1/streamkeeper/writes/:writeid`.

@@ -65,7 +65,7 @@ def monday(browser):
     browser.js("document.querySelector('aside details').open = true")
     browser.see(r"t\s+STRING")
     query(browser, ENDLESS, "3 rows · running", "how_many")
-    browser.click("Stop query")
+    browser.click("Stop script")
     browser.see("3 rows · stopped")
     table_page(browser)
     typing(browser)
@@ -90,7 +90,6 @@ def table_page(browser):
 def plain_table(browser):
     browser.js("location.hash = '#/sql'")
     browser.see("Connectors")
-    browser.js("document.getElementById('from').value = ''")
     script = "CREATE TABLE stock (item STRING); INSERT INTO stock VALUES ('pen'), ('ink'); UPDATE stock SET item = UPPER(item); SELECT * FROM stock;"
     query(browser, script, "2 rows inserted", "2 rows updated", "PEN", "2 rows · complete")
 
@@ -102,6 +101,7 @@ def typing(browser):
     browser.wait("a table is proposed", lambda: browser.find("//li[@role='option' and contains(., 'numbers')]"))
     browser.keys(TAB)
     assert text() == "SELECT n FROM numbers", text()
+    browser.wait("the draft is saved", lambda: '"SELECT n FROM numbers"' in browser.js("sessionStorage['streamkeeper.draft']"))
     browser.js("location.reload()")
     browser.see("Connectors")
     assert text() == "SELECT n FROM numbers", text()
@@ -109,6 +109,7 @@ def typing(browser):
     browser.see(r"how_many FROM e")
     browser.write(SCRIPT_FIELD, "SET 's3.encryption.key' = 'hunter2';")
     browser.wait("a redacted draft", lambda: "encryption.key' = '******'" in browser.js("JSON.stringify(localStorage)"))
+    assert "hunter2" not in browser.js("JSON.stringify(sessionStorage)")
 
 
 def tuesday(browser, cluster):
@@ -215,11 +216,13 @@ def saturday(browser, job):
     browser.click("Stop")
     browser.click("Stop with savepoint")
     browser.see("has finished. Savepoint: /", "Finished")
-    browser.click("resume from it")
-    browser.wait("the savepoint", lambda: browser.js("document.getElementById('from')?.value"))
-    browser.click("Run")
-    browser.see("Submitted: ")
-    browser.click(NAME, "//div[@class='output']")
+    browser.js("location.reload()")
+    browser.see("This job was stopped. Savepoint: /")
+    browser.click("Resume")
+    browser.see("resumes from /.*/savepoint-", "resumed as a new one")
+    assert not browser.find("//button[.='Resume']")
+    browser.click("View the new job")
+    browser.see("parallelism 2")
     browser.see("Running")
     browser.click("Cancel")
     browser.click("Cancel job")

@@ -4,6 +4,7 @@
 //! - `job_files`: the jars and Python modules that a job carries
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
 //! - `catalog_validation`: checks the definitions that a catalog change affects
+//! - [`delegation`]: the planning steps that need the values of secrets
 //! - `pipelines`: the jobs that mirror a database
 //! - [`runner`]: the order in which every interface runs a script's statements
 //! - `scripts`: plans scripts for the web UI; `server_script`: runs them; `redaction`: hides their secrets
@@ -16,6 +17,7 @@
 pub mod catalog;
 mod catalog_validation;
 pub mod completion;
+pub mod delegation;
 mod external_resources;
 mod gateway_rows;
 pub mod job_files;

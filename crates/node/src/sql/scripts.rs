@@ -1,44 +1,50 @@
-//! Server-side script planning for clients without a planner, such as the web UI. It matches what
-//! `streamkeeper run` and `streamkeeper sql -m` do locally.
+//! Server-side SQL for clients without a planner, such as the web UI: plans and runs their scripts, and renders
+//! jobs and rows as text.
 //!
 //! Invariant: a script cannot change the process that plans it. Statements that would do so are rejected.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{
-    self, Column, PlannedScript, Row, ScriptError, ScriptOptions, Settings, SqlConsole, Step,
+    self, Lineage, PlannedScript, Row, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings,
+    SqlConsole, Step,
 };
 use streamkeeper_cluster::shown_script;
 use streamkeeper_connectors::registry::{ConnectorDescription, describe};
+use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::DEFAULT_CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_diagnostics::secret::is_secret;
+use streamkeeper_diagnostics::secret::{HIDDEN, is_secret};
+use streamkeeper_diagnostics::sql_options;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_sql::config::{dialect, time_zone};
-use streamkeeper_sql::session::{DialectHint, PlannedJob, ScriptOrder, Session, StatementResult};
+use streamkeeper_sql::session::{DialectHint, PlannedJob, Session, StatementResult};
 use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{
     DIALECT_KEY, Dialect, Spanned, Statement, canonical_query, parse_script, parse_script_in, portable_text,
     postgres_source,
 };
-use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges};
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges, ObjectPath, permanent_path,
+};
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::zone::Zone;
 
 use super::planner::SqlPlanner;
+use super::runner::ScriptPlan;
 use super::session::{
-    ANALYZE_UNSUPPORTED, ClientSession, DIALECT_HINT, forbidden_reason, is_process_wide_key,
+    ANALYZE_UNSUPPORTED, ClientSession, DIALECT_HINT, forbidden_reason, is_process_wide_key, to_columns,
 };
-use super::{Doctor, catalog, job_spec};
+use super::{Doctor, catalog, job_spec, redaction, server_script};
 
 /// Number of queries whose columns are cached.
 const MAX_CACHED_SCHEMAS: usize = 16;
@@ -70,16 +76,7 @@ impl SqlConsole for ScriptPlanner {
         catalog: &Catalog,
         options: ScriptOptions<'_>,
     ) -> Result<PlannedScript, ScriptError> {
-        let located_error = |error: SqlError| to_script_error(&error, script);
-        let plain_error = |message: String| ScriptError { message, place: None };
-        let (mut config, directory) = initial_config_and_directory(&self.config).map_err(plain_error)?;
-        if let Some(name) = options.dialect
-            && Dialect::named(name) != dialect(&config)
-        {
-            config.set(DIALECT_KEY, name).map_err(plain_error)?;
-        }
-        let hint = if options.dialect.is_some() { DIALECT_SWITCH_HINT } else { DIALECT_HINT };
-
+        let (config, directory, hint) = self.script_config(options.dialect)?;
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
         session.set_external_changes(ExternalChanges::Refused);
@@ -90,14 +87,8 @@ impl SqlConsole for ScriptPlanner {
             if options.executes_ddl { ExternalChanges::Made } else { ExternalChanges::Refused };
         session.set_external_changes(external_changes);
         let mut planned = PlannedScript::default();
-        let mut inserts = Vec::new();
-        let statements = hint.parse(script, dialect(session.config()), None).map_err(located_error)?;
-        if statements.is_empty() {
-            return Err(plain_error("the script has no statement: there is nothing to run".into()));
-        }
-
-        let mut order = ScriptOrder::start(&statements, &session).map_err(located_error)?;
-        for statement in &statements {
+        let mut plan = ScriptPlan::default();
+        for statement in &parse(script, hint, &session)? {
             let resets = matches!(statement.node, Statement::Reset(_));
             let resets = resets
                 .then_some("There is nothing to RESET: each script starts with the cluster's configuration");
@@ -106,41 +97,62 @@ impl SqlConsole for ScriptPlanner {
                 return Err(ScriptError { message: message.into(), place: Some(place) });
             }
 
-            order.check(statement, &session).map_err(located_error)?;
-
             // Retain a SELECT's rows for the client. An INSERT's rows still go to its table.
             session.keep_results(Results::default());
             let source =
                 portable_text(&statement.node, script.get(statement.span.clone()).unwrap_or_default());
-            let result = session.execute(&statement.node);
-            let result = result.map_err(|error| located_error(hint.explain(error, &session, &source)))?;
+            let result = plan.add(statement, &source, &mut session);
+            let result =
+                result.map_err(|error| to_script_error(&hint.explain(error, &session, &source), script))?;
             planned.notes.extend(session.take_warnings());
             planned.notes.extend(session.take_notes());
-            if let Statement::CreateCatalog { name, .. } = &statement.node {
-                let name = &name.value;
-                planned.notes.push(format!("Repeat CREATE CATALOG in each script that uses `{name}`."));
-            }
             match result {
                 StatementResult::Job(job) if job.analyzes => {
-                    return Err(plain_error(ANALYZE_UNSUPPORTED.into()));
+                    return Err(ANALYZE_UNSUPPORTED.to_owned().into());
                 }
                 StatementResult::Job(job) => {
-                    order.record(statement.line, &job);
-                    inserts.push(source);
-                    let statements = std::mem::take(&mut inserts);
+                    let statements = plan.take_job_statements();
                     let step =
                         self.job_step(*job, statements, session.config(), &directory, &mut planned.notes);
                     planned.steps.push(step);
                 }
                 StatementResult::Table { columns, rows } => planned.steps.push(Step::Table { columns, rows }),
                 StatementResult::Text(text) => planned.steps.push(Step::Text { text }),
-                StatementResult::Ok(_) if is_in_statement_set(statement) => inserts.push(source),
                 StatementResult::Ok(_) => {}
             }
         }
 
         planned.changes = loaded.changes_in(&session);
         Ok(planned)
+    }
+
+    fn run(&self, script: &str, options: &RunOptions, host: &mut dyn ScriptHost) -> Result<(), ScriptError> {
+        let (config, directory, hint) = self.script_config(options.dialect.as_deref())?;
+        let session = ClientSession::new(config, &Settings::new(), directory)?.for_script();
+        server_script::run(script, options, hint, session, host)
+    }
+
+    fn redact(&self, script: &str) -> String {
+        redaction::redacted(script)
+    }
+
+    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, String> {
+        let Some(object) = catalog.get(database, name) else { return Ok(None) };
+        let (config, directory) = initial_config_and_directory(&self.config)?;
+        let mut session = Session::new(config);
+        session.set_base_directory(directory);
+        catalog::load_from(catalog, &mut session);
+
+        let lineage = session.lineage(&permanent_path(database, name));
+        let names = |paths: BTreeSet<ObjectPath>| {
+            let stored = paths.into_iter().filter(|path| path.catalog == DEFAULT_CATALOG);
+            stored.map(|path| (path.database, path.object)).collect()
+        };
+        Ok(Some(Lineage {
+            inputs: names(lineage.inputs),
+            readers: names(lineage.readers),
+            definition: sql_options::redacted(&object.value.statement, &is_secret_in),
+        }))
     }
 
     fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {
@@ -218,7 +230,22 @@ pub(super) fn initial_config_and_directory(process: &Config) -> Result<(Config, 
 
 impl ScriptPlanner {
     pub(super) fn new(config: Config, doctor: Doctor) -> Self {
+        // A script may be redacted before this process has created a session.
+        sql_options::redact_in_messages(is_secret_in);
         Self { config, doctor, result_schemas: Mutex::default() }
+    }
+
+    /// The configuration, working directory and dialect hint of a script that starts in `requested_dialect`.
+    fn script_config(
+        &self,
+        requested_dialect: Option<&str>,
+    ) -> Result<(Config, std::path::PathBuf, DialectHint), String> {
+        let (mut config, directory) = initial_config_and_directory(&self.config)?;
+        let Some(name) = requested_dialect else { return Ok((config, directory, DIALECT_HINT)) };
+        if Dialect::named(name) != dialect(&config) {
+            config.set(DIALECT_KEY, name)?;
+        }
+        Ok((config, directory, DIALECT_SWITCH_HINT))
     }
 
     /// Converts a planned job to a script step: a query if the job returns rows, otherwise a job submission.
@@ -235,15 +262,8 @@ impl ScriptPlanner {
             return Step::Job { spec: job_spec::insert(job, statements, config, directory) };
         };
 
-        let column =
-            |field: &Field| Column { name: field.name.clone(), data_type: field.data_type.to_string() };
         let spec = job_spec::query(job, &statements.concat(), config, directory);
-        Step::Query {
-            spec,
-            columns: rows.columns.iter().map(column).collect(),
-            changes: rows.changelog,
-            limit: rows.limit,
-        }
+        Step::Query { spec, columns: to_columns(&rows.columns), changes: rows.changelog, limit: rows.limit }
     }
 
     /// Returns a query's result schema. The client may fetch rows from any leader, so a cache miss replans
@@ -324,12 +344,32 @@ fn readable_postgres_insert(text: &str) -> Option<String> {
     (reparsed == statement).then_some(readable)
 }
 
-/// Whether a statement belongs to a statement set that a later statement closes.
-fn is_in_statement_set(statement: &Spanned<Statement>) -> bool {
-    matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
+/// Parses a client's script, which must have a statement and no redacted secret.
+pub(super) fn parse(
+    script: &str,
+    hint: DialectHint,
+    session: &Session,
+) -> Result<Vec<Spanned<Statement>>, ScriptError> {
+    if let Some(offset) = redaction::first_redacted_secret(script) {
+        let lines_before = || script[..offset].split('\n');
+        let line = lines_before().count() as u64;
+        let column = lines_before().next_back().unwrap_or_default().chars().count() as u64 + 1;
+        return Err(ScriptError {
+            message: format!("The script contains a redacted secret. Replace {HIDDEN} with its value."),
+            place: Some([line, column, line, column + HIDDEN.len() as u64]),
+        });
+    }
+
+    let statements = hint
+        .parse(script, dialect(session.config()), None)
+        .map_err(|error| to_script_error(&error, script))?;
+    if statements.is_empty() {
+        return Err("the script has no statement: there is nothing to run".to_owned().into());
+    }
+    Ok(statements)
 }
 
-fn to_script_error(error: &SqlError, script: &str) -> ScriptError {
+pub(super) fn to_script_error(error: &SqlError, script: &str) -> ScriptError {
     let place = error.location.as_ref().map(|location| {
         let end = location.span.end;
         [location.line, location.column, end.line, end.column]
@@ -409,21 +449,15 @@ mod tests {
             CREATE TABLE s (n INT) WITH ('connector' = 'blackhole');";
         let write = "CREATE TABLE b AS SELECT * FROM a";
         let job = "INSERT INTO s SELECT n FROM g";
-        let materialized = "CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS SELECT * FROM a";
         let cases = [
             (write, "DROP TABLE a", false),
+            (write, "DROP TABLE default_database.A", false),
             (write, "ALTER TABLE a RENAME TO c", false),
             (write, "CREATE OR REPLACE TABLE a AS SELECT 1 AS n", false),
-            (write, "TRUNCATE TABLE s", false),
-            ("SELECT n FROM g LIMIT 1", "DROP TABLE a", false),
-            (materialized, "DROP TABLE a", false),
-            (materialized, "ALTER TABLE a ADD k INT", true),
-            (job, "DELETE FROM a", false),
-            (job, "TRUNCATE TABLE a", false),
-            (job, "CREATE CATALOG c WITH ('type' = 'generic_in_memory'); DROP TABLE g", false),
+            ("SELECT n FROM a", "DROP TABLE a", false),
             (write, "DELETE FROM a", true),
             (write, "TRUNCATE TABLE a", true),
-            (job, "INSERT INTO a VALUES (1)", true),
+            (job, "DROP TABLE a", true),
             (job, "DROP TABLE g", true),
             (job, "ALTER TABLE g SET ('number-of-rows' = '1')", true),
             ("DROP TABLE a", job, true),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_cluster::console::{self, Settings, StatementError, StatementOutcome};
+use streamkeeper_cluster::console::{self, Column, Settings, StatementError, StatementOutcome};
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
@@ -18,10 +18,12 @@ use streamkeeper_sql::config::{dialect, time_zone};
 use streamkeeper_sql::session::{DialectHint, PlannedWrite, Session, SessionObjects, StatementResult};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, portable_text};
+use streamkeeper_types::schema::Field;
 use streamkeeper_types::zone::Zone;
 
 use super::completion::{CompletionCandidates, complete};
 use super::gateway_rows::GatewayRows;
+use super::runner::JobConstraints;
 use super::{catalog, job_spec};
 
 /// Maximum total size of the statements whose effect a session retains: settings, temporary tables,
@@ -74,6 +76,9 @@ pub(super) struct ClientSession {
     /// Whether the caller executes writes to plain tables itself. If so, no job spec is built for a write.
     caller_executes_writes: bool,
     planned_write: Option<PlannedWrite>,
+    /// Whether the statements are those of a script, whose runner decides when to wait for a job.
+    is_script: bool,
+    job_constraints: Option<JobConstraints>,
 }
 
 impl ClientSession {
@@ -99,6 +104,8 @@ impl ClientSession {
             notes: Vec::new(),
             caller_executes_writes: false,
             planned_write: None,
+            is_script: false,
+            job_constraints: None,
         })
     }
 
@@ -110,6 +117,16 @@ impl ClientSession {
     /// [`StatementOutcome::Done`], and the caller gets the planned write from [`Self::take_write`].
     pub(super) fn with_caller_executed_writes(self) -> Self {
         Self { caller_executes_writes: true, ..self }
+    }
+
+    /// Prepares the session for a script. The runner gets each job's constraints from
+    /// [`Self::take_job_constraints`].
+    pub(super) fn for_script(self) -> Self {
+        Self { is_script: true, ..self }
+    }
+
+    pub(super) fn take_job_constraints(&mut self) -> Option<JobConstraints> {
+        self.job_constraints.take()
     }
 
     pub(super) fn save_objects(&self) -> SavedObjects {
@@ -154,6 +171,7 @@ impl ClientSession {
             Statement::CreateView(create) if create.temporary || has_other_catalogs => &create.name,
             Statement::CreateFunction(create) => &create.name,
             Statement::CreateModel(create) => &create.name,
+            Statement::CreateConnection(create) if create.temporary => &create.name,
             Statement::Drop(drop) => &drop.name,
             _ => return None,
         };
@@ -218,6 +236,23 @@ impl ClientSession {
             }
         }
         planned
+    }
+
+    /// Like [`Self::run`], with `hint` in the error of a statement that has PostgreSQL's syntax.
+    pub(super) fn run_with_hint(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        settings: &Settings,
+        catalog: &Catalog,
+        hint: DialectHint,
+    ) -> Result<(StatementOutcome, Vec<Change>), SqlError> {
+        self.run(statement, source, settings, catalog).map_err(|error| {
+            catalog::load_from(catalog, &mut self.session);
+            let error = hint.explain(error, &self.session, source);
+            self.session.forget_definitions();
+            error
+        })
     }
 
     fn temporary_names(&self) -> Vec<String> {
@@ -301,13 +336,24 @@ impl ClientSession {
             StatementResult::Job(mut job) => match job.query.take() {
                 Some(rows) => StatementOutcome::Query {
                     spec: job_spec::query(*job, source, config, &self.directory),
+                    columns: to_columns(&rows.columns),
+                    is_changelog: rows.changelog,
                     rows: Box::new(GatewayRows::new(rows.columns, time_zone(config), zone)),
                     limit: rows.limit,
                 },
                 None => {
                     statements.push(source.to_owned());
-                    let is_awaited =
-                        config.get("table.dml-sync").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+                    if self.is_script {
+                        self.job_constraints = Some(JobConstraints::of(&job, &self.session));
+                        // A restored job has written those rows itself.
+                        if config.job().recovery_path.is_none() {
+                            self.notes.extend(job.earlier_output());
+                        }
+                    }
+                    let is_awaited = !self.is_script
+                        && config
+                            .get("table.dml-sync")
+                            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
                     StatementOutcome::Job {
                         spec: job_spec::insert(*job, statements, config, &self.directory),
                         is_awaited,
@@ -329,6 +375,12 @@ impl ClientSession {
             }
         })
     }
+}
+
+/// The names and types of a query's columns, for a client.
+pub(super) fn to_columns(fields: &[Field]) -> Vec<Column> {
+    let column = |field: &Field| Column { name: field.name.clone(), data_type: field.data_type.to_string() };
+    fields.iter().map(column).collect()
 }
 
 fn size_limit_message() -> String {
@@ -366,12 +418,7 @@ impl console::Session for ClientSession {
         let source = text.get(statement.span.clone()).unwrap_or_default();
         let statement = &statement.node;
         let source = portable_text(statement, source);
-        self.run(statement, &source, settings, catalog).map_err(|error| {
-            catalog::load_from(catalog, &mut self.session);
-            let error = DIALECT_HINT.explain(error, &self.session, &source);
-            self.session.forget_definitions();
-            to_statement_error(error)
-        })
+        self.run_with_hint(statement, &source, settings, catalog, DIALECT_HINT).map_err(to_statement_error)
     }
 
     fn settings(&self) -> Settings {

@@ -31,6 +31,15 @@ pub(super) struct Dependent {
     kind: DependentKind,
 }
 
+/// The direct neighbors of a catalog object.
+#[derive(Debug)]
+pub struct Lineage {
+    /// The objects that its query names.
+    pub inputs: BTreeSet<ObjectPath>,
+    /// The views and materialized tables whose queries name it.
+    pub readers: BTreeSet<ObjectPath>,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DependentKind {
     View,
@@ -84,6 +93,7 @@ impl Session {
                 drop.kind == DropKind::MaterializedTable
             }
             CatalogObject::Table(_) => drop.kind == DropKind::Table,
+            CatalogObject::Connection(_) => false,
         };
 
         let may_have_dependents = (drop.cascade || self.catalog.has_materialized())
@@ -153,6 +163,17 @@ impl Session {
             ));
         }
         Ok(())
+    }
+
+    /// The objects that an object reads directly, and those that read it directly.
+    pub fn lineage(&self, path: &ObjectPath) -> Lineage {
+        let inputs_of = |path: &ObjectPath| -> BTreeSet<ObjectPath> {
+            let references = self.bind_queries_of(path).into_iter().flat_map(|lookups| lookups.references);
+            references.map(|(input, _)| input).collect()
+        };
+        let dependents = self.dependents(path).into_iter().map(|dependent| dependent.path);
+        let readers = dependents.filter(|reader| inputs_of(reader).contains(path)).collect();
+        Lineage { inputs: inputs_of(path), readers }
     }
 
     /// The permanent objects that read an object, directly or through each other.
@@ -309,6 +330,7 @@ fn kind_of(object: &CatalogObject) -> Option<DependentKind> {
             Some(DependentKind::MaterializedView)
         }
         CatalogObject::Table(_) => Some(DependentKind::MaterializedTable),
+        CatalogObject::Connection(_) => None,
     }
 }
 

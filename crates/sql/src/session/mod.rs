@@ -8,14 +8,15 @@
 //!   processes
 //! - `catalogs`: the statements that may concern a catalog from a JAR
 //! - `change_logs`: the CDC sources of materialized tables
+//! - `connections`: named addresses and credentials
 //! - `compiled`: COMPILE PLAN and EXECUTE PLAN
 //! - `explain`: EXPLAIN; `modules`: LOAD, UNLOAD, USE and SHOW of modules
-//! - `files`: files queried by path
+//! - `files`: files queried by path; `fixtures`: tables that a test replaces
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables; `plain`: tables without a connector
 //! - `ddl`: DDL with PostgreSQL's rules
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
-//! - `script_order`: the statements that may follow a job in a script that is planned as a whole
+//! - `effects`: what a statement does to stored rows, which decides when a script may run it
 //! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect; `dialect_hint`: errors that point to it
 //! - `streams`: conversions between streams and tables in a shared job graph
@@ -25,6 +26,7 @@ mod call;
 mod catalogs;
 mod change_logs;
 mod compiled;
+mod connections;
 mod create;
 mod ddl;
 mod dead_letters;
@@ -32,8 +34,10 @@ pub(crate) mod definitions;
 mod dependents;
 mod dialect_hint;
 mod dispatch;
+mod effects;
 mod explain;
 mod files;
+mod fixtures;
 mod functions;
 mod inference;
 mod job;
@@ -44,7 +48,6 @@ mod plain;
 mod plan_choice;
 mod postgres;
 mod queries;
-mod script_order;
 mod shared_reader;
 pub mod show;
 mod statement_plan;
@@ -63,6 +66,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sqlparser::ast::Query;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
+use streamkeeper_connectors::connections::SlotOwner;
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::WarningKind;
@@ -87,8 +91,10 @@ use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
 use streamkeeper_types::zone::Zone;
 
-pub use self::dependents::materialized_inputs;
+pub use self::dependents::{Lineage, materialized_inputs};
 pub use self::dialect_hint::DialectHint;
+pub use self::effects::{RowEffect, UsedTables, error_at};
+pub use self::fixtures::Fixtures;
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::differ_only_in_query;
@@ -99,7 +105,6 @@ pub use self::plain::{
     Transaction, WriteArguments, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
-pub use self::script_order::ScriptOrder;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 pub use self::table_inputs::TableStatements;
@@ -166,6 +171,7 @@ pub struct Session {
     client_database: Option<String>,
     plan_choice: PlanChoice,
     plain: PlainTables,
+    fixtures: Option<Arc<dyn Fixtures>>,
 }
 
 /// The catalog objects and files that the binder has resolved for the current statement.
@@ -179,6 +185,8 @@ struct StatementLookups {
     plain_tables: BTreeMap<ObjectPath, Storage>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
     files: BTreeMap<ObjectPath, (CatalogTable, BTreeMap<String, String>)>,
+    /// The consumer of the replication slots that the tables do not name.
+    slot_owner: SlotOwner,
     /// The notes that have not been returned to the user yet.
     notes: Vec<String>,
     /// All inference notes so far, so that each is reported once.
@@ -221,6 +229,7 @@ impl Session {
             client_database: None,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
+            fixtures: None,
         }
     }
 
@@ -338,6 +347,7 @@ impl Session {
         lookups.references.clear();
         lookups.plain_tables.clear();
         lookups.files.clear();
+        lookups.slot_owner = SlotOwner::default();
         self.models.forget_used();
         self.plan_choice.reset();
     }
@@ -379,6 +389,10 @@ impl Session {
 
     /// The connectors in the session's JARs. They are reused until their settings change.
     pub fn jar_connectors(&self) -> Arc<JarConnectors> {
+        if self.fixtures.is_some() {
+            return Arc::default();
+        }
+
         let java = config::java_settings(&self.config, &self.base_dir);
         let settings = config::jar_connectors(&self.config, &java, self.functions.jars());
 
@@ -451,6 +465,7 @@ impl Session {
             is_confined: self.is_confined,
             plain: self.plain_scope(),
             settings: config::query_settings(&self.config, self.features()),
+            fixtures: self.fixtures.as_deref(),
             has_dead_letters: !self.dead_letter_table_name().is_empty(),
         }
     }
@@ -479,6 +494,7 @@ impl Session {
     }
 
     fn bind(&self, inserts: &[Insert]) -> Result<Vec<SinkPlan>> {
+        self.use_slots_of_job(inserts);
         let ctx = self.context();
         let names = self.resolver_for_writing(&ctx);
         inserts.iter().map(|insert| Binder::new(&names, &ctx).insert(insert)).collect()

@@ -31,17 +31,15 @@ fn tables_survive_their_script_and_a_cluster_restart() {
     let exists = cluster.fail("CREATE TABLE sink (n INT) WITH ('connector' = 'print')");
     assert!(exists.contains("already exists"), "{exists}");
 
-    // The same script can run again, as in Flink. A rejected run leaves the catalog unchanged.
+    // The same script can run again, as in Flink. A rejected job leaves the catalog as it was before its statement.
     cluster.succeed(TABLES);
-    let fresh = "CREATE TABLE fresh (n BIGINT) WITH ('connector' = 'blackhole')";
-    let rejected = format!(
-        "{fresh}; SET execution.state-recovery.path = /no/such/place; INSERT INTO fresh SELECT n FROM doubled"
-    );
-    assert!(cluster.fail(&rejected).contains("/no/such/place"));
+    let rejected = "SET execution.state-recovery.path = /no/such/place;
+        CREATE TABLE fresh WITH ('connector' = 'blackhole') AS SELECT n FROM doubled";
+    assert!(cluster.fail(rejected).contains("/no/such/place"));
     assert!(!cluster.succeed("SHOW TABLES").contains("fresh"));
 
     cluster.succeed("CREATE TABLE IF NOT EXISTS sink (n INT) WITH ('connector' = 'print')");
-    let error = cluster.fail("DROP TABLE sink; INSERT INTO nowhere SELECT n FROM doubled");
+    let error = cluster.fail("INSERT INTO nowhere SELECT n FROM doubled; DROP TABLE sink");
     assert!(error.contains("nowhere"), "{error}");
 
     cluster.succeed("INSERT INTO sink SELECT n FROM doubled; DROP TABLE sink; DROP VIEW doubled");
@@ -120,7 +118,7 @@ fn connect_to_zookeeper(cluster: &Standalone) -> Cluster {
 }
 
 #[test]
-fn script_that_would_drop_a_table_before_copying_it_changes_nothing() {
+fn script_copies_a_table_before_it_drops_it() {
     let directory = tempfile::tempdir().expect("temp dir");
     let cluster = Standalone::start(directory.path());
     let rows_of = |table: &str| {
@@ -130,11 +128,6 @@ fn script_that_would_drop_a_table_before_copying_it_changes_nothing() {
     };
     cluster.succeed("CREATE TABLE a (n INT); INSERT INTO a VALUES (7)");
 
-    let script = "CREATE TABLE b AS SELECT * FROM a; DROP TABLE a";
-    let error = cluster.fail(script);
-    assert!(error.contains("streamkeeper sql -m"), "{error}");
-    assert_eq!(rows_of("a"), "n\n7\n");
-
-    assert!(cluster.run_client(&["sql", "-e", script]).status.success(), "the remedy should work");
+    cluster.succeed("CREATE TABLE b AS SELECT * FROM a; DROP TABLE a");
     assert_eq!(rows_of("b"), "n\n7\n");
 }

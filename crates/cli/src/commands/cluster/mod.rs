@@ -3,21 +3,24 @@
 //! - `roles`: `standalone`, `jobmanager`, `taskmanager`
 //! - `catalog`: the cluster's tables and views in a session
 //! - `discovery`: cluster discovery; `client`: the REST client; `job_ids`: job id prefixes
-//! - `run`, which uses `submit`, with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
+//! - `run`, which uses `run_script` and `submit`, with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
 //! - `job_files`: uploads a job's jars and Python modules
 //! - `program`: `run` with a Flink Table API program; `pipeline`: `run` and `upgrade` with a pipeline file
 //! - `remote`: the SQL shell's cluster connection; `query`: runs a SELECT on the cluster and fetches its rows
 //! - `events`: the event journal; `logs`: process logs; `time_argument`: parses `--since`
 //! - `documents`: configuration documents
 //! - `alerts`: alerts, rules and receivers
-//! - `gc`: orphaned checkpoints; `drain`: `drain`, `undrain`
+//! - `backup`: `backup`, `restore`; `gc`: orphaned checkpoints; `drain`: `drain`, `undrain`
 //! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: a savepoint's contents;
 //!   `state_rows`: the rows of its state
+//! - `apply`: deploys a project
 //! - `verify`: compares a mirror with its source
 
 mod alerts;
 mod analyze;
+mod apply;
 mod backfill;
+mod backup;
 mod catalog;
 mod client;
 mod discovery;
@@ -40,6 +43,7 @@ mod rerun;
 mod rescale;
 mod roles;
 mod run;
+mod run_script;
 mod savepoint;
 mod script_args;
 mod settings;
@@ -55,6 +59,8 @@ mod write;
 use clap::Args;
 
 pub(crate) use self::alerts::{AlertsArgs, alerts};
+pub(crate) use self::apply::{ApplyArgs, apply};
+pub(crate) use self::backup::{BackupArgs, RestoreArgs, backup, restore};
 pub(crate) use self::discovery::{
     DEFAULT_REST_ADDRESS, rest_address, with_cluster_zookeeper, zookeeper_with_credentials_source,
 };
@@ -64,13 +70,14 @@ pub(crate) use self::events::{EventsArgs, events};
 pub(crate) use self::gc::{GcArgs, gc};
 pub(crate) use self::jobs::{CancelArgs, JobArgs, ListArgs, cancel, info, list};
 pub(crate) use self::logs::{LogsArgs, logs};
-pub(crate) use self::pipeline::submit_pipeline;
+pub(crate) use self::pipeline::{print_pipeline, read_pipeline, submit_pipeline};
 pub(crate) use self::query::QueryEnd;
 pub(crate) use self::remote::RemoteCluster;
 pub(crate) use self::rerun::{RerunArgs, rerun};
 pub(crate) use self::rescale::{RescaleArgs, rescale};
 pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
 pub(crate) use self::savepoint::{CheckpointArgs, SavepointArgs, StopArgs, checkpoint, savepoint, stop};
+pub(crate) use self::submit::describe_submission;
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
 pub(crate) use self::verify::{VerifyArgs, verify};
 use crate::Failure;

@@ -1,19 +1,24 @@
-//! The SQL shell's connection to a cluster: its catalog, its jobs, and the submission of INSERTs.
+//! A SQL session's connection to a cluster, for `sql -m` and `run`: the catalog, the jobs, and their submission.
 //!
-//! Invariant: each statement starts with the cluster's current catalog. Its catalog changes are applied to
-//! both the session and the cluster before the next statement starts, or to neither.
+//! Invariant: a statement starts with the cluster's current catalog, unless the session has unstored changes.
+//! A job and the catalog changes of its statement take effect together, or not at all.
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
+use streamkeeper_cluster::tables::plain::WriteSummary;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_node::sql::catalog::LoadedCatalog;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_node::timestamp::time;
-use streamkeeper_sql::session::{PlannedJob, Session};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::Statement;
 
 use super::analyze::analyze;
 use super::client::Client;
@@ -28,6 +33,10 @@ pub(crate) struct RemoteCluster {
     client: Client,
     /// The base directory for relative paths, locally and on the cluster.
     directory: PathBuf,
+    /// The catalog on which the session's unstored changes are based.
+    loaded_catalog: RefCell<Option<LoadedCatalog>>,
+    /// The SQL text of the statements since BEGIN STATEMENT SET.
+    statement_set: RefCell<Vec<String>>,
 }
 
 impl RemoteCluster {
@@ -39,44 +48,111 @@ impl RemoteCluster {
     ) -> Result<Self, Failure> {
         let target = ClusterTarget { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
         let client = Client::new(&target, session.config())?.with_interrupt_flag(interrupted);
+        let cluster = Self::with_client(client, session)?;
+        cluster.discard_changes();
+        Ok(cluster)
+    }
+
+    /// Prepares a session for the cluster of `client`. The first statement uses the catalog that this loads.
+    pub(super) fn with_client(client: Client, session: &mut Session) -> Result<Self, Failure> {
         let directory = std::env::current_dir()
             .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
         session.set_base_directory(directory.clone());
         session.plan_provisionally();
-        catalog::load(&client, session)?;
+        let loaded_catalog = RefCell::new(Some(catalog::load(&client, session)?));
         session.inherit_settings(&super::settings::fetch(&client)?);
-        Ok(Self { client, directory })
+        Ok(Self { client, directory, loaded_catalog, statement_set: RefCell::default() })
     }
 
-    /// Loads the cluster's catalog into the session, runs a closure, and stores the catalog changes.
-    pub(crate) fn with_catalog<T, E: From<Failure>>(
+    /// Loads the cluster's catalog into the session, unless the session may have unstored changes.
+    pub(super) fn load_catalog(&self, session: &mut Session) -> Result<(), Failure> {
+        if self.loaded_catalog.borrow().is_none() {
+            self.loaded_catalog.replace(Some(catalog::load(&self.client, session)?));
+        }
+        Ok(())
+    }
+
+    /// Executes a statement with the text `source` in the session. Its catalog changes remain unstored.
+    pub(crate) fn execute(
         &self,
+        statement: &Statement,
+        source: &str,
         session: &mut Session,
-        execute: impl FnOnce(&mut Session) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let loaded = catalog::load(&self.client, session)?;
-        let result = execute(session)?;
-        catalog::store(&loaded, &self.client, session)?;
-        Ok(result)
+        reject: &dyn Fn(SqlError, &Session) -> Failure,
+    ) -> Result<StatementResult, Failure> {
+        if !matches!(statement, Statement::Set(_) | Statement::Reset(_)) {
+            self.load_catalog(session)?;
+        }
+
+        let result = session.execute(statement).map_err(|error| reject(error, session));
+        match (statement, &result) {
+            (Statement::BeginStatementSet | Statement::Insert(_), Ok(StatementResult::Ok(_))) => {
+                self.statement_set.borrow_mut().push(source.to_owned());
+            }
+            (Statement::EndStatementSet, Err(_)) => self.statement_set.borrow_mut().clear(),
+            _ => {}
+        }
+        result
     }
 
-    /// Submits the job planned from these statements, and returns its id.
+    /// Stores the session's catalog changes in one transaction. Returns whether a statement has used the catalog
+    /// since the last call.
+    pub(crate) fn store_changes(&self, session: &Session) -> Result<bool, Failure> {
+        let Some(loaded) = self.loaded_catalog.take() else { return Ok(false) };
+        catalog::store(&loaded, &self.client, session)?;
+        Ok(true)
+    }
+
+    /// Makes the next statement start from the cluster's catalog.
+    pub(crate) fn discard_changes(&self) {
+        self.loaded_catalog.take();
+    }
+
+    /// Submits the job that `statement` has planned, and stores that statement's catalog changes. `id` is the id to
+    /// assign. Returns the job's id and the response.
     pub(crate) fn submit(
         &self,
         job: PlannedJob,
-        statements: Vec<String>,
+        (statement, source): (&Statement, &str),
         session: &Session,
-    ) -> Result<String, Failure> {
+        id: Option<String>,
+        quiet: bool,
+    ) -> Result<(String, Value), Failure> {
+        let ends_set = matches!(statement, Statement::EndStatementSet);
+        let mut statements = if ends_set { self.statement_set.take() } else { Vec::new() };
+        statements.push(source.to_owned());
+
         let submission = Submission::new(job, statements, session, &self.directory);
-        submission.print_notices(true);
-        submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
+        if !quiet {
+            submission.print_notices(session.config().job().recovery_path.is_none());
+        }
+        let (id, response) =
+            submit::submit(&self.client, id, &submission.spec).inspect_err(|_| self.discard_changes())?;
+        if let Err(failure) = self.store_changes(session) {
+            if response["already"] != true {
+                self.cancel(&id)?;
+            }
+            return Err(failure);
+        }
+        Ok((id, response))
+    }
+
+    /// Waits for a job to finish. An interrupt cancels it.
+    pub(crate) fn wait(&self, job: &str, quiet: bool) -> Result<(), Failure> {
+        submit::wait_for_job(&self.client, job, quiet)
     }
 
     /// Runs a write to a plain table, whose rows come from statements instead of a query. `job` was planned
-    /// from the statement `text`. Returns the message for the user.
-    pub(crate) fn write(&self, job: PlannedJob, text: &str, session: &Session) -> Result<String, Failure> {
+    /// from the statement `text`.
+    pub(crate) fn write(
+        &self,
+        job: PlannedJob,
+        text: &str,
+        session: &Session,
+    ) -> Result<WriteSummary, Failure> {
+        self.store_changes(session)?;
         let submission = Submission::new(job, vec![text.to_owned()], session, &self.directory);
-        write::run(&self.client, &submission.spec).map(|summary| summary.message)
+        write::run(&self.client, &submission.spec)
     }
 
     /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `should_stop` returns

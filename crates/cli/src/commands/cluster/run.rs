@@ -16,7 +16,7 @@ use crate::Failure;
 use crate::commands::recovery_args::RecoveryArgs;
 use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
 use crate::output::results::Format;
-use crate::pipeline::{Pipeline, is_pipeline_file};
+use crate::pipeline::is_pipeline_file;
 use crate::script::{read_script, script_session};
 
 /// The arguments of `streamkeeper run`.
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
 
     if let Some(path) = args.file.as_deref().filter(|path| is_pipeline_file(path)) {
         args.script.reject_for("a pipeline file")?;
-        let pipeline = Pipeline::read(path)?;
+        let pipeline = super::pipeline::read_pipeline(path, &args.target, &config)?;
         pipeline.configure(&mut config, args.parallelism)?;
         return submit_pipeline(&pipeline, &args.target, config, args.job_id.clone(), args.detached);
     }

@@ -40,6 +40,11 @@ impl ScriptArgs {
         Ok(())
     }
 
+    /// Reads the initialization script, if there is one.
+    pub(super) fn init(&self, session: &Session) -> Result<Option<Script>, Failure> {
+        self.init.as_deref().map(|path| Script::init(path, dialect(session.config()))).transpose()
+    }
+
     /// Plans the initialization script, and then the script `text`.
     pub(super) fn plan(
         &self,
@@ -47,8 +52,8 @@ impl ScriptArgs {
         name: Option<&str>,
         session: &mut Session,
     ) -> Result<Vec<Submission>, Failure> {
-        let mut submissions = match &self.init {
-            Some(path) => plan_script(&Script::init(path, dialect(session.config()))?, session)?,
+        let mut submissions = match self.init(session)? {
+            Some(init) => plan_script(&init, session)?,
             None => Vec::new(),
         };
         submissions.extend(plan_submissions(text, name, session)?);

@@ -6,12 +6,14 @@
 //!
 //! - `sessions`: open sessions and their limits; `statement`: statement execution; `operation`: a statement's
 //!   status and result
+//! - `script`: runs a whole script through the same statement execution, for the web UI
 //! - `cursor`: pagination; `page`: the JSON of a page; `leader`: requests that need the leader
 
 mod cursor;
 mod leader;
 mod operation;
 mod page;
+pub(super) mod script;
 pub(super) mod sessions;
 mod statement;
 
@@ -23,6 +25,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
 
 use self::leader::LeaderClient;
 use self::operation::Operation;
@@ -63,6 +66,8 @@ struct ExecuteStatementRequest {
     statement: String,
     execution_config: Option<Settings>,
     execution_timeout: Option<i64>,
+    /// The handle that the operation gets, so that the request can be repeated. Flink's protocol lacks this field.
+    operation_handle: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -83,14 +88,23 @@ fn session(api: &ApiState, request: &RestRequest) -> Result<Arc<Session>, RestEr
     api.sessions.get(request.param("session"), request.user.as_deref())
 }
 
-fn statement(request: &RestRequest) -> Result<(String, Settings), RestError> {
-    let ExecuteStatementRequest { statement, execution_config, execution_timeout } = parse_body(request)?;
+fn statement(request: &RestRequest) -> Result<(String, Settings, Option<String>), RestError> {
+    let ExecuteStatementRequest { statement, execution_config, execution_timeout, operation_handle } =
+        parse_body(request)?;
     if execution_timeout.is_some_and(|timeout| timeout > 0) {
         return Err(RestError::bad_request(
             "executionTimeout is not supported, as in Flink: cancel the operation.",
         ));
     }
-    Ok((statement, execution_config.unwrap_or_default()))
+    let is_uuid = |handle: &String| handle.len() <= 36 && handle.replace('-', "").parse::<JobId>().is_ok();
+    if !operation_handle.iter().all(is_uuid) {
+        return Err(RestError::bad_request("operationHandle must be a UUID."));
+    }
+    Ok((statement, execution_config.unwrap_or_default(), operation_handle))
+}
+
+fn log_notice(notice: String) {
+    tracing::info!("{notice}");
 }
 
 /// `GET /info`.
@@ -136,7 +150,7 @@ pub(super) fn heartbeat(api: &ApiState, request: &RestRequest) -> Result<Reply, 
 /// error directly.
 pub(super) fn configure(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
-    let (text, settings) = statement(request)?;
+    let (text, settings, _) = statement(request)?;
     let mut sql = lock(&session.sql);
     let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
     if !matches!(outcome, StatementOutcome::Done) {
@@ -145,7 +159,7 @@ pub(super) fn configure(api: &ApiState, request: &RestRequest) -> Result<Reply, 
              session: execute other statements instead.",
         ));
     }
-    statement::execute_outcome(api, request, outcome, changes)?;
+    statement::execute_outcome(api, request, outcome, changes, &mut log_notice)?;
     Ok(json!({}).into())
 }
 
@@ -160,14 +174,19 @@ pub(super) fn complete(api: &ApiState, request: &RestRequest) -> Result<Reply, R
 /// `POST /sessions/:session/statements`. Errors in the statement are reported through its operation.
 pub(super) fn execute(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
-    let (text, settings) = statement(request)?;
+    let (text, settings, handle) = statement(request)?;
     // Hold the lock, so that the next statement sees this one's changes.
     let mut sql = lock(&session.sql);
+    if handle.as_ref().is_some_and(|handle| session.operation(handle).is_ok()) {
+        return Ok(json!({ "operationHandle": handle }).into());
+    }
+
     api.sessions.evict_operations(&api.handle, &session)?;
     let planned = statement::plan(api, &mut **sql, &text, &settings);
-    let operation =
-        planned.and_then(|(outcome, changes)| statement::execute_outcome(api, request, outcome, changes));
-    let handle = session.add_operation(operation.unwrap_or_else(Operation::failed));
+    let operation = planned.and_then(|(outcome, changes)| {
+        statement::execute_outcome(api, request, outcome, changes, &mut log_notice)
+    });
+    let handle = session.add_operation(handle, operation.unwrap_or_else(Operation::failed));
     Ok(json!({ "operationHandle": handle }).into())
 }
 

@@ -14,8 +14,8 @@ use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::warn;
 
+use super::super::executions::{RESPONSE_DELAY, Write};
 use super::super::reply::{Reply, RestError};
-use super::super::running_writes::{RESPONSE_DELAY, Write};
 use super::cursor::{Cursor, PageRequest};
 use super::page::{PageAddress, ResultHeader, ResultTable};
 use crate::console::RowSerializer;
@@ -80,12 +80,12 @@ struct Query {
 
 /// Since when a job's status has been unavailable.
 #[derive(Default)]
-struct UnavailableSince(Option<Instant>);
+pub(super) struct UnavailableSince(Option<Instant>);
 
 impl UnavailableSince {
     /// Maps a 503 or 404 to `None` until [`UNAVAILABLE_TIMEOUT`] has passed, because a new or slow leader may
     /// not know the job yet.
-    fn tolerate<T>(&mut self, response: Result<T, RestError>) -> Result<Option<T>, RestError> {
+    pub(super) fn tolerate<T>(&mut self, response: Result<T, RestError>) -> Result<Option<T>, RestError> {
         match response {
             Err(error)
                 if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&error.status) =>
@@ -126,9 +126,10 @@ impl Operation {
         Self::new(OperationState::AwaitingJob(job, event))
     }
 
-    /// Creates the operation for a write to a plain table, and waits briefly for the write. A client that
+    /// Starts a write to a plain table, and waits briefly for it. A client that
     /// does not poll the result then usually still sees the rows in its next statement.
     pub(super) fn writing(write: Arc<Write>) -> Self {
+        write.start();
         let mut operation = Self::new(OperationState::Writing(write));
         operation.poll_write(RESPONSE_DELAY);
         operation
@@ -137,7 +138,7 @@ impl Operation {
     fn poll_write(&mut self, timeout: Duration) {
         let OperationState::Writing(write) = &self.state else { return };
         match write.poll(timeout) {
-            Ok(Some(summary)) => self.state = OperationState::Done(ResultTable::rows_affected(summary.rows)),
+            Ok(Some(summary)) => self.state = OperationState::Done(ResultTable::rows_affected(summary)),
             Ok(None) => {}
             Err(error) => *self = Self::failed(error),
         }
@@ -170,6 +171,20 @@ impl Operation {
                 | OperationState::Writing(_)
                 | OperationState::Query(Query { is_finished: false, .. })
         )
+    }
+
+    /// The result of an operation that is not a query, or `None` while it runs.
+    pub(super) fn result(&self) -> Result<Option<&ResultTable>, RestError> {
+        match &self.state {
+            OperationState::Done(table) => Ok(Some(table)),
+            OperationState::Failed(status, message) => Err(RestError::new(*status, message.clone())),
+            OperationState::Canceled => {
+                Err(RestError::new(StatusCode::CONFLICT, "The operation was cancelled."))
+            }
+            OperationState::AwaitingJob(..) | OperationState::Writing(_) | OperationState::Query(_) => {
+                Ok(None)
+            }
+        }
     }
 
     /// The size of the buffered result.
@@ -295,16 +310,8 @@ impl Query {
             return Ok((Vec::new(), false));
         };
         self.attempt = attempt;
-        let message = match state {
-            JobState::Failed => format!("The query failed: {}", error.unwrap_or_default()),
-            JobState::Canceled | JobState::Finished => format!(
-                "The query ended before all its rows were fetched: job {} was cancelled, or no rows \
-                 were requested within client.heartbeat.timeout.",
-                self.job
-            ),
-            _ => return Ok((batches, has_end)),
-        };
-        Err(RestError::new(StatusCode::CONFLICT, message))
+        check_query_state(self.job, state, error)?;
+        Ok((batches, has_end))
     }
 
     fn serialize_page(
@@ -342,6 +349,19 @@ impl Query {
             );
         }
     }
+}
+
+/// Fails if a query's job has ended while its rows were still being fetched.
+pub(super) fn check_query_state(job: JobId, state: JobState, error: Option<String>) -> Result<(), RestError> {
+    let message = match state {
+        JobState::Failed => format!("The query failed: {}", error.unwrap_or_default()),
+        JobState::Canceled | JobState::Finished => format!(
+            "The query ended before all its rows were fetched: job {job} was cancelled, or no rows were \
+             requested within client.heartbeat.timeout."
+        ),
+        _ => return Ok(()),
+    };
+    Err(RestError::new(StatusCode::CONFLICT, message))
 }
 
 /// Cancels a job unless it has ended.

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::super::reply::{JSON, Reply, RestError};
-use crate::console::{Row, RowFormat};
+use crate::console::{Row, RowFormat, ScriptEvent};
+use crate::tables::plain::WriteSummary;
 
 /// The page and row format that a request asks for.
 pub(super) struct PageAddress<'a> {
@@ -77,14 +78,16 @@ pub(super) enum ColumnKind {
 pub(super) struct ResultTable {
     columns: Vec<(String, ColumnKind)>,
     rows: Vec<Row>,
-    job: Option<JobId>,
+    pub(super) job: Option<JobId>,
     has_content: bool,
+    /// The sentence that a script shows in place of the rows.
+    message: Option<String>,
 }
 
 impl ResultTable {
     pub(super) fn with_columns(columns: &[(&str, ColumnKind)], rows: Vec<Row>) -> Self {
         let columns = columns.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect();
-        Self { columns, rows, job: None, has_content: true }
+        Self { columns, rows, job: None, has_content: true, message: None }
     }
 
     /// Builds the result of SHOW or DESCRIBE.
@@ -106,8 +109,21 @@ impl ResultTable {
         Self { job: Some(job), ..Self::single_value("job id", job.to_string()) }
     }
 
-    pub(super) fn rows_affected(rows: u64) -> Self {
-        Self::with_columns(&[("rows affected", ColumnKind::Count)], vec![vec![Some(rows.to_string())]])
+    pub(super) fn rows_affected(summary: WriteSummary) -> Self {
+        let rows = vec![vec![Some(summary.rows.to_string())]];
+        Self {
+            message: Some(summary.message),
+            ..Self::with_columns(&[("rows affected", ColumnKind::Count)], rows)
+        }
+    }
+
+    /// The result as an event of a script, if it has content.
+    pub(super) fn to_event(&self) -> Option<ScriptEvent> {
+        if let Some(text) = self.message.clone() {
+            return Some(ScriptEvent::Message { text });
+        }
+        let columns = self.columns.iter().map(|(name, _)| name.clone()).collect();
+        self.has_content.then(|| ScriptEvent::Table { columns, rows: self.rows.clone() })
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

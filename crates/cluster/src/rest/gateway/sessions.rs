@@ -158,9 +158,9 @@ impl Sessions {
 }
 
 impl Session {
-    /// Stores an operation, and returns its handle.
-    pub(super) fn add_operation(&self, operation: Operation) -> String {
-        let handle = new_handle();
+    /// Stores an operation under the given handle or a new one, and returns that handle.
+    pub(super) fn add_operation(&self, handle: Option<String>, operation: Operation) -> String {
+        let handle = handle.unwrap_or_else(new_handle);
         let bytes = operation.buffered_bytes();
         let operation = Arc::new(Mutex::new(operation));
         lock(&self.operations).push_back(OperationEntry {

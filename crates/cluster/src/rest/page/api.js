@@ -17,15 +17,20 @@ export const errorMessage = (status, reasons) => {
   return reasons.join("\n") || `The JobManager returned HTTP ${status}.`;
 };
 
+/** Sends a request. A `body` that is a string is JSON already. */
 export const request = async (path, method = "GET", body = undefined) => {
   let response;
   try {
     const headers = body === undefined ? {} : { "content-type": "application/json" };
-    response = await fetch(urlOf(path), { method, headers, body: body === undefined ? undefined : JSON.stringify(body) });
+    response = await fetch(urlOf(path), { method, headers, body: typeof body === "object" ? JSON.stringify(body) : body });
   } catch {
     throw new Refusal(0, "The JobManager is unreachable.");
   }
-  const content = await response.json().catch(() => ({}));
+  const content = await response.json().catch((error) => {
+    // Anything but a syntax error means that the connection broke within the body.
+    if (error instanceof SyntaxError) return {};
+    throw new Refusal(0, "The JobManager is unreachable.");
+  });
   if (!response.ok) throw new Refusal(response.status, errorMessage(response.status, content.errors ?? []), content.place);
   return content;
 };

@@ -7,42 +7,47 @@ import { time } from "./format.js";
 
 const jsonInput = (value) => el("textarea", { name: "data", rows: 12, required: true, spellcheck: "false" }, value);
 
-/** Opens the edit dialog and writes a new revision. `before` is the revision that it replaces, or null. */
-const write = async (scope, data, before, comment, refresh) => {
-  const fields = [
-    scope === null &&
-      field(
-        "Name",
-        el("input", { name: "scope", required: true, pattern: "cluster|(job|shared)/.+", placeholder: "shared/rules" }),
-        "cluster, job/NAME or shared/NAME",
-      ),
-    field("Content", jsonInput(JSON.stringify(data, null, 2)), "JSON"),
-    field("Comment", el("input", { name: "comment", value: comment })),
-    field("Author", el("input", { name: "author", placeholder: "default: your IP address" })),
-  ];
-  const message = "Running jobs apply the new revision within a second, at a checkpoint.";
-  const perform = async (values) => {
-    const body = {
-      data: JSON.parse(values.data),
-      comment: values.comment,
-      author: values.author || undefined,
-      expected_revision: before ?? undefined,
-    };
-    const written = await request(extension("config/" + (scope ?? values.scope)), "PUT", body);
-    notifySuccess(
-      link("configuration/" + written.scope, written.scope),
-      `: revision ${written.revision}`,
-      written.warning ? `. ${written.warning}` : "",
-    );
-  };
-  // A draft belongs to its base revision. Applied to a newer one, it would undo another user's change.
-  const draft = `document ${scope ?? "new"} ${before ?? ""} ${comment}`;
-  if (await confirm(scope === null ? "New document" : `Edit ${scope}`, message, "Save", fields, { perform, draft })) refresh();
+/** The path of a document's route. Its name may contain characters that end a URL's path. */
+const pathOf = (route, scope) => `${route}/${scope.split("/").map(encodeURIComponent).join("/")}`;
+
+const APPLIED = "Running jobs apply the new revision within a second, at a checkpoint.";
+
+const noteFields = () => [
+  field("Comment", el("input", { name: "comment" })),
+  field("Author", el("input", { name: "author", placeholder: "default: your IP address" })),
+];
+
+/** Writes a revision. `change` is JSON text, because JavaScript would round its numbers. */
+const put = async (scope, change, { comment, author }, expectedRevision) => {
+  const notes = JSON.stringify({ comment, author: author || undefined, expected_revision: expectedRevision });
+  const written = await request(extension(pathOf("config", scope)), "PUT", `{${change}, ${notes.slice(1)}`);
+  notifySuccess(link(pathOf("configuration", written.scope), written.scope), `: revision ${written.revision}`, written.warning ? `. ${written.warning}` : "");
 };
 
-const rollback = async (scope, revision, current, refresh) => {
-  const old = await request(extension(`config/${scope}?revision=${revision}`));
-  await write(scope, old.data, current, `roll back to revision ${revision}`, refresh);
+/** Opens the dialog that edits a document, or creates one if `scope` is null. Revision 0 expects no document. */
+const edit = async (scope, content, revision, refresh) => {
+  const fields = [
+    scope === null && field("Name", el("input", { name: "scope", required: true, placeholder: "rules" }), "NAME, job/NAME or cluster"),
+    field("Content", jsonInput(content), "JSON"),
+    ...noteFields(),
+  ];
+  const perform = async (values) => {
+    // Check that the content is a single value, before it becomes a part of the request.
+    JSON.parse(values.data);
+    await put(scope ?? values.scope, `"data": ${values.data}`, values, revision).catch((error) => {
+      throw scope === null && error.status === 409 ? new Error(`${values.scope} already exists. Choose another name, or edit it.`) : error;
+    });
+  };
+  // A draft belongs to its base revision. Applied to a newer one, it would undo another user's change.
+  const draft = `document ${scope ?? "new"} ${revision}`;
+  if (await confirm(scope === null ? "New document" : `Edit ${scope}`, APPLIED, "Save", fields, { perform, draft })) refresh();
+};
+
+const rollback = async (scope, revision, currentRevision, refresh) => {
+  const old = await request(extension(`${pathOf("config", scope)}?revision=${revision}`));
+  const message = [`The content and the schema of revision ${revision} become a new revision. ${APPLIED}`, text(old.text)];
+  const perform = (values) => put(scope, `"rollback_to": ${revision}`, values, currentRevision);
+  if (await confirm(`Roll back ${scope}`, message, "Save", noteFields(), { perform })) refresh();
 };
 
 export const configuration = async (scope, refresh) => {
@@ -54,25 +59,36 @@ export const configuration = async (scope, refresh) => {
       el(
         "p",
         {},
-        button("New document", () => write(null, {}, null, "", refresh), { needs: "administer" }),
+        button("New document", () => edit(null, "{}", 0, refresh), { needs: "administer" }),
       ),
       table(
         ["Document"],
-        list.documents.map((name) => [link("configuration/" + name, name)]),
+        [
+          ...list.documents.map((name) => [link(pathOf("configuration", name), name)]),
+          ...list.deleted.map((name) => [[link(pathOf("configuration", name), name), " ", el("span", { class: "dim" }, "deleted")]]),
+        ],
         "No documents yet.",
       ),
     ];
   }
-  const [current, history] = await Promise.all([request(extension("config/" + scope)), request(extension("config-history/" + scope))]);
+  // A deleted document has only its history.
+  const orDeleted = (error) => (error.status === 404 ? null : Promise.reject(error));
+  const [current, history] = await Promise.all([
+    request(extension(pathOf("config", scope))).catch(orDeleted),
+    request(extension(pathOf("config-history", scope))),
+  ]);
+  const { revision } = current ?? history.revisions[0];
   return [
     el("h1", {}, scope),
-    el("pre", { class: "bad" }, current.problem ?? ""),
+    el("pre", { class: "bad" }, current?.problem ?? ""),
     el(
       "p",
       {},
-      button("Edit", () => write(scope, current.data, current.revision, "", refresh), { needs: "administer" }),
+      current
+        ? button("Edit", () => edit(scope, current.text, revision, refresh), { needs: "administer" })
+        : "This document was deleted. A rollback restores it.",
     ),
-    text(JSON.stringify(current.data, null, 2)),
+    el("div", {}, current && text(current.text)),
     el("h2", {}, "History"),
     table(
       ["#Revision", "Time", "Author", "Comment", ""],
@@ -81,9 +97,9 @@ export const configuration = async (scope, refresh) => {
         time(Date.parse(one.time)),
         one.author,
         one.comment,
-        one.revision === current.revision
+        one.revision === revision
           ? "current"
-          : button("Roll back", () => rollback(scope, one.revision, current.revision, refresh), { needs: "administer" }),
+          : button("Roll back", () => rollback(scope, one.revision, revision, refresh), { needs: "administer" }),
       ]),
     ),
   ];

@@ -1,18 +1,17 @@
-// The SQL view: runs a script on the cluster and shows its results, or upgrades a job with it.
+// The SQL view: submits a script to the cluster and shows its results, or upgrades a job with it.
 //
 // The elements are created once, so the script survives navigation. A saved draft survives a reload.
 
-import { request, randomId, extension, post } from "./api.js";
+import { request, extension, post } from "./api.js";
 import { notice } from "./dialog.js";
-import { button, el, field, link, patch, banner, table, withCode, withExcerpt } from "./dom.js";
+import { button, el, field, patch, banner, withCode, withExcerpt } from "./dom.js";
 import { sidebar, vocabulary, loadVocabulary } from "./sidebar.js";
-import { addToHistory } from "./history.js";
+import { addToHistory, redact } from "./history.js";
 import { withShortTables } from "./names.js";
 import { store, loadStored } from "./storage.js";
-import { HIDDEN, findMask, withoutSecrets } from "./secrets.js";
 import { upgrade } from "./operations.js";
-import { Query } from "./query.js";
-import { results } from "./results.js";
+import { showScript } from "./output.js";
+import { Script } from "./script.js";
 import { hasRole } from "./session.js";
 import { sqlInput } from "./sql_input.js";
 
@@ -42,7 +41,9 @@ const title = el("h1", {}, "SQL");
 const output = el("div", { class: "output" });
 const aside = el("aside", { "aria-label": "Catalog and reference" });
 const runButton = button("Run", () => runScript(), { class: "primary", title: "Ctrl+Enter" });
-const stopButton = button("Stop query", () => query?.stop(), { hidden: true });
+const stopButton = button("Stop script", () => running?.cancel(), { hidden: true, title: "Cancels the current statement, and skips the following ones" });
+const progress = el("span", { class: "dim" });
+const databaseLabel = el("span", { class: "dim", title: "USE changes the database in which scripts start" });
 const exitUpgradeButton = button("Exit upgrade", () => exitUpgrade(), { hidden: true });
 const jobOptions = el(
   "details",
@@ -62,8 +63,10 @@ const jobOptions = el(
 let upgraded = null;
 /** The draft from before the upgrade began. */
 let before = null;
-/** The running query, or null. */
-let query = null;
+/** The running script, or null. */
+let running = null;
+/** The database in which a script starts, or null for the default one. */
+let database = null;
 /** Whether the dialect has been taken from a draft or from the cluster's configuration. */
 let hasDialect = false;
 
@@ -73,14 +76,32 @@ const draft = () => ({
   parallelism: parallelism.value,
   from: from.value,
   allow: allow.checked,
+  database,
 });
 
+const useDatabase = (name) => {
+  database = name === "default_database" ? null : name;
+  databaseLabel.textContent = database ? `Database: ${database}` : "";
+};
+
 let saveTimer = 0;
-/** Session storage gets the exact draft. Local storage outlives the tab, so it gets no secrets. */
-const saveNow = () => {
+/** The last redacted texts of the script and of the draft from before an upgrade. Only these are stored. */
+let redacted = { script: "", before: "" };
+let latestRedaction = 0;
+
+const storeDraft = () => {
+  const stored = { ...draft(), script: redacted.script, upgraded, before: before && { ...before, script: redacted.before } };
+  store("draft", stored, "sessionStorage");
+  if (!upgraded) store("draft", { script: stored.script, dialect: stored.dialect });
+};
+const saveNow = async () => {
   clearTimeout(saveTimer);
-  store("draft", { ...draft(), upgraded, before }, "sessionStorage");
-  if (!upgraded) store("draft", { script: withoutSecrets(script.value), dialect: draft().dialect });
+  const redaction = ++latestRedaction;
+  const redactChanged = (text, known) => (!text || text === known ? text : redact(text));
+  const texts = await Promise.all([redactChanged(script.value, redacted.script), redactChanged(before?.script ?? "", redacted.before)]);
+  if (redaction !== latestRedaction || texts.includes(null)) return;
+  redacted = { script: texts[0], before: texts[1] };
+  storeDraft();
 };
 const save = () => {
   clearTimeout(saveTimer);
@@ -115,8 +136,10 @@ const setUpgradeTarget = (job) => {
   exitUpgradeButton.textContent = job?.hasEnded ? "Discard" : "Exit upgrade";
 };
 
+const remember = () => addToHistory(script.value, dialect.value);
+
 const exitUpgrade = () => {
-  addToHistory(script.value);
+  remember();
   output.replaceChildren();
   setUpgradeTarget(null);
   setDraft(before ?? {});
@@ -128,10 +151,11 @@ const showJob = (id) => {
   location.hash = "#/jobs/" + id;
 };
 
-/** Replaces the script, and adds the old one to the history. */
-const replace = (text) => {
-  addToHistory(script.value);
-  code.set(text);
+/** Loads an entry of the history, and adds the current script to it. */
+const replace = (entry) => {
+  remember();
+  if (entry.dialect) setDialect(entry.dialect);
+  code.set(entry.script);
 };
 
 /** The string offset of a line and column. Both count from 1, and columns count code points. */
@@ -149,104 +173,54 @@ const showError = (error) => {
   code.mark(start, Math.max(start + 1, offset(script.value, end_line, end_column)));
 };
 
-const runQuery = async (step) => {
-  const { element, show } = results(step.columns);
-  const warnings = el("div", { role: "status" });
-  output.append(warnings, element);
-  query = new Query(step);
+/** Plans the script without changing anything, and opens the dialog of its upgrade. */
+const previewUpgrade = async () => {
+  const planned = await post(extension("sql?dialect=" + dialect.value), { script: script.value });
+  output.append(...planned.notes.map((note) => el("p", { class: "warn" }, withCode(note))));
+  const [job, ...others] = planned.steps.filter((step) => step.spec);
+  if (job?.what !== "job" || "write" in job.spec.details || others.length > 0)
+    throw new Error("An upgrade needs a script with exactly one job: one INSERT, or one EXECUTE STATEMENT SET.");
+  await upgrade(upgraded, job.spec, planned.changes, showJob);
+};
+
+const execute = async () => {
+  running = new Script({
+    script: script.value,
+    dialect: dialect.value,
+    database,
+    parallelism: parallelism.value ? Number(parallelism.value) : null,
+    restore_from: from.value.trim() || null,
+    allow_non_restored_state: allow.checked,
+  });
+  // The options of a restore apply to one job, and must not reach the next script.
+  const jobSubmitted = () => ([from.value, allow.checked] = ["", false]);
   stopButton.hidden = false;
-  const showRows = (status) => {
-    show(query.rows, status);
-    patch(
-      warnings,
-      [...query.problems, ...query.warnings].map((text) => banner("warn", withCode(text))),
-    );
-  };
   try {
-    showRows("starting");
-    showRows(await query.run(showRows));
+    await showScript(running, { output, progress, useDatabase, jobSubmitted });
   } finally {
     stopButton.hidden = true;
-    query = null;
+    running = null;
   }
-};
-
-const submit = async (step) => {
-  const { spec } = step;
-  const id = randomId();
-  await post(extension("jobs"), { id, spec });
-  output.append(el("p", {}, "Submitted: ", link("jobs/" + id, spec.name)));
-};
-
-const isWrite = (step) => step.what === "job" && "write" in step.spec.details;
-
-/** Runs a write to a table without a connector. The JobManager delays each response while it is running. */
-const write = async ({ spec }) => {
-  let status = await post(extension("writes"), { spec });
-  while (!status.result) status = await request(extension("writes/" + status.writeid));
-  output.append(el("p", {}, status.result.message));
-};
-
-/** Applies the job options to a planned job. */
-const configure = ({ spec }) => {
-  if (parallelism.value) spec.configuration["parallelism.default"] = parallelism.value;
-  if (from.value) spec.configuration["execution.state-recovery.path"] = from.value.trim();
-  if (allow.checked) spec.configuration["execution.state-recovery.ignore-unclaimed-state"] = "true";
-};
-
-const perform = async () => {
-  const mask = findMask(script.value);
-  if (mask) {
-    code.mark(...mask);
-    throw new Error(`The script contains a redacted secret. Replace ${HIDDEN} with its value.`);
-  }
-  // The preview of an upgrade must change nothing.
-  const options = new URLSearchParams({ dialect: dialect.value, "execute-ddl": !upgraded });
-  const planned = await post(extension("sql?" + options), { script: script.value });
-  output.append(...planned.notes.map((note) => el("p", { class: "warn" }, withCode(note))));
-  const jobs = planned.steps.filter((step) => step.what === "job" && !isWrite(step));
-  if (upgraded) {
-    if (jobs.length !== 1 || planned.steps.some((step) => step.what === "query" || isWrite(step)))
-      throw new Error("An upgrade needs a script with exactly one job: one INSERT, or one EXECUTE STATEMENT SET.");
-    await upgrade(upgraded, jobs[0].spec, planned.changes, showJob);
-    return;
-  }
-  if (from.value && jobs.length !== 1)
-    throw new Error("Only a script with one job can restore from a savepoint: put its INSERTs into one EXECUTE STATEMENT SET.");
-  if (planned.changes.length > 0) {
-    const { notices = [] } = await post(extension("catalog"), { changes: planned.changes });
-    output.append(el("p", {}, "The catalog was updated."), ...notices.map((notice) => el("p", { class: "bad" }, notice)));
-  }
-  for (const step of planned.steps) {
-    if (step.what === "table") output.append(table(step.columns, step.rows, "No rows.", true));
-    else if (step.what === "text") output.append(el("pre", {}, step.text));
-    else if (isWrite(step)) await write(step);
-    else {
-      if (step.what === "job") configure(step);
-      await (step.what === "job" ? submit(step) : runQuery(step));
-    }
-  }
-  if (output.childElementCount === planned.notes.length) output.append(el("p", {}, "Done."));
 };
 
 const runScript = async () => {
   if (runButton.disabled) return;
   runButton.disabled = true;
   output.replaceChildren();
-  saveNow();
-  addToHistory(script.value);
+  const saved = Promise.all([saveNow(), remember()]);
   try {
-    await perform();
+    await (upgraded ? previewUpgrade() : execute());
   } catch (error) {
     showError(error);
   }
   runButton.disabled = false;
-  loadSidebar().catch(showError);
+  saved.then(loadSidebar).catch(showError);
 };
 
 addEventListener("pagehide", () => {
-  saveNow();
-  query?.leave();
+  storeDraft();
+  // A query has no use without its page. Other statements continue.
+  if (running?.isQuerying) running.leave();
 });
 
 const drawSidebar = () => patch(aside, sidebar(code.insert, replace, drawSidebar).flat());
@@ -275,7 +249,7 @@ export const openUpgrade = async (job) => {
     notice("The SQL of a mirror is generated. Edit its pipeline file, and run ", el("code", {}, `streamkeeper upgrade ${job.jobid} -f FILE`));
     return;
   }
-  if (upgraded) addToHistory(script.value);
+  if (upgraded) remember();
   before = upgraded ? before : draft();
   output.replaceChildren();
   setUpgradeTarget({ jobid: job.jobid, name: withShortTables(job.name), hasEnded: job.ended_ms > 0 });
@@ -284,12 +258,11 @@ export const openUpgrade = async (job) => {
   location.hash = "#/sql";
 };
 
-/** Prepares a restore from a savepoint or checkpoint. A null script leaves the editor's text unchanged. */
-export const openRestore = ({ script: text, from: savepoint }) => {
+/** Prepares a restore of the editor's script from a savepoint or checkpoint. */
+export const openRestore = (path) => {
   if (upgraded) exitUpgrade();
   output.replaceChildren();
-  if (text !== null) addToHistory(script.value);
-  setDraft({ script: text ?? script.value, dialect: text !== null && dialectOfJob(text), from: savepoint });
+  setDraft({ script: script.value, from: path });
 };
 
 /** Restores this tab's draft or, in a new tab, the last script. */
@@ -297,6 +270,8 @@ const restore = () => {
   const found = loadStored("draft", "sessionStorage") ?? loadStored("draft");
   if (!found) return;
   before = found.before ?? null;
+  redacted = { script: found.script ?? "", before: before?.script ?? "" };
+  useDatabase(found.database ?? null);
   setUpgradeTarget(found.upgraded ?? null);
   setDraft(found);
 };
@@ -316,7 +291,7 @@ export const editor = async () => {
     el(
       "div",
       { class: "editor" },
-      el("div", {}, code.element, el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, dialect, jobOptions), output),
+      el("div", {}, code.element, el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, dialect, databaseLabel, progress, jobOptions), output),
       aside,
     ),
   ];

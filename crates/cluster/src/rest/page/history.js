@@ -1,18 +1,25 @@
-// The history of scripts that were run from this browser, with their secrets redacted.
+// The history of scripts that were run from this browser. The JobManager redacts their secrets.
 
+import { extension, post } from "./api.js";
 import { store, loadStored } from "./storage.js";
-import { withoutSecrets } from "./secrets.js";
 
 const MAX_SCRIPTS = 40;
 /** Longer scripts are not stored. */
 const MAX_SCRIPT_LENGTH = 50_000;
 
-/** The entries as `{ at, script }`, newest first. */
+/** The script without its secrets, or null if the JobManager does not respond. Only such a text may be stored. */
+export const redact = (script) =>
+  post(extension("redact"), { script }).then(
+    (response) => response.script,
+    () => null,
+  );
+
+/** The entries as `{ at, script, dialect }`, newest first. */
 export const history = () => loadStored("history") ?? [];
 
-export const addToHistory = (script) => {
-  const redacted = withoutSecrets(script.trim());
-  if (!redacted || redacted.length > MAX_SCRIPT_LENGTH) return;
+export const addToHistory = async (script, dialect) => {
+  const redacted = script.trim() && script.length <= MAX_SCRIPT_LENGTH && (await redact(script.trim()));
+  if (!redacted) return;
   const others = history().filter((one) => one.script !== redacted);
-  store("history", [{ at: Date.now(), script: redacted }, ...others].slice(0, MAX_SCRIPTS));
+  store("history", [{ at: Date.now(), script: redacted, dialect }, ...others].slice(0, MAX_SCRIPTS));
 };

@@ -3,7 +3,7 @@
 import { request, extension } from "./api.js";
 import { checkpointTab } from "./checkpoints.js";
 import { button, el, figures, link, state, banner, table, tabs, withCode } from "./dom.js";
-import { openRestore, openUpgrade } from "./editor.js";
+import { openUpgrade } from "./editor.js";
 import { eventTable } from "./events.js";
 import { headlineOf, withoutJobName } from "./firing.js";
 import { duration, lag, shortTime, number, time } from "./format.js";
@@ -29,9 +29,9 @@ const isActive = (job) => !ENDED.includes(job.state);
 const actions = (job) => {
   const access = { needs: "operate" };
   // Not every JobManager can rerun a job.
-  const rerun = job.can_rerun && [
+  const rerun = job.can_rerun && !job.successor && [
     button("Edit and resume", () => openUpgrade(job), { class: "primary", ...access }),
-    button("Run again", () => runAgain(job), access),
+    button(job.savepoint ? "Resume" : "Run again", () => runAgain(job), access),
   ];
   if (!isActive(job)) return el("div", { class: "buttons" }, rerun);
   const all = el(
@@ -40,7 +40,7 @@ const actions = (job) => {
     button("Savepoint", () => savepoint(job), access),
     button("Rescale", () => rescale(job), access),
     button("Upgrade", () => openUpgrade(job), access),
-    button("Stop", () => stop(job, openRestore), access),
+    button("Stop", () => stop(job), access),
     button("Checkpoint", () => checkpoint(job), access),
     button("Cancel", () => cancel(job), { class: "danger", ...access }),
   );
@@ -89,11 +89,17 @@ const warningList = (job) =>
     job.notices.map((one) => el("p", {}, el("small", {}, shortTime(one.last_ms)), " ", messageOf(job, one.text))),
   );
 
+/** The job that continues an ended job, or else the savepoint with which it was stopped. */
+const endBanner = ({ successor, savepoint: path }) => {
+  if (successor) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
+  return path && banner("", [el("b", {}, "This job was stopped. "), "Savepoint: ", el("code", {}, path)]);
+};
+
 /** The progress of a running backfill, or why the last one has failed. */
 const backfillBanner = (job) => {
   if (!job.backfill) return null;
   const { phase, message, can_confirm: canConfirm, jobid: successor, shadow_jobid: shadow, upgrade } = job.backfill;
-  if (successor !== job.jobid) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
+  if (successor !== job.jobid) return !job.successor && endBanner({ successor });
   if (phase === "DONE") return upgrade.reason && banner("warn", el("b", {}, `The job was not upgraded: ${upgrade.reason}`));
   const options = { class: "plain", needs: "operate" };
   const confirmAction = canConfirm && button("Confirm backfill", () => confirmBackfill(job), options);
@@ -118,6 +124,7 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
     {},
     hasFailed && failureBanner(job),
     shownAlerts.map(alertBanner),
+    !isActive(job) && endBanner(job),
     backfillBanner(job),
     others.map((problem) => banner(hasFailed ? "bad" : "warn", el("b", {}, messageOf(job, problem)))),
     warningList(job),

@@ -26,13 +26,6 @@ const savepointOf = async (job, triggerId) => (await awaitOperation(`jobs/${job}
 
 const pathLabel = (savepoint) => el("code", {}, savepoint);
 
-/** Fetches a job's script before the job ends, so that a new job can be restored with it. */
-const scriptOf = (job) =>
-  request(extension(`jobs/${job.jobid}/sql`)).then(
-    ({ script }) => script,
-    () => null,
-  );
-
 export const savepoint = async (job) => {
   const values = await confirm("Take a savepoint", `${job.name} keeps running. Savepoints are never deleted automatically.`, "Take savepoint", [
     field("Directory", directory(), "All TaskManagers must be able to reach it. Leave empty for the configured directory."),
@@ -52,7 +45,7 @@ export const checkpoint = (job) =>
     return `Checkpoint ${checkpointId} of ${job.name} is complete.`;
   });
 
-export const stop = async (job, openRestore) => {
+export const stop = async (job) => {
   const drain = el(
     "label",
     {},
@@ -61,18 +54,16 @@ export const stop = async (job, openRestore) => {
   );
   const values = await confirm(
     `Stop ${job.name}`,
-    "The job takes a savepoint, commits its output and finishes. A new job can resume from the savepoint.",
+    "The job takes a savepoint, commits its output and finishes. Its page then offers to resume from the savepoint.",
     "Stop with savepoint",
     [field("Savepoint directory", directory(), "Leave empty for the configured directory."), drain],
   );
   if (!values) return;
-  const script = await scriptOf(job);
   await runOperation(`Stopping ${job.name}`, async () => {
     const trigger = await post(`jobs/${job.jobid}/stop`, { targetDirectory: values.directory || null, drain: values.drain === "on" });
     const path = await savepointOf(job.jobid, trigger["request-id"]);
     if (!path) return `${job.name} is canceled: it could take no savepoint, and had no checkpoint.`;
-    const restoreLink = el("a", { href: "#/sql", click: () => openRestore({ script, from: path }) }, "resume from it");
-    return [`${job.name} has finished. Savepoint: `, pathLabel(path), " (", restoreLink, ")"];
+    return [`${job.name} has finished. Savepoint: `, pathLabel(path)];
   });
 };
 
@@ -87,10 +78,12 @@ export const cancel = async (job) => {
 };
 
 /** A sentence that says where an ended job would resume. */
-export const resumptionOf = ({ checkpoints: { retained } }) =>
-  retained.length > 0 ? `It can resume from checkpoint ${retained.at(-1)}.` : "It has no checkpoint, so it would start again as it did originally.";
+export const resumptionOf = ({ savepoint, checkpoints: { retained } }) => {
+  if (savepoint) return "It can resume from the savepoint of its stop.";
+  return retained.length > 0 ? `It can resume from checkpoint ${retained.at(-1)}.` : "It has no checkpoint, so it would start again as it did originally.";
+};
 
-/** Submits an ended job again, restoring its last retained checkpoint. */
+/** Submits an ended job again, restoring the savepoint of its stop, or its last retained checkpoint. */
 export const runAgain = (job) =>
   runOperation(`Running ${job.name} again`, async () => {
     const { jobid, from } = await post(extension(`jobs/${job.jobid}/rerun`), { id: randomId() });

@@ -12,14 +12,10 @@ import { job } from "./job.js";
 import { jobs } from "./jobs.js";
 import { logsOfLeader } from "./logs.js";
 import { pollStatus, otherJobManagers } from "./status.js";
-import secretNames from "./secret_names.js";
-import { setSecretNames } from "./secrets.js";
 import { userName } from "./session.js";
 import { tables } from "./tables.js";
 
 const REFRESH_MS = 2000;
-
-setSecretNames(secretNames);
 
 /** A view takes the rest of the route and a refresh function, and returns its elements. */
 const VIEWS = {

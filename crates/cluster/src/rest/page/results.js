@@ -3,7 +3,8 @@
 import { csv } from "./csv.js";
 import { button, el, patch, table } from "./dom.js";
 import { plot } from "./plot.js";
-import { MAX_SHOWN_ROWS } from "./query.js";
+
+const MAX_SHOWN_ROWS = 1000;
 
 const isNumber = ({ type }) => /^(TINYINT|SMALLINT|INT|BIGINT|FLOAT|DOUBLE|DECIMAL)/.test(type);
 

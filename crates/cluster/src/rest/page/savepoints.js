@@ -28,7 +28,7 @@ const dispose = async (savepoint, refresh) => {
 };
 
 const restoreFrom = (one) => {
-  openRestore({ script: null, from: one.path });
+  openRestore(one.path);
   location.hash = "#/sql";
 };
 

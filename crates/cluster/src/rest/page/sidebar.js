@@ -154,7 +154,7 @@ const tables = (insert, refresh) => {
   ];
 };
 
-/** `insert` inserts text into the script, `open` replaces the script, and `refresh` redraws the sidebar. */
+/** `insert` inserts text into the script, `open` loads an entry of the history, and `refresh` redraws the sidebar. */
 export const sidebar = (insert, open, refresh) => [
   ...tables(insert, refresh),
   el("h2", {}, "History"),
@@ -170,7 +170,7 @@ export const sidebar = (insert, open, refresh) => [
         el(
           "li",
           {},
-          button(one.script.slice(0, 300), () => open(one.script), { class: "word", title: "Open in the editor" }),
+          button(one.script.slice(0, 300), () => open(one), { class: "word", title: "Open in the editor" }),
           el("small", {}, time(one.at)),
         ),
       ),

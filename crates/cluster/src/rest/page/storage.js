@@ -8,12 +8,13 @@ const memory = new Map();
  * `storage` is `localStorage`, which persists, or `sessionStorage`, which ends with the tab. Null deletes.
  */
 export const store = (name, value, storage = "localStorage") => {
-  memory.set(storage + name, value);
+  memory.delete(storage + name);
   try {
     if (value === null) window[storage].removeItem(PREFIX + name);
     else window[storage].setItem(PREFIX + name, JSON.stringify(value));
   } catch {
-    // Storage is full or disabled. The in-memory copy remains.
+    // Storage is full or disabled.
+    memory.set(storage + name, value);
   }
 };
 

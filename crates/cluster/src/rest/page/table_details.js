@@ -1,12 +1,11 @@
 // One table or view: its freshness, lineage, sample rows, columns and definition.
 
-import { extension, post } from "./api.js";
+import { extension, post, request } from "./api.js";
 import { banner, button, el, figures, link, state, table } from "./dom.js";
 import { bytes, lag, number } from "./format.js";
-import { inputsOf, readersOf } from "./lineage.js";
-import { Query } from "./query.js";
 import { resultTable } from "./results.js";
-import { withoutSecrets } from "./secrets.js";
+import { Rows } from "./rows.js";
+import { Script } from "./script.js";
 import { sqlBlock } from "./sql_input.js";
 
 const SAMPLE_ROWS = 10;
@@ -31,39 +30,60 @@ export const kindOf = (status, object) => {
 const quoted = (name) => "`" + name.replaceAll("`", "``") + "`";
 const plan = async (script) => (await post(extension("sql"), { script })).steps[0];
 
-/** The columns and the sample of the table that was shown last. A sample is a job, so a refresh does not repeat it. */
+/** The lineage, the columns and the sample of the table that was shown last. A sample is a job, so a refresh does not repeat it. */
 let preview = { key: null };
 addEventListener("pagehide", () => preview.query?.leave());
 
 const loadSample = async (target, refresh) => {
   target.sample = { isLoading: true };
   refresh();
-  const timer = setTimeout(() => target.query?.stop(), SAMPLE_TIMEOUT_MS);
+  const query = (target.query = new Script({ script: `SELECT * FROM ${target.name} LIMIT ${SAMPLE_ROWS}` }));
+  const timer = setTimeout(() => query.cancel(), SAMPLE_TIMEOUT_MS);
+  const rows = new Rows();
+  let [columns, problem] = [[], null];
   try {
-    const step = await plan(`SELECT * FROM ${target.name} LIMIT ${SAMPLE_ROWS}`);
-    target.query = new Query(step);
-    await target.query.run(() => (target.sample.problem = target.query.problems[0]));
-    if (target.sample.problem && target.query.isStopped) throw new Error(target.sample.problem);
-    target.sample = { columns: step.columns, rows: target.query.rows.first(SAMPLE_ROWS) };
+    await query.run((event) => {
+      if (event.what === "query") columns = event.columns;
+      if (event.what === "rows") rows.apply(event.rows);
+      if (event.what === "problems") problem = event.texts[0];
+    });
+    problem = null;
   } catch (error) {
-    target.sample = { problem: error.message };
+    // After the timeout, show the rows so far, or else why there are none.
+    if (!query.isCancelled) problem = error.message;
+    else if (rows.length > 0) problem = null;
   }
   clearTimeout(timer);
+  target.query = null;
+  target.sample = { problem, columns, rows: rows.first(SAMPLE_ROWS) };
   refresh();
 };
 
-const openPreview = (object, status, refresh) => {
+/** Stores the result of `loading` in a part of the preview. */
+const loadPart = async (target, part, loading, refresh) => {
+  target[part] = await loading.catch((error) => ({ problem: error.message }));
+  refresh();
+};
+
+const openPreview = (object, objects, status, refresh) => {
   const name = `${quoted(object.database)}.${quoted(object.object)}`;
   const key = [name, object.version, status?.jobid].join(" ");
-  if (preview.key === key) return;
-  preview.query?.stop();
-  const target = (preview = { key, name, columns: { isLoading: true }, sample: null });
-  plan(`DESCRIBE ${name}`)
-    .catch((error) => ({ problem: error.message }))
-    .then((columns) => {
-      target.columns = columns;
-      refresh();
-    });
+  const isNew = preview.key !== key;
+  if (isNew) {
+    preview.query?.cancel();
+    preview = { key, name, columns: { isLoading: true }, lineage: { isLoading: true }, sample: null };
+  }
+  const target = preview;
+
+  // A change of any other object can add or remove a reader.
+  const catalogKey = objects.map((one) => `${one.database}.${one.object} ${one.version}`).join();
+  if (target.catalogKey !== catalogKey) {
+    target.catalogKey = catalogKey;
+    loadPart(target, "lineage", request(extension("lineage?" + new URLSearchParams({ database: object.database, name: object.object }))), refresh);
+  }
+  if (!isNew) return;
+
+  loadPart(target, "columns", plan(`DESCRIBE ${name}`), refresh);
   // Reading an external table can have side effects, such as a replication slot, so the user has to ask for it.
   if (status) loadSample(target, refresh);
 };
@@ -100,19 +120,20 @@ const columnSection = () =>
     whenLoaded(preview.columns, ({ rows }) => table(["Name", "Type", ""], rows.map(columnRow))),
   );
 
-const lineage = (object, objects) => {
-  const entry = ({ database, object: name, content }) => el("li", {}, link(pathOf(database, name), name), " ", el("small", {}, content.kind));
+const lineage = (object, objects, { inputs, readers }) => {
+  const kindOfName = (database, name) => objects.find((one) => one.database === database && one.object === name)?.content.kind;
+  const entry = ([database, name]) => el("li", {}, link(pathOf(database, name), name), " ", el("small", {}, kindOfName(database, name)));
   const column = (title, entries) =>
     el("div", {}, el("small", {}, title), el("ul", { class: "plain" }, entries.length > 0 ? entries : el("li", { class: "dim" }, "none")));
   const arrow = () => el("span", { class: "dim", "aria-hidden": true }, "→");
   return el(
     "div",
     { class: "lineage" },
-    column("Upstream", inputsOf(object, objects).map(entry)),
+    column("Upstream", inputs.map(entry)),
     arrow(),
     el("div", { class: "current" }, el("b", {}, object.object)),
     arrow(),
-    column("Downstream", readersOf(object, objects).map(entry)),
+    column("Downstream", readers.map(entry)),
   );
 };
 
@@ -141,13 +162,13 @@ const statusOf = (status) => {
 const INTERNAL_OPTIONS = /^WITH \(\n(?: {2}'(?:directory|key)' = .*\n)+\)\n/m;
 
 const definitionOf = (object, objects, status, refresh) => {
-  openPreview(object, status, refresh);
+  openPreview(object, objects, status, refresh);
   return [
     el("h2", {}, "Lineage"),
-    lineage(object, objects),
+    whenLoaded(preview.lineage, (loaded) => lineage(object, objects, loaded)),
     el("div", { class: "side-by-side" }, columnSection(), sampleSection(refresh)),
     el("h2", {}, "Definition"),
-    sqlBlock(withoutSecrets(status ? object.content.statement.replace(INTERNAL_OPTIONS, "") : object.content.statement)),
+    whenLoaded(preview.lineage, ({ definition }) => sqlBlock(status ? definition.replace(INTERNAL_OPTIONS, "") : definition)),
   ];
 };
 

@@ -215,11 +215,17 @@ fn responses_conform_to_the_openapi_document() {
 
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
-    assert_eq!(described.len(), 42);
+    assert_eq!(described.len(), 46);
     let write = "/v1/streamkeeper/writes/{writeid}";
     assert_described(&document, write, "get", 404, &get(at, &write.replace("{writeid}", &id)).json());
-    let is_checked =
-        |path: &&String| described[*path]["get"].is_object() && !path.ends_with("/upgrade") && *path != write;
+    let script = "/v1/streamkeeper/scripts/{scriptid}";
+    assert_described(&document, script, "get", 404, &get(at, &script.replace("{scriptid}", &id)).json());
+    let is_checked = |path: &&String| {
+        described[*path]["get"].is_object()
+            && !path.ends_with("/upgrade")
+            && *path != write
+            && *path != script
+    };
     for path in described.keys().filter(is_checked) {
         let path = path.replace("{jobid}", &id).replace("{scope}", "shared/rules");
         assert_ne!(get(at, &path).status, 404, "{path}");
@@ -267,7 +273,7 @@ fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, j
     assert!(needed.as_array().is_some_and(|needed| needed.iter().any(|run| run["job"] == job)), "{needed}");
 
     // A compiled program's cluster reports SQL as unsupported.
-    for path in ["connectors", "doctor", "jobs/{jobid}/sql"] {
+    for path in ["connectors", "doctor", "jobs/{jobid}/sql", "lineage"] {
         assert_eq!(get_checked(&format!("/v1/streamkeeper/{path}"), "").0, 501, "{path}");
     }
     let planned = send(at, "POST", "/v1/streamkeeper/sql", b"{\"script\": \"SHOW TABLES\"}");
