@@ -32,6 +32,7 @@ fn drop_kind(cursor: &mut Cursor) -> Result<DropKind> {
         ("VIEW", DropKind::View),
         ("FUNCTION", DropKind::Function),
         ("MODEL", DropKind::Model),
+        ("CONNECTION", DropKind::Connection),
     ];
     for (word, kind) in kinds {
         if cursor.take(&[word]) {
@@ -79,6 +80,11 @@ pub(crate) fn alter(cursor: &mut Cursor) -> Result<Statement> {
         };
         return Ok(Statement::AlterCatalog { name, operation });
     }
+    if cursor.take(&["CONNECTION"]) {
+        let if_exists = cursor.if_exists();
+        let name = cursor.name()?;
+        return Ok(Statement::AlterConnection { if_exists, name, operation: alter_connection(cursor)? });
+    }
     if cursor.take(&["MATERIALIZED", "TABLE"]) {
         let name = cursor.name()?;
         return Ok(Statement::AlterMaterializedTable { name, operation: alter_materialized(cursor)? });
@@ -91,6 +97,18 @@ pub(crate) fn alter(cursor: &mut Cursor) -> Result<Statement> {
         return Ok(Statement::AlterFunction(Box::new(parse_function(cursor, temporary, system, if_exists)?)));
     }
     Err(cursor.expected("TABLE, VIEW, DATABASE, CATALOG or FUNCTION"))
+}
+
+fn alter_connection(cursor: &mut Cursor) -> Result<AlterConnection> {
+    if cursor.take(&["SET"]) {
+        Ok(AlterConnection::Set(cursor.options()?))
+    } else if cursor.take(&["RESET"]) {
+        Ok(AlterConnection::Reset(cursor.keys()?))
+    } else if cursor.take(&["RENAME", "TO"]) {
+        Ok(AlterConnection::RenameTo(cursor.name()?))
+    } else {
+        Err(cursor.expected("SET, RESET or RENAME TO"))
+    }
 }
 
 fn alter_materialized(cursor: &mut Cursor) -> Result<AlterMaterializedTable> {

@@ -64,7 +64,15 @@ pub enum Statement {
     /// `CREATE MATERIALIZED TABLE`.
     CreateMaterializedTable(Box<CreateMaterializedTable>),
     /// `CREATE CATALOG`.
-    CreateCatalog { if_not_exists: bool, name: Ident, comment: Option<String>, options: Options },
+    CreateCatalog {
+        if_not_exists: bool,
+        name: Ident,
+        comment: Option<String>,
+        connection: Option<ObjectName>,
+        options: Options,
+    },
+    /// `CREATE CONNECTION`.
+    CreateConnection(Box<CreateConnection>),
     /// `CREATE DATABASE`.
     CreateDatabase { if_not_exists: bool, name: ObjectName, comment: Option<String>, options: Options },
     /// `CREATE FUNCTION`.
@@ -81,6 +89,8 @@ pub enum Statement {
     AlterDatabase { name: ObjectName, options: Options },
     /// `ALTER CATALOG … SET | RESET | COMMENT`.
     AlterCatalog { name: Ident, operation: AlterCatalog },
+    /// `ALTER CONNECTION … SET | RESET | RENAME TO`.
+    AlterConnection { if_exists: bool, name: ObjectName, operation: AlterConnection },
     /// `ALTER FUNCTION … AS`.
     AlterFunction(Box<CreateFunction>),
     /// `ALTER MATERIALIZED TABLE`.
@@ -97,7 +107,7 @@ pub enum Statement {
     UseModules(Vec<Ident>),
     /// `SHOW …`.
     Show(Show),
-    /// `DESCRIBE | DESC [CATALOG | DATABASE | JOB | FUNCTION | MODEL] [EXTENDED] name`.
+    /// `DESCRIBE | DESC [CATALOG | DATABASE | JOB | FUNCTION | MODEL | CONNECTION] [EXTENDED] name`.
     Describe { object: DescribeObject, extended: bool, name: ObjectName },
     /// `ADD JAR`.
     AddJar(String),
@@ -152,6 +162,8 @@ pub struct CreateTable {
     pub distributed_by: Option<Distribution>,
     /// `PARTITIONED BY`.
     pub partitioned_by: Vec<Ident>,
+    /// `USING CONNECTION`.
+    pub connection: Option<ObjectName>,
     /// `WITH`.
     pub options: Options,
     /// `LIKE`.
@@ -319,6 +331,24 @@ pub struct CreateModel {
     pub options: Options,
 }
 
+/// `CREATE CONNECTION`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CreateConnection {
+    pub temporary: bool,
+    pub if_not_exists: bool,
+    pub name: ObjectName,
+    pub comment: Option<String>,
+    pub options: Options,
+}
+
+/// An action of `ALTER CONNECTION`.
+#[derive(Debug, Clone, PartialEq)]
+pub enum AlterConnection {
+    Set(Options),
+    Reset(Vec<String>),
+    RenameTo(ObjectName),
+}
+
 /// The kind of object that `DROP` removes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropKind {
@@ -329,6 +359,7 @@ pub enum DropKind {
     Function,
     Model,
     MaterializedTable,
+    Connection,
 }
 
 /// `DROP …`.
@@ -413,6 +444,7 @@ pub enum DescribeObject {
     Job,
     Function,
     Model,
+    Connection,
 }
 
 /// `SHOW …`.
@@ -464,6 +496,8 @@ pub enum ShowKind {
     CreateCatalog,
     CreateMaterializedTable,
     CreateModel,
+    Connections,
+    CreateConnection,
 }
 
 /// An option of `EXPLAIN` that adds details to the plan.

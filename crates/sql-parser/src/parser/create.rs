@@ -1,5 +1,6 @@
 //! Parses `CREATE` statements.
 
+use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Token;
 
 use super::Result;
@@ -56,13 +57,17 @@ pub(crate) fn create(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["MODEL"]) {
         return parse_create_model(cursor, temporary);
     }
+    if cursor.take(&["CONNECTION"]) {
+        return parse_create_connection(cursor, temporary);
+    }
 
     if !temporary && cursor.take(&["CATALOG"]) {
         let if_not_exists = cursor.if_not_exists();
         let name = cursor.ident()?;
         let comment = cursor.comment()?;
+        let connection = parse_using_connection(cursor)?;
         let options = cursor.with_options()?;
-        return Ok(Statement::CreateCatalog { if_not_exists, name, comment, options });
+        return Ok(Statement::CreateCatalog { if_not_exists, name, comment, connection, options });
     }
     if !temporary && cursor.take(&["DATABASE"]) {
         let if_not_exists = cursor.if_not_exists();
@@ -96,6 +101,7 @@ fn parse_create_table(cursor: &mut Cursor, or_replace: bool, temporary: bool) ->
     if cursor.take(&["PARTITIONED", "BY"]) {
         table.partitioned_by = cursor.idents()?;
     }
+    table.connection = parse_using_connection(cursor)?;
     table.options = cursor.with_options()?;
 
     if cursor.take(&["LIKE"]) {
@@ -111,6 +117,10 @@ fn parse_create_table(cursor: &mut Cursor, or_replace: bool, temporary: bool) ->
         let message =
             format!("column `{name}` needs a type; only CREATE TABLE … AS SELECT allows columns without one");
         return Err(SqlError::validation(message, column.span));
+    }
+    if let (Some(connection), Some(_)) = (&table.connection, &table.as_query) {
+        let message = "USING CONNECTION cannot be combined with AS: create the table, then INSERT INTO it";
+        return Err(SqlError::validation(message, connection.span()));
     }
     if or_replace && table.as_query.is_none() {
         return Err(cursor.expected("AS followed by a query, which CREATE OR REPLACE TABLE requires"));
@@ -390,6 +400,20 @@ pub(crate) fn parse_function(
 
     let options = cursor.with_options()?;
     Ok(CreateFunction { temporary, system, if_condition, name, class_name, language, jars, options })
+}
+
+fn parse_using_connection(cursor: &mut Cursor) -> Result<Option<ObjectName>> {
+    if cursor.take(&["USING", "CONNECTION"]) { cursor.name().map(Some) } else { Ok(None) }
+}
+
+fn parse_create_connection(cursor: &mut Cursor, temporary: bool) -> Result<Statement> {
+    let if_not_exists = cursor.if_not_exists();
+    let name = cursor.name()?;
+    let comment = cursor.comment()?;
+    cursor.expect(&["WITH"])?;
+    let options = cursor.options()?;
+    let connection = CreateConnection { temporary, if_not_exists, name, comment, options };
+    Ok(Statement::CreateConnection(Box::new(connection)))
 }
 
 fn parse_create_model(cursor: &mut Cursor, temporary: bool) -> Result<Statement> {

@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Write as _};
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{
-    Expr, Ident, MatchRecognizePattern, MatchRecognizeSymbol, ObjectNamePart, TableFactor, Value,
+    Expr, Ident, MatchRecognizePattern, MatchRecognizeSymbol, ObjectName, ObjectNamePart, TableFactor, Value,
     ValueWithSpan, VisitMut, VisitorMut,
 };
 
@@ -121,6 +121,10 @@ fn format_options(options: &Options) -> String {
 
 fn with_clause(pairs: &Options) -> String {
     if pairs.is_empty() { String::new() } else { format!(" WITH ({})", format_options(pairs)) }
+}
+
+fn using_clause(connection: Option<&ObjectName>) -> String {
+    connection.map_or(String::new(), |name| format!(" USING CONNECTION {name}"))
 }
 
 fn format_keys(keys: &[String]) -> String {
@@ -240,6 +244,7 @@ impl CreateTable {
         if !self.partitioned_by.is_empty() {
             let _ = write!(out, " PARTITIONED BY ({})", comma_separated(&self.partitioned_by));
         }
+        out.push_str(&using_clause(self.connection.as_ref()));
         out.push_str(&with_clause(&self.options));
         out
     }
@@ -334,6 +339,25 @@ impl Display for CreateModel {
     }
 }
 
+impl Display for CreateConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let exists = words_if(self.if_not_exists, "IF NOT EXISTS ");
+        write!(f, "CREATE {temporary}CONNECTION {exists}{}", self.name)?;
+        write!(f, "{} WITH ({})", comment_clause(&self.comment), format_options(&self.options))
+    }
+}
+
+impl Display for AlterConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Set(pairs) => write!(f, "SET ({})", format_options(pairs)),
+            Self::Reset(names) => write!(f, "RESET ({})", format_keys(names)),
+            Self::RenameTo(name) => write!(f, "RENAME TO {name}"),
+        }
+    }
+}
+
 impl Display for Drop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
@@ -401,7 +425,13 @@ impl Display for Show {
         use ShowKind::*;
         let names_single_object = matches!(
             self.kind,
-            CreateTable | CreateView | CreateCatalog | CreateMaterializedTable | CreateModel | Partitions
+            CreateTable
+                | CreateView
+                | CreateCatalog
+                | CreateMaterializedTable
+                | CreateModel
+                | CreateConnection
+                | Partitions
         );
         if let Some(name) = &self.name {
             write!(f, "{} {name}", words_if(!names_single_object, " FROM"))?;
@@ -479,9 +509,19 @@ impl Display for Statement {
             Self::CreateFunction(function) => f.write_str(&function.create_text()),
             Self::AlterFunction(function) => f.write_str(&function.text("ALTER", "IF EXISTS ")),
             Self::CreateModel(model) => write!(f, "{model}"),
-            Self::CreateCatalog { if_not_exists, name, comment: text, options } => {
+            Self::CreateConnection(connection) => write!(f, "{connection}"),
+            Self::AlterConnection { if_exists, name, operation } => {
+                write!(f, "ALTER CONNECTION {}{name} {operation}", words_if(*if_exists, "IF EXISTS "))
+            }
+            Self::CreateCatalog { if_not_exists, name, comment: text, connection, options } => {
                 let exists = words_if(*if_not_exists, "IF NOT EXISTS ");
-                write!(f, "CREATE CATALOG {exists}{name}{}{}", comment_clause(text), with_clause(options))
+                let using = using_clause(connection.as_ref());
+                write!(
+                    f,
+                    "CREATE CATALOG {exists}{name}{}{using}{}",
+                    comment_clause(text),
+                    with_clause(options)
+                )
             }
             Self::CreateDatabase { if_not_exists, name, comment: text, options } => {
                 let exists = words_if(*if_not_exists, "IF NOT EXISTS ");

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the matches are exhaustive, so a new kind of statement does not compile until it is classified.
 
-use super::ast::{Drop, DropKind, ShowKind, Statement};
+use super::ast::{DescribeObject, Drop, DropKind, ShowKind, Statement};
 
 /// What a statement can read or change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,12 +48,14 @@ impl Effect {
             Statement::PostgresDdl(_) => Self::TableDefinition,
             Statement::Show(show) => Self::of_show(show.kind),
             Statement::Drop(drop) => Self::of_drop(drop),
+            Statement::Describe { object: DescribeObject::Connection, .. } => Self::Settings,
             Statement::Use(_) | Statement::Describe { .. } => Self::Names,
             Statement::Set(_) | Statement::Reset(_) => Self::Settings,
 
             // Planning a write creates its sink, which may access files and other systems.
             Statement::Explain { statement, .. } if matches!(**statement, Statement::Query(_)) => Self::Names,
             Statement::CreateView(create) if create.temporary => Self::Session,
+            Statement::CreateConnection(create) if create.temporary => Self::Session,
             Statement::CreateTable(create) if create.temporary && create.as_query.is_none() => Self::Session,
             Statement::Explain { .. }
             | Statement::Analyze { .. }
@@ -69,10 +71,11 @@ impl Effect {
             | Statement::UseModules(_) => Self::Session,
 
             Statement::CreateTable(create)
-                if create
-                    .options
-                    .iter()
-                    .all(|(key, _)| crate::parser::postgres::rules::is_rule_option(key)) =>
+                if create.connection.is_none()
+                    && create
+                        .options
+                        .iter()
+                        .all(|(key, _)| crate::parser::postgres::rules::is_rule_option(key)) =>
             {
                 Self::TableDefinition
             }
@@ -85,6 +88,8 @@ impl Effect {
             | Statement::AlterView { .. }
             | Statement::AlterMaterializedTable { .. }
             | Statement::AlterDatabase { .. }
+            | Statement::CreateConnection(_)
+            | Statement::AlterConnection { .. }
             | Statement::AlterCatalog { .. } => Self::Catalog,
 
             // A query as a statement submits a job, and in the PostgreSQL dialect it may hold a write.
@@ -106,12 +111,14 @@ impl Effect {
 
     fn of_drop(drop: &Drop) -> Self {
         match drop.kind {
-            DropKind::View if drop.temporary => Self::Session,
+            DropKind::View | DropKind::Connection if drop.temporary => Self::Session,
             DropKind::Function | DropKind::Model => Self::Session,
             DropKind::Table => Self::TableDefinition,
-            DropKind::View | DropKind::MaterializedTable | DropKind::Database | DropKind::Catalog => {
-                Self::Catalog
-            }
+            DropKind::View
+            | DropKind::MaterializedTable
+            | DropKind::Database
+            | DropKind::Catalog
+            | DropKind::Connection => Self::Catalog,
         }
     }
 
@@ -138,6 +145,8 @@ impl Effect {
             | ShowKind::CreateView
             | ShowKind::CreateCatalog
             | ShowKind::CreateMaterializedTable
+            | ShowKind::Connections
+            | ShowKind::CreateConnection
             | ShowKind::CreateModel => Self::Settings,
         }
     }

@@ -305,6 +305,7 @@ fn describe(cursor: &mut Cursor) -> Result<Statement> {
         ("JOB", DescribeObject::Job),
         ("FUNCTION", DescribeObject::Function),
         ("MODEL", DescribeObject::Model),
+        ("CONNECTION", DescribeObject::Connection),
     ];
     let object =
         objects.into_iter().find(|(word, _)| cursor.take(&[word])).map_or(DescribeObject::Table, |(_, o)| o);
@@ -350,7 +351,13 @@ fn show(cursor: &mut Cursor) -> Result<Statement> {
     let mut show = Show { kind: *kind, name: None, like: None, partition: Vec::new() };
     use ShowKind::*;
     match kind {
-        CreateTable | CreateView | CreateCatalog | CreateMaterializedTable | CreateModel | Partitions => {
+        CreateTable
+        | CreateView
+        | CreateCatalog
+        | CreateMaterializedTable
+        | CreateModel
+        | CreateConnection
+        | Partitions => {
             show.name = Some(cursor.name()?);
         }
         Columns if !cursor.peek(&["FROM"]) && !cursor.peek(&["IN"]) => {
@@ -401,4 +408,6 @@ pub(crate) const SHOW: &[(&[&str], ShowKind)] = &[
     (&["CREATE", "CATALOG"], ShowKind::CreateCatalog),
     (&["CREATE", "MATERIALIZED", "TABLE"], ShowKind::CreateMaterializedTable),
     (&["CREATE", "MODEL"], ShowKind::CreateModel),
+    (&["CONNECTIONS"], ShowKind::Connections),
+    (&["CREATE", "CONNECTION"], ShowKind::CreateConnection),
 ];
