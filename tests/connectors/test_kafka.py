@@ -615,15 +615,16 @@ def test_datastream_example(runner):
     check(last == {"a": 6, "b": 9}, f"{last}")
 
 
-def test_tls_and_sasl(runner):
+def test_tls_and_sasl(runner, tmp_path):
     """TLS, and SASL with a password."""
     def secure(mechanism, password, **options):
         module = f'Module required username="al" password="{password}";'
         return runner.table("places", properties__security__protocol="SASL_SSL", properties__bootstrap__servers=runner.broker.secure, properties__sasl__jaas__config=module,
                      properties__sasl__mechanism=mechanism, **options) + "SELECT COUNT(*) FROM places;"
     trusted = {"properties__ssl__truststore__type": "PEM", "properties__ssl__truststore__location": runner.broker.certificate}
+    (tmp_path / "password").write_text("pw\n")
     for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
-        runner.rows(secure(mechanism, "pw", **trusted), ["6"])
+        runner.rows(secure(mechanism, f"${{file:{tmp_path}/password}}", **trusted), ["6"])
         runner.fails(secure(mechanism, "no", **trusted), "authenticate to", "the user or the password is wrong")
     runner.fails("SET 'restart-strategy.type' = 'none';" + secure("PLAIN", "pw", properties__default__api__timeout__ms="500"), "invalid peer certificate")
 

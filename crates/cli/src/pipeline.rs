@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_mirror::{Controller, Definition, Error, ErrorKind};
+use streamkeeper_mirror::{ConnectionLookup, Controller, Definition, Error, ErrorKind};
 use streamkeeper_sql::session::Session;
 
 use crate::Failure;
@@ -34,11 +34,22 @@ fn to_failure(error: &Error, file: Option<&str>) -> Failure {
 }
 
 impl Pipeline {
-    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn read(path: &Path, connections: ConnectionLookup<'_>) -> Result<Self, Failure> {
         let (text, file) = read_script(Some(path), None)?;
+        Self::parse(&text, path, file, &|text| Ok(text.to_owned()), connections)
+    }
+
+    /// Parses the `text` of the file at `path`. `expand` replaces the variables in each of its values.
+    pub(crate) fn parse(
+        text: &str,
+        path: &Path,
+        file: Option<String>,
+        expand: &dyn Fn(&str) -> Result<String, String>,
+        connections: ConnectionLookup<'_>,
+    ) -> Result<Self, Failure> {
         let name =
             path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| *stem != "-").unwrap_or("pipeline");
-        let definition = Definition::from_yaml(&text, name, &environment)
+        let definition = Definition::from_template(text, name, &environment, expand, connections)
             .map_err(|error| to_failure(&error, file.as_deref()))?;
         Ok(Self { definition, file })
     }

@@ -28,7 +28,7 @@ pub use self::placement::SETTINGS as PLACEMENT;
 pub(crate) use self::placement::ZONE;
 pub use self::security::{
     HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, TRUSTED_NETWORK, check_security_keys,
-    hosts_secret, is_own,
+    hosts_secret, is_own, restrict_secret_references,
 };
 use crate::rpc::Heartbeat;
 

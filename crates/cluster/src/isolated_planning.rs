@@ -106,6 +106,11 @@ impl Planner for IsolatedPlanner {
         self.planner.is_secret_option(options, name)
     }
 
+    fn inspect(&self, request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
+        // A server that hangs must not use up the threads for planning jobs.
+        self.planner.inspect(request)
+    }
+
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         let spec = sealed::open_job(spec)?;
         self.run(move |planner| planner.plan(&spec))?
@@ -164,6 +169,15 @@ impl Planner for IsolatedPlanner {
         let mut source = source.clone();
         sealed::open_options(&mut source.options);
         self.run(move |planner| planner.drop_slot(&name, &source))?
+    }
+
+    fn lost_changes(
+        &self,
+        spec: &JobSpec,
+        progress: Vec<SourceProgress>,
+    ) -> Result<Option<String>, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        self.run(move |planner| planner.lost_changes(&spec, progress))?
     }
 
     fn input_gaps(

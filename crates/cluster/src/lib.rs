@@ -17,6 +17,7 @@
 //! - `isolated_planning`: planning that is isolated from the process; `sealed`: encryption of passwords in SQL
 //! - `rpc`: commands, reports and heartbeats; `cluster_key`: mutual authentication of processes
 //! - `leader_report`, `storage_probe`: whether TaskManagers reach the leader, and share its storage
+//! - [`projects`]: the messages of `streamkeeper apply`; `spec_equality`: recognizes its unchanged objects
 //! - `peer`: HTTP requests between JobManagers
 //! - [`tables`]: locating and reading materialized tables
 //!
@@ -44,10 +45,12 @@ pub mod pipeline;
 mod plan_version;
 mod planner;
 mod ports;
+pub mod projects;
 pub mod rest;
 mod rpc;
 mod sealed;
 mod spec_details;
+mod spec_equality;
 mod storage_probe;
 pub mod tables;
 pub mod taskmanager;
@@ -66,5 +69,8 @@ pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::Heartbeat;
 pub use rpc::reencode_frame;
 pub use rpc::version::{PROTOCOL, describe_release};
-pub use sealed::{has_plain_passwords, is_sealed, opened, shown_script, with_supplied_secrets};
+pub use sealed::{
+    has_plain_passwords, is_sealed, open_definition, open_options, opened, opened_secret, seal_options,
+    seal_statement, shown_script, with_supplied_secrets,
+};
 pub use taskmanager::{TaskManager, TaskManagerOptions};

@@ -216,6 +216,18 @@ pub trait Planner: Send + Sync {
         Ok(BTreeMap::new())
     }
 
+    /// Describes why a job's sources cannot resume from their `progress`, because a change log has moved past it.
+    ///
+    /// # Errors
+    /// When the job cannot be planned, or an input cannot be reached.
+    fn lost_changes(
+        &self,
+        _spec: &JobSpec,
+        _progress: Vec<SourceProgress>,
+    ) -> Result<Option<String>, PlanError> {
+        Ok(None)
+    }
+
     /// What a refresh job needs of shared readers.
     ///
     /// # Errors
@@ -273,6 +285,14 @@ pub trait Planner: Send + Sync {
         _tables: Vec<(TableName, InheritedRows)>,
         _host: &dyn TableHost,
     ) -> Result<Box<dyn NewRows>, CodedError> {
+        Err("this cluster runs a compiled program, and has no tables".into())
+    }
+
+    /// Executes a client's planning step that needs the values of secrets, such as reading a table's columns.
+    ///
+    /// # Errors
+    /// When the request is invalid, or the external system fails.
+    fn inspect(&self, _request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
         Err("this cluster runs a compiled program, and has no tables".into())
     }
 

@@ -4,11 +4,12 @@
 //! statement that it accepts, the values of [secret options](Planner::is_secret_option), the secrets in URL options
 //! (`http://user:…@host?code=…`), and the secret entries of `pipeline.global-job-parameters`. The process that plans
 //! the job decrypts them. Documents, REST responses and savepoints therefore contain only ciphertext, which
-//! clients pass on unchanged. A JobManager without a key rejects such statements.
+//! clients pass on unchanged. A JobManager without a key rejects such statements. A reference to a secret is
+//! stored as it is.
 //!
 //! Invariant: encryption is deterministic, so that a resubmitted job is recognized as the same.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
@@ -18,6 +19,7 @@ use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobRole, JobSpec};
 use streamkeeper_diagnostics::secret::{self, CIPHERTEXT_PREFIX, HIDDEN, hidden, is_secret, names_secret};
+use streamkeeper_diagnostics::secret_reference::{check_allowed, is_reference};
 use streamkeeper_diagnostics::sql_options::{
     OptionList, OptionOwner, SecretRule, is_secret_by_name, map_secrets, map_value,
 };
@@ -54,24 +56,36 @@ pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
     spec
 }
 
-/// Rejects a job that still has a plaintext secret after [`seal_job`].
+/// Rejects a job that still has a plaintext secret after [`seal_job`], or a reference that is not allowed.
 pub(crate) fn check_job(spec: &JobSpec, planner: &dyn Planner) -> Result<(), Error> {
     let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
-    let has_plaintext = Cell::new(false);
+    let problem = OnceCell::new();
     map_job_secrets(&mut spec.clone(), &rule, &|value| {
-        has_plaintext.set(has_plaintext.get() || is_plaintext(value));
+        if let Err(reason) = check_stored(value) {
+            problem.get_or_init(|| reason);
+        }
         None
     });
-    if has_plaintext.get() { Err(Error::invalid_job(spec.name.clone(), plaintext_reason())) } else { Ok(()) }
+    problem.into_inner().map_or(Ok(()), |reason| Err(Error::invalid_job(spec.name.clone(), reason)))
+}
+
+/// Checks a secret in the form in which it would be stored.
+fn check_stored(secret: &str) -> Result<(), String> {
+    if is_plaintext(secret) {
+        return Err(plaintext_reason());
+    }
+    check_allowed(&opened_secret(secret)).map_err(|error| error.to_string())
 }
 
 /// Encrypts the secrets in catalog changes for storage, and rejects the changes if that is impossible.
 pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Result<(), Error> {
     let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
-    let has_plaintext = Cell::new(false);
+    let problem = OnceCell::new();
     let seal = |value: &str| {
         let sealed = sealing_key().and_then(|key| encrypt(key, value));
-        has_plaintext.set(has_plaintext.get() || sealed.is_none() && is_plaintext(value));
+        if let Err(reason) = check_stored(sealed.as_deref().unwrap_or(value)) {
+            problem.get_or_init(|| reason);
+        }
         sealed
     };
 
@@ -87,11 +101,26 @@ pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Res
             }
             _ => continue,
         };
-        if has_plaintext.get() {
-            return Err(Error::InvalidObject { object, reason: plaintext_reason().into() });
+        if let Some(reason) = problem.get() {
+            return Err(Error::InvalidObject { object, reason: reason.clone().into() });
         }
     }
     Ok(())
+}
+
+/// Encrypts a text of any length, in parts.
+pub(crate) fn seal_text(text: &str) -> Result<Vec<String>, String> {
+    // A character has at most 4 bytes, and a secret at most 64 KiB.
+    const PART_CHARS: usize = 16 << 10;
+
+    let characters = Vec::from_iter(text.chars());
+    let seal = |part: &[char]| sealing_key()?.seal_alike(&Plain::new(String::from_iter(part))).ok();
+    characters.chunks(PART_CHARS).map(|part| seal(part).ok_or_else(plaintext_reason)).collect()
+}
+
+/// The inverse of [`seal_text`]. `None` if this process lacks the key.
+pub(crate) fn open_text(parts: &[String]) -> Option<String> {
+    parts.iter().map(|part| Some(key()?.open(part).ok()?.expose().to_owned())).collect()
 }
 
 /// Why a secret could not be encrypted.
@@ -108,7 +137,7 @@ fn plaintext_reason() -> String {
 }
 
 fn is_plaintext(secret: &str) -> bool {
-    !secret.is_empty() && !is_sealed(secret)
+    !secret.is_empty() && !is_sealed(secret) && !is_reference(secret)
 }
 
 /// The [`SecretRule`] for decryption, which does not depend on the declarations of the release that encrypted.
@@ -117,13 +146,18 @@ fn is_encrypted(options: &OptionList, name: &str) -> bool {
 }
 
 /// Encrypts the secrets in a table's options for storage.
-pub(crate) fn seal_options(options: &mut BTreeMap<String, String>, rule: SecretRule<'_>) {
+pub fn seal_options(options: &mut BTreeMap<String, String>, rule: SecretRule<'_>) {
     let Some(key) = sealing_key() else { return };
     map_options(options, rule, &|value| encrypt(key, value));
 }
 
+/// Encrypts the secrets in a statement.
+pub fn seal_statement(statement: &str, rule: SecretRule<'_>) -> String {
+    map_secrets(statement, rule, &|value| encrypt(sealing_key()?, value))
+}
+
 /// Decrypts the secrets in a table's options, if this process has their key.
-pub(crate) fn open_options(options: &mut BTreeMap<String, String>) {
+pub fn open_options(options: &mut BTreeMap<String, String>) {
     map_options(options, &is_encrypted, &|value| decrypt(key(), value));
 }
 
@@ -172,7 +206,11 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
 /// The definition of a pipeline job, with its passwords decrypted if this process has their key.
 pub(crate) fn open_pipeline(spec: &JobSpec) -> Value {
     let JobRole::Pipeline { definition, .. } = spec.role() else { return Value::Null };
-    let mut definition = definition.clone();
+    open_definition(definition.clone())
+}
+
+/// Decrypts the passwords of a pipeline's definition, if this process has their key.
+pub fn open_definition(mut definition: Value) -> Value {
     map_json_secrets("", &mut definition, &is_encrypted, &|value| decrypt(key(), value));
     definition
 }
@@ -233,7 +271,7 @@ pub(crate) fn redact_document(text: String) -> String {
 /// Redacts a SQL script for display. Encrypted values remain, so that the script can be resubmitted.
 pub fn shown_script(script: &str) -> String {
     map_secrets(script, &is_secret_by_name, &|value| {
-        (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned())
+        (!is_sealed(value) && !is_reference(value)).then(|| HIDDEN.to_owned())
     })
 }
 
@@ -243,6 +281,11 @@ pub fn opened(statement: &str) -> String {
         return statement.to_owned();
     }
     map_secrets(statement, &is_encrypted, &|value| decrypt(key(), value))
+}
+
+/// Decrypts one secret, if it is encrypted and this process has its key.
+pub fn opened_secret(value: &str) -> String {
+    decrypt(key(), value).unwrap_or_else(|| value.to_owned())
 }
 
 /// Completes a script from [`shown_script`]. A secret that this process cannot decrypt comes from `supply`.

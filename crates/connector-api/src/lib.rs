@@ -11,6 +11,7 @@ pub mod collect;
 pub mod connector;
 pub mod contents;
 pub mod create;
+pub mod delegation;
 pub mod jar;
 pub mod lookup;
 pub mod sharing;

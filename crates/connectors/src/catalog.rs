@@ -3,12 +3,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_connector_api::catalog::{ExternalCatalog, IN_MEMORY, only_options};
+use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ExternalTable, IN_MEMORY, only_options};
 use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_connector_api::delegation::{Delegate, SchemaRequest, delegate_for};
+use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_types::ConnectorError;
 
 /// The built-in catalog types.
 pub const BUILT_IN_TYPES: [&str; 3] = [IN_MEMORY, "iceberg", "jdbc"];
+
+/// The types of the connections that are catalogs too.
+pub const CDC_TYPES: [&str; 2] = ["mysql-cdc", "postgres-cdc"];
 
 /// Whether the options describe a catalog that only one of Flink's JARs can provide.
 pub fn needs_jar(options: &OptionMap) -> bool {
@@ -19,7 +24,7 @@ pub fn needs_jar(options: &OptionMap) -> bool {
                 options.get("base-url").and_then(|url| url.strip_prefix("jdbc:")?.split(':').next());
             dialect.is_some_and(|dialect| !matches!(dialect, "postgresql" | "mysql" | "mariadb"))
         }
-        Some(_) => true,
+        Some(other) => !CDC_TYPES.contains(&other),
     }
 }
 
@@ -28,8 +33,61 @@ pub fn needs_jar(options: &OptionMap) -> bool {
 ///
 /// # Errors
 /// When there is no such type, an option is wrong, or the catalog cannot be reached.
-#[cfg_attr(not(feature = "iceberg"), expect(unused_variables, reason = "only Iceberg has paths"))]
 pub fn open(
+    name: &str,
+    options: &OptionMap,
+    base_dir: &Path,
+) -> Result<Option<Arc<dyn ExternalCatalog>>, ConnectorError> {
+    let Some(delegate) = delegate_for(options) else { return open_directly(name, options, base_dir) };
+    let kind = options.get("type").map(|kind| kind.to_ascii_lowercase()).unwrap_or_default();
+    let default_database = if kind == "jdbc" {
+        delegate.read_schema(options, SchemaRequest::DefaultDatabase)?.names.concat()
+    } else if CDC_TYPES.contains(&kind.as_str()) {
+        let unconnected = open_directly(name, options, base_dir)?;
+        unconnected.map(|catalog| catalog.default_database().to_owned()).unwrap_or_default()
+    } else if let Some((option, _)) = options.iter().find(|(_, value)| value.contains(CIPHERTEXT_PREFIX)) {
+        return Err(ConnectorError::invalid(format!(
+            "the session itself connects to a catalog of 'type' = '{kind}', and cannot decrypt '{option}': set it \
+             in the WITH clause of CREATE CATALOG, or use a secret reference"
+        )));
+    } else {
+        return open_directly(name, options, base_dir);
+    };
+    Ok(Some(Arc::new(DelegatedCatalog { delegate, options: options.clone(), default_database })))
+}
+
+/// A read-only catalog whose requests a cluster's JobManager executes.
+struct DelegatedCatalog {
+    delegate: Arc<dyn Delegate>,
+    options: OptionMap,
+    default_database: String,
+}
+
+impl ExternalCatalog for DelegatedCatalog {
+    fn default_database(&self) -> &str {
+        &self.default_database
+    }
+
+    fn databases(&self) -> Result<Vec<String>, ConnectorError> {
+        Ok(self.delegate.read_schema(&self.options, SchemaRequest::Databases)?.names)
+    }
+
+    fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError> {
+        Ok(self.delegate.read_schema(&self.options, SchemaRequest::Tables { database })?.names)
+    }
+
+    fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError> {
+        Ok(self.delegate.read_schema(&self.options, SchemaRequest::Table { database, name })?.table)
+    }
+
+    fn change(&self, _: &str, _: Change<'_>) -> Result<(), ConnectorError> {
+        Err(ConnectorError::invalid("the catalog is read-only: use the database's own client to change it"))
+    }
+}
+
+/// Like [`open`], but this process connects to the catalog.
+#[cfg_attr(not(feature = "iceberg"), expect(unused_variables, reason = "only Iceberg has paths"))]
+pub(crate) fn open_directly(
     name: &str,
     options: &OptionMap,
     base_dir: &Path,
@@ -46,11 +104,13 @@ pub fn open(
         #[cfg(feature = "iceberg")]
         Some("iceberg") => crate::iceberg::open_catalog(name, options, base_dir).map(Some),
         #[cfg(not(feature = "db"))]
-        Some("jdbc") => {
-            Err(crate::registry::feature_disabled(format_args!("the type 'jdbc' of catalog `{name}`"), "db"))
+        Some(kind @ ("jdbc" | "mysql-cdc" | "postgres-cdc")) => {
+            Err(crate::registry::feature_disabled(format_args!("the type '{kind}' of catalog `{name}`"), "db"))
         }
         #[cfg(feature = "db")]
         Some("jdbc") => crate::db::jdbc::open_catalog(options).map(Some),
+        #[cfg(feature = "db")]
+        Some(kind) if CDC_TYPES.contains(&kind) => Ok(Some(crate::db::cdc_catalog::open(kind, options))),
         Some("hive") => invalid(
             "'type' = 'hive' is not built in: add Flink's Hive JARs with ADD JAR. Without them, a cluster persists \
              non-TEMPORARY tables in `default_catalog`; read a Hive table's files with 'connector' = \

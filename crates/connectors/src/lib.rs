@@ -12,6 +12,7 @@
 //! All features are on by default. A table that needs a disabled feature fails with an error that names it.
 //!
 //! - [`table`]: the planner's entry point. Creates a source, a sink or a lookup source from a table definition
+//! - [`connections`]: the options that a connection gives to its tables and catalogs
 //! - [`probe`]: asks a server about a table when a job starts
 //! - [`registry`]: the list of connectors; [`catalog`]: external catalogs; [`secrets`]: which options are secret
 //! - [`FileSource`], [`zookeeper`], `kafka`: typed sources and sinks for the DataStream API
@@ -25,6 +26,7 @@ mod buffered_rows;
 pub mod catalog;
 pub mod change_logs;
 mod column_types;
+pub mod connections;
 mod datagen;
 #[cfg(feature = "db")]
 pub mod db;

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_diagnostics::secret::names_secret;
+use streamkeeper_diagnostics::secret_reference::has_references;
 use streamkeeper_diagnostics::sql_options::{OptionList, OptionOwner};
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::all_formats;
+use streamkeeper_types::ConnectorError;
 
 use crate::registry::{all_connectors, find};
 
@@ -73,6 +75,41 @@ const PUBLIC_LAST_WORDS: &str = "address attempts backoff branch bucket buckets 
     method metastore millis min mode ms name namespace nodes num parallelism partition partitions path pattern \
     policy port prefix producer protocol region retries rows schema separator server servers size strategy stream \
     table tables timeout times timestamp topic ttl type uri url urls user username version warehouse zone";
+
+/// The options whose secret references the built-in clients resolve.
+const REFERENCE_OPTIONS: [&str; 8] = [
+    "password",
+    "jdbc.password",
+    "token",
+    "credential",
+    "authentication.token",
+    "authentication.oauth2.client-secret",
+    "properties.sasl.jaas.config",
+    "properties.sasl.oauthbearer.client.credentials.client.secret",
+];
+
+/// Rejects a secret reference that no client would resolve, in the options of a table, connection or catalog.
+///
+/// # Errors
+/// Names the option.
+pub fn check_references(options: &BTreeMap<String, String>, is_jar: bool) -> Result<(), ConnectorError> {
+    let is_resolved = |name: &str| {
+        if is_jar {
+            // Kafka's config providers have the same syntax.
+            name.starts_with("properties.") || name.starts_with("debezium.")
+        } else {
+            REFERENCE_OPTIONS.contains(&name) || name.ends_with(".basic-auth.user-info")
+        }
+    };
+    let is_rejected = |(name, value): &(&String, &String)| {
+        has_references(value) && !is_resolved(name) && !name.starts_with(PLAIN_RULE_PREFIX)
+    };
+    let Some((name, _)) = options.iter().find(is_rejected) else { return Ok(()) };
+    Err(ConnectorError::invalid(format!(
+        "the option '{name}' cannot have a secret reference: write its value. Only the passwords and tokens of \
+         built-in connectors can (docs/connectors/connections.md)"
+    )))
+}
 
 /// Whether the whole value of the option `name` must be encrypted and redacted, in a table with these `options`.
 /// Without a connector, they are properties that a catalog stores, and only their names mark secrets.

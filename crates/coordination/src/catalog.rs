@@ -1,4 +1,4 @@
-//! Stores the cluster's catalog in ZooKeeper: tables and views, as their DDL statements.
+//! Stores the cluster's catalog in ZooKeeper: tables, views and connections, as their DDL statements.
 //!
 //! Invariant: a document is changed only if it is still at the version that the writer read.
 
@@ -34,14 +34,16 @@ pub enum ObjectKind {
     Table,
     /// A view.
     View,
+    /// A connection.
+    Connection,
 }
 
-/// A table or view, stored at `catalog/<database>/<object>`.
+/// A table, view or connection, stored at `catalog/<database>/<object>`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogObject {
-    /// Whether the object is a table or a view.
+    /// Whether the object is a table, a view or a connection.
     pub kind: ObjectKind,
-    /// The CREATE TABLE or CREATE VIEW statement.
+    /// The CREATE statement.
     pub statement: String,
     /// Additional metadata, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]

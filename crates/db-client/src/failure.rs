@@ -1,9 +1,11 @@
 //! Database errors, classified by whether they can be retried.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, ErrorKind};
 
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_diagnostics::secret_reference;
 use streamkeeper_net::failure::{FailureKind, ServiceId};
 
 /// How to recover from a server error, according to the server's documentation.
@@ -68,6 +70,16 @@ impl DatabaseError {
         let message = format!("{operation}: {}", self.message);
         OperatorError::service(message, self.is_transient)
     }
+}
+
+/// Reads the current value of a password that may be a secret reference. A failure counts as a rejected login, so
+/// it is retried only if the reference has worked before.
+pub(crate) fn current_password(password: Option<&str>) -> Result<Option<Cow<'_, str>>, DatabaseError> {
+    /// The SQLSTATE `invalid_authorization_specification`.
+    const REJECTED_LOGIN: &str = "28000";
+    password.map(secret_reference::resolve).transpose().map_err(|error| {
+        DatabaseError::from_server(Some(REJECTED_LOGIN.to_owned()), error.to_string(), ErrorRecovery::Wrong)
+    })
 }
 
 /// Records a successful connection attempt. If the server rejected the attempt with an error that is not

@@ -4,9 +4,11 @@
 //! - [`WarningKind`] and [`warn!`]: the reasons for which a warning may stand in for an error
 //! - [`sql_state`]: classifies an error by its SQLSTATE code
 //! - [`secret`]: redacts secrets from quoted text; [`sql_options`]: replaces those in the option lists of SQL
+//! - [`secret_reference`]: reads secrets from files and environment variables
 
 mod coded_error;
 pub mod secret;
+pub mod secret_reference;
 pub mod sql_options;
 pub mod sql_state;
 mod warning;

@@ -6,13 +6,14 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use crate::secret::{HIDDEN, names_secret, with_secret_parts};
+use crate::secret_reference::is_reference;
 
 /// What a list of options configures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OptionOwner {
     /// A table, in `CREATE TABLE`, `ALTER TABLE` or an `OPTIONS` hint.
     Table,
-    /// A catalog or one of its databases, in a `CREATE` or `ALTER` statement.
+    /// A connection, a catalog or one of its databases, in a `CREATE` or `ALTER` statement.
     Catalog,
     /// A model, in `CREATE MODEL` or `ALTER MODEL`.
     Model,
@@ -109,9 +110,11 @@ pub fn map_value(
     }
 }
 
-/// Replaces each secret with [`HIDDEN`].
+/// Replaces each secret with [`HIDDEN`]. A reference to a secret remains.
 pub fn redacted(sql: &str, is_secret: SecretRule<'_>) -> String {
-    map_secrets(sql, is_secret, &|value| (!value.is_empty()).then(|| HIDDEN.to_owned()))
+    map_secrets(sql, is_secret, &|value| {
+        (!value.is_empty() && !is_reference(value)).then(|| HIDDEN.to_owned())
+    })
 }
 
 /// Follows the keywords of a text, to determine the owner of an option list.
@@ -127,10 +130,13 @@ impl<'a> OwnerTracker<'a> {
         if token == ";" {
             *self = Self::default();
         } else if token.starts_with(is_word_character) {
-            if self.follows(&["CREATE", "ALTER", "TEMPORARY", "REPLACE"]) {
+            if self.follows(&["CREATE", "ALTER", "TEMPORARY", "SYSTEM", "REPLACE"]) {
                 if token.eq_ignore_ascii_case("TABLE") {
                     self.defined = Some(OptionOwner::Table);
-                } else if token.eq_ignore_ascii_case("CATALOG") || token.eq_ignore_ascii_case("DATABASE") {
+                } else if ["CATALOG", "CONNECTION", "DATABASE"]
+                    .iter()
+                    .any(|word| token.eq_ignore_ascii_case(word))
+                {
                     self.defined = Some(OptionOwner::Catalog);
                 } else if token.eq_ignore_ascii_case("MODEL") {
                     self.defined = Some(OptionOwner::Model);

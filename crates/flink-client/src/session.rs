@@ -152,6 +152,7 @@ impl ProgramSession {
             Err(error) => return Err(RequestError::sql(&error, "")),
         };
         Ok(match &*object {
+            CatalogObject::Connection(_) => Value::Null,
             CatalogObject::View(view) => json!({ "query": view.text, "comment": view.comment }),
             CatalogObject::Table(table) => json!({
                 "options": table.options.iter().cloned().collect::<BTreeMap<_, _>>(),

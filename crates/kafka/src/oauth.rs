@@ -1,6 +1,7 @@
 //! Provides OAUTHBEARER tokens: either a configured token, or tokens from an OAuth endpoint, each reused for
 //! most of its lifetime.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,14 +10,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{secret_reference, warn};
 use streamkeeper_net::blocking::{Client, Method, Server};
 use streamkeeper_net::client::ClientSettings;
 use streamkeeper_net::form::encoded;
 use streamkeeper_net::response::ResponseClass;
 
 use crate::Error;
-use crate::sasl::jaas_option;
+use crate::sasl::{current, jaas_option};
 use crate::settings::{Properties, invalid_property};
 use crate::tls::Tls;
 
@@ -105,13 +106,18 @@ impl Tokens {
                         "Kafka's property '{name}' needs clientId=\"…\" and clientSecret=\"…\" in 'sasl.jaas.config'"
                     )));
                 };
-                let login = if is_encoded { [id, secret].map(|text| encoded(&text)) } else { [id, secret] };
+                let login = [if is_encoded { encoded(&id) } else { id }, secret];
                 let tls = Tls::from_login_module(jaas)?;
                 let tls = Arc::new(move || tls.config().map_err(io::Error::from));
                 let client =
                     Client::new(ClientSettings::new(TOKEN_REQUEST_TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
                 let server = Server::new(url, Some(&login.join(":")), client)
-                    .ok_or_else(|| invalid_property(name, url, "of the form https://HOST:PORT/PATH"))?;
+                    .ok_or_else(|| invalid_property(name, url, "of the form https://HOST:PORT/PATH"))?
+                    .with_login_resolver(if is_encoded {
+                        with_encoded_secret
+                    } else {
+                        secret_reference::resolve
+                    });
                 let scope = scope.map(|scope| format!("&scope={}", encoded(&scope))).unwrap_or_default();
                 Source::Endpoint(Box::new(server), format!("grant_type=client_credentials{scope}"))
             }
@@ -122,7 +128,7 @@ impl Tokens {
     /// Returns a valid token, and refreshes the cached one when it is due.
     pub(crate) fn token(&self) -> Result<String, Error> {
         let (server, body) = match &self.0.source {
-            Source::Static(token) => return Ok(token.clone()),
+            Source::Static(token) => return Ok(current(token)?.into_owned()),
             Source::Unsecured(subject) => return Ok(unsecured_token(subject)),
             Source::File(path) => {
                 let token = std::fs::read_to_string(path);
@@ -156,6 +162,12 @@ impl Tokens {
             (Err(error), _) => Err(error),
         }
     }
+}
+
+/// Resolves and URL-encodes the secret of `ID:SECRET`. The id is already encoded, so it has no colon.
+fn with_encoded_secret(login: &str) -> io::Result<Cow<'_, str>> {
+    let (id, secret) = login.split_once(':').unwrap_or((login, ""));
+    Ok(format!("{id}:{}", encoded(&secret_reference::resolve(secret)?)).into())
 }
 
 /// Requests a new token, and returns it with its lifetime.

@@ -1,6 +1,9 @@
 //! SASL authentication to a broker: PLAIN, SCRAM, GSSAPI, OAUTHBEARER and AWS_MSK_IAM.
 
+use std::borrow::Cow;
+
 use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_diagnostics::secret_reference;
 use streamkeeper_net::scram::{self, Mechanism};
 
 use crate::Error;
@@ -104,7 +107,10 @@ impl Sasl {
             return if response.is_empty() { Ok(()) } else { exchange(b"\x01").map(drop) };
         }
         match self.mechanism.as_str() {
-            "PLAIN" => exchange(format!("\0{}\0{}", self.user, self.password).as_bytes()).map(drop),
+            "PLAIN" => {
+                exchange(format!("\0{}\0{}", current(&self.user)?, current(&self.password)?).as_bytes())
+                    .map(drop)
+            }
             "SCRAM-SHA-512" => self.run_scram(Mechanism::Sha512, exchange),
             _ => self.run_scram(Mechanism::Sha256, exchange),
         }
@@ -122,10 +128,12 @@ impl Sasl {
             .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
         let nonce = hex::encode(nonce);
 
-        let client = scram::Client::new(mechanism, &self.user, nonce);
+        let user = current(&self.user)?;
+        let password = current(&self.password)?;
+        let client = scram::Client::new(mechanism, &user, nonce);
         let challenge = String::from_utf8(exchange(client.first().as_bytes())?).ok();
         let client_final = challenge
-            .and_then(|challenge| client.respond(&challenge, &self.password))
+            .and_then(|challenge| client.respond(&challenge, &password))
             .ok_or_else(|| Error::Malformed("the broker's SCRAM response is malformed".into()))?;
 
         if !client_final.verifies(&exchange(client_final.message.as_bytes())?) {
@@ -137,6 +145,11 @@ impl Sasl {
         }
         Ok(())
     }
+}
+
+/// Replaces the secret references in a credential with their current values.
+pub(crate) fn current(credential: &str) -> Result<Cow<'_, str>, Error> {
+    secret_reference::resolve(credential).map_err(|error| Error::Settings(error.to_string()))
 }
 
 /// Reads the option `name="value"` from a JAAS login module.

@@ -18,6 +18,9 @@ mod types;
 pub use controller::{
     Controller, FailedVersion, JobObservation, Rereads, Revision, printable_script, short_name,
 };
-pub use definition::{Definition, SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE, UrlPipeline};
+pub use definition::{
+    ConnectionLookup, Definition, SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE, UrlPipeline,
+};
 pub use error::{Error, ErrorKind};
 pub use expansion::state::State;
+pub use expansion::validation::check_options;

@@ -1,6 +1,7 @@
 //! A blocking HTTP client. Requests run on a background runtime that keeps running between calls, so
 //! connections can be reused by any caller, and the client can be used from any thread.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::future::Future;
 use std::io::{self, ErrorKind};
@@ -120,8 +121,13 @@ pub struct Server {
     client: Client,
     /// The base URL, without credentials.
     url: String,
-    authorization: Option<HeaderValue>,
+    /// `USER:PASSWORD`, before it is resolved.
+    login: Option<String>,
+    resolve_login: LoginResolver,
 }
+
+/// Replaces the secret references in a login with their current values.
+pub type LoginResolver = fn(&str) -> io::Result<Cow<'_, str>>;
 
 /// Shows the URL without credentials.
 impl fmt::Display for Server {
@@ -153,10 +159,13 @@ impl Server {
             return None;
         }
 
-        let login = login.or(url_credentials).map(|login| format!("Basic {}", STANDARD.encode(login)));
-        let mut login = login.map(HeaderValue::try_from).transpose().ok()?;
-        login.iter_mut().for_each(|login| login.set_sensitive(true));
-        Some(Self { client, url, authorization: login })
+        let login = login.or(url_credentials).map(str::to_owned);
+        Some(Self { client, url, login, resolve_login: |login| Ok(Cow::Borrowed(login)) })
+    }
+
+    /// Passes the login through `resolve_login` before each request.
+    pub fn with_login_resolver(self, resolve_login: LoginResolver) -> Self {
+        Self { resolve_login, ..self }
     }
 
     /// The base URL, without credentials.
@@ -166,7 +175,7 @@ impl Server {
 
     /// The id under which this server's failures are tracked, derived from its URL and credentials.
     pub fn service(&self) -> ServiceId {
-        ServiceId::new((&self.url, &self.authorization))
+        ServiceId::new((&self.url, &self.login))
     }
 
     /// Sends a request, and waits for the complete response. `path` is empty or starts with `/`.
@@ -188,8 +197,12 @@ impl Server {
             .uri(format!("{url}{path}"))
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, content_type);
-        if let Some(login) = &self.authorization {
-            request = request.header(AUTHORIZATION, login);
+        if let Some(login) = &self.login {
+            let login = (self.resolve_login)(login).map_err(RequestError::unsent)?;
+            let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(login.as_bytes())))
+                .map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?;
+            value.set_sensitive(true);
+            request = request.header(AUTHORIZATION, value);
         }
 
         let request = request.body(Body::from(body));

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
-use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
+use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret, restrict_secret_references};
 use streamkeeper_cluster::peer::tls::RestTls;
 use streamkeeper_cluster::rest::{
     GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, SecurityContext,
@@ -129,6 +129,7 @@ impl ClusterProcess {
         let logs = LogDestination::open(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
+        restrict_secret_references(config);
         let warnings = Vec::from_iter(secret_key::init_from_config(config)?);
         exposure_warnings::log_all(logs.permissions_warning(config, None));
 
@@ -159,6 +160,7 @@ impl ClusterProcess {
         let logs = LogDestination::open(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
         verify_kerberos_login(config)?;
+        restrict_secret_references(config);
         let warnings = Vec::from_iter(secret_key::init_from_config(config)?);
         let worker = start_task_manager(config, None, &logs, warnings, planner)?;
         let announcement = format!(
@@ -219,6 +221,7 @@ impl ClusterProcess {
         let logs = LogDestination::open(&config, "standalone", &directory.join("log"))?;
         warn_about_jvm_options(&config);
         verify_kerberos_login(&config)?;
+        restrict_secret_references(&config);
 
         let mut keeper_note = String::new();
         let mut warnings = Vec::new();

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_diagnostics::secret_reference;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Body, Request, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
@@ -146,17 +147,23 @@ impl ModelClient {
     }
 
     async fn send_once(&self, body: &str) -> Reply {
+        let failed_reply = |reason, again| Reply::failed(Failure { reason, again, ..Failure::default() });
+        let api_key = match secret_reference::resolve(&self.model.api_key) {
+            Ok(api_key) => api_key,
+            Err(error) => {
+                return failed_reply(error.to_string(), self.model.retry_delay(FailureKind::Unknown));
+            }
+        };
         let request = Request::post(&self.model.endpoint)
-            .header("authorization", format!("Bearer {}", self.model.api_key))
+            .header("authorization", format!("Bearer {api_key}"))
             .header("content-type", "application/json")
             .body(Body::from(body.to_owned()));
-        let failed_reply = |reason, again| Reply::failed(Failure { reason, again, ..Failure::default() });
         let response = match request {
             Ok(request) => self.client.ask(request, MAX_RESPONSE_BYTES).await,
             Err(error) => return failed_reply(error.to_string(), None),
         };
         match response {
-            Ok(response) => self.model.parse_response(&response, body.len()),
+            Ok(response) => self.model.parse_response(&response, body.len(), &api_key),
             Err(error) => {
                 failed_reply(error.to_string(), self.model.retry_delay(FailureKind::of_request(&error)))
             }
@@ -205,9 +212,9 @@ impl Model {
     }
 
     /// Interprets the response to a request of `request_bytes` bytes.
-    fn parse_response(&self, response: &BufferedResponse, request_bytes: usize) -> Reply {
+    fn parse_response(&self, response: &BufferedResponse, request_bytes: usize, api_key: &str) -> Reply {
         let json: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let failure = |prefix: &str, again| self.response_failure(response, prefix, again);
+        let failure = |prefix: &str, again| Self::response_failure(api_key, response, prefix, again);
         let retry_delay = match response.meaning() {
             ResponseClass::Done => {
                 self.service().record_success();
@@ -236,7 +243,7 @@ impl Model {
 
     /// Builds the failure for an unusable response. `prefix` is the start of its message.
     fn response_failure(
-        &self,
+        api_key: &str,
         response: &BufferedResponse,
         prefix: &str,
         again: Option<Duration>,
@@ -251,8 +258,8 @@ impl Model {
         // Redact the API key, because some servers quote a rejected key. Skip a short key: it is a
         // placeholder that could match any word.
         let mut redacted = response.clone();
-        if self.api_key.len() >= 8 {
-            redacted.body = response.text().replace(&self.api_key, "******").into();
+        if api_key.len() >= 8 {
+            redacted.body = response.text().replace(api_key, "******").into();
         }
         Failure {
             reason: format!("{prefix}{}", redacted.said()),

@@ -105,9 +105,9 @@ impl Tables {
     /// The snapshot for a catalog query of a connection, whose own objects are in `session`.
     pub(crate) fn with_temporary_objects(self: Arc<Self>, session: &SqlCatalog) -> Arc<Self> {
         let relation = |(path, object): (&ObjectPath, _)| {
-            to_relation(TEMPORARY_SCHEMA.to_owned(), path.object.clone(), object).0
+            Some(to_relation(TEMPORARY_SCHEMA.to_owned(), path.object.clone(), object)?.0)
         };
-        let temporary: Vec<Relation> = session.temporary_objects().map(relation).collect();
+        let temporary: Vec<Relation> = session.temporary_objects().filter_map(relation).collect();
         if temporary.is_empty() {
             return self;
         }
@@ -159,7 +159,7 @@ impl Tables {
         let schema = self.schema_for_database(&path.database).to_owned();
         let materialized = match &parsed.object {
             CatalogObject::Table(table) => table.materialized.as_ref(),
-            CatalogObject::View(_) => None,
+            CatalogObject::View(_) | CatalogObject::Connection(_) => None,
         };
         let rules = match &parsed.object {
             CatalogObject::Table(table) if table.is_plain() => table.rules().ok()?,
@@ -168,7 +168,7 @@ impl Tables {
         let sources =
             parsed.uses.iter().chain([path]).map(|path| (path.clone(), self.objects.definition(path)));
         Some(CachedRelation {
-            relation: to_relation(schema, path.object.clone(), &parsed.object).0,
+            relation: to_relation(schema, path.object.clone(), &parsed.object)?.0,
             materialized_query: materialized
                 .map(|definition| hidden(&definition.query.to_string()).into_owned()),
             rules,
@@ -219,7 +219,7 @@ impl Tables {
     fn table(&self, path: ObjectPath) -> Option<Table> {
         let object = self.objects.object(&path)?;
         let schema = self.schema_for_database(&path.database).to_owned();
-        let (_, columns, shape) = to_relation(schema, path.object.clone(), object);
+        let (_, columns, shape) = to_relation(schema, path.object.clone(), object)?;
 
         let name = TableName { database: path.database, name: path.object };
         Some(Table {
@@ -236,7 +236,7 @@ fn to_relation(
     schema: String,
     name: String,
     object: &CatalogObject,
-) -> (Relation, Vec<Field>, Option<Shape>) {
+) -> Option<(Relation, Vec<Field>, Option<Shape>)> {
     let column = |field: &Field, comment| Column {
         name: field.name.clone(),
         data_type: type_of(&field.data_type.kind),
@@ -244,7 +244,8 @@ fn to_relation(
         not_null: !field.data_type.nullable,
         comment,
     };
-    match object {
+    Some(match object {
+        CatalogObject::Connection(_) => return None,
         CatalogObject::Table(table) => {
             let typed = table.columns.iter().filter_map(|declared_column| {
                 Some((
@@ -282,5 +283,5 @@ fn to_relation(
                 None,
             )
         }
-    }
+    })
 }

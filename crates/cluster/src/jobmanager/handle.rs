@@ -98,6 +98,8 @@ impl Submitted {
 /// Whether the start decision has been applied to a job that is being submitted.
 #[derive(Clone, Copy)]
 pub(super) enum Sinks {
+    /// The job is only checked, and not stored.
+    Previewed,
     Undecided,
     /// An upgrade has compared it with the job that it resumes.
     Decided,
@@ -167,6 +169,11 @@ impl JobManagerHandle {
         self.submit_job(job, spec, Sinks::Undecided)
     }
 
+    /// Makes the checks of [`Self::submit_or_find`], and changes nothing.
+    pub(crate) fn check_submission(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
+        self.submit_job(job, spec, Sinks::Previewed)
+    }
+
     pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
@@ -226,6 +233,14 @@ impl JobManagerHandle {
         let warnings = match sinks {
             Sinks::Undecided => self.decide_submission(job, &mut spec, &plan)?,
             Sinks::Decided => Vec::new(),
+            // The decision on a restore stores the backfills that it needs.
+            Sinks::Previewed if settings.recovery_path.is_some() => {
+                return Err(fail("a dry run cannot restore a savepoint".to_owned()));
+            }
+            Sinks::Previewed => {
+                let warnings = self.decide_submission(job, &mut spec, &plan)?;
+                return Ok(Submitted { job, outcome: SubmitOutcome::New, warnings });
+            }
         };
 
         // Store the files again: if this is a standby, the leader may have deleted them during planning.
@@ -345,6 +360,10 @@ impl JobManagerHandle {
         self.catalog.current()
     }
 
+    pub(super) fn validate_catalog_change(&self, changes: &[Change]) -> Result<()> {
+        self.catalog.validate(changes)
+    }
+
     pub(super) fn write_catalog(&self, changes: &[Change]) -> Result<()> {
         self.catalog.apply(changes)
     }
@@ -362,7 +381,7 @@ impl JobManagerHandle {
         &self.services.directory
     }
 
-    pub(super) fn planner(&self) -> &dyn Planner {
+    pub(crate) fn planner(&self) -> &dyn Planner {
         &*self.planner
     }
 

@@ -34,24 +34,30 @@ struct SubmitJobRequest {
     #[serde(default)]
     id: Option<String>,
     spec: JobSpec,
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// `POST /v1/streamkeeper/jobs`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let SubmitJobRequest { id, spec } = serde_json::from_slice(&request.body)
+    let SubmitJobRequest { id, spec, dry_run } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
     let id = match id {
         Some(id) => JobId::from_str(&id).map_err(RestError::bad_request)?,
         None => JobId::random(),
     };
-    request.audit(format!("submit job {id} ({})", spec.name));
-    let Submitted { job, outcome, warnings } =
-        api.handle.submit_or_find(id, ownership::assign(spec, request))?;
+    let spec = ownership::assign(spec, request);
+    let Submitted { job, outcome, warnings } = if dry_run {
+        api.handle.check_submission(id, spec)?
+    } else {
+        request.audit(format!("submit job {id} ({})", spec.name));
+        api.handle.submit_or_find(id, spec)?
+    };
     let mut body = json!({ "jobid": job.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }
-    Ok(Reply::Json(StatusCode::CREATED, body))
+    Ok(Reply::Json(if dry_run { StatusCode::OK } else { StatusCode::CREATED }, body))
 }
 
 /// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.
@@ -248,6 +254,15 @@ pub(super) fn change_catalog(api: &ApiState, request: &RestRequest) -> Result<Re
         api.handle.change_catalog_with_notices(&changes)?
     };
     Ok(if notices.is_empty() { json!({}) } else { json!({ "notices": notices }) }.into())
+}
+
+/// `POST /v1/streamkeeper/catalog/inspect`: reads a source's schema or compares secrets, for a client that has only
+/// their ciphertext or references.
+pub(super) fn inspect(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let body = serde_json::from_slice(&request.body)
+        .map_err(|e| RestError::bad_request(format!("invalid request body for an inspection: {e}")))?;
+    let response = api.handle.planner().inspect(&body);
+    Ok(response.map_err(|error| RestError::bad_request(error.reason.to_string()))?.into())
 }
 
 /// `GET /v1/streamkeeper/tables`: the status of the materialized tables.

@@ -41,6 +41,8 @@ pub(super) fn reread(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 /// `POST /v1/streamkeeper/jobs/:jobid/pipeline`.
 pub(super) fn edit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let EditRequest { id, definition, dry_run } = parse_body(request)?;
+    // The secrets of a stored connection arrive encrypted.
+    let definition = crate::sealed::open_definition(definition);
     if dry_run {
         let job = api.job(request)?;
         let is_same = api.handle.runs_definition(request.job()?, &definition)?;

@@ -8,6 +8,10 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 use super::DatabaseError;
 use super::values::split_type_parameters;
 
+/// MySQL's system databases.
+pub(super) const MYSQL_SYSTEM_DATABASES: [&str; 4] =
+    ["information_schema", "mysql", "performance_schema", "sys"];
+
 pub(super) type Rows = Vec<Vec<Option<String>>>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! - [`jdbc`]: the `jdbc` connector and catalog, for PostgreSQL and MySQL
 //! - [`postgres`], [`mysql`]: a CDC connector for each database
-//! - [`cdc`]: what the two CDC connectors share
+//! - [`cdc`]: what the two CDC connectors share; [`cdc_catalog`]: a database as a catalog of CDC tables
 //! - [`values`]: the conversions of values that both databases share
 //! - [`definition`]: a table's columns as SQL columns; [`references`]: the order of tables by their foreign keys
 //! - [`identity`]: identifies a table at its server
@@ -10,6 +10,7 @@
 //! The wire protocol clients are in [`streamkeeper_db_client`].
 
 mod cdc;
+pub(crate) mod cdc_catalog;
 mod definition;
 mod identity;
 pub(crate) mod jdbc;

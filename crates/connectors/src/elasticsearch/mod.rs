@@ -30,6 +30,7 @@ use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_diagnostics::secret_reference;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, only, secret, text};
 use streamkeeper_formats::json::{self, JsonOptions};
 use streamkeeper_formats::options::Options;
@@ -359,6 +360,7 @@ fn parse_servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, Conn
             credentials.as_deref(),
             client.clone(),
         )
+        .map(|server| server.with_login_resolver(secret_reference::resolve))
     };
     let servers: Option<Vec<Server>> =
         hosts.split(';').filter(|host| !host.trim().is_empty()).map(server).collect();

@@ -9,7 +9,6 @@
 //! error.
 
 use std::fmt;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
@@ -18,6 +17,7 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use streamkeeper_diagnostics::secret_reference::{MAX_SECRET_BYTES, SecretReference};
 
 use crate::error::{Error, Result};
 
@@ -29,9 +29,6 @@ pub const KEY_FILE_ENV: &str = "STREAMKEEPER_SECRET_KEY_FILE";
 
 /// The only key of a JSON object that represents a secret.
 const SECRET_MARKER: &str = "$secret";
-
-/// Maximum size of a secret, in bytes.
-const MAX_BYTES: u64 = 64 * 1024;
 
 /// The associated data of the encryption, which binds a ciphertext to this purpose.
 const ASSOCIATED_DATA: &[u8] = b"streamkeeper secret v1";
@@ -82,12 +79,11 @@ impl fmt::Debug for Plain {
 }
 
 impl Secret {
-    /// Parses a reference of the form `env:NAME` or `file:PATH`. Returns `None` for any other text.
+    /// Parses a setting of the form `${env:NAME}` or `${file:PATH}`. Returns `None` for any other text.
     pub fn from_reference(text: &str) -> Option<Self> {
-        let form = match text.trim().split_once(':')? {
-            ("env", name) => SecretSource::Env(name.to_owned()),
-            ("file", path) => SecretSource::File(PathBuf::from(path)),
-            _ => return None,
+        let form = match SecretReference::from_setting(text)? {
+            SecretReference::Env(name) => SecretSource::Env(name.to_owned()),
+            SecretReference::File(path) => SecretSource::File(path.to_owned()),
         };
         Some(Self { form })
     }
@@ -97,7 +93,7 @@ impl Secret {
     /// # Errors
     /// If the secret is too long, or the system's random number generator fails.
     pub fn seal(plain: &Plain, key: &Key) -> Result<Self> {
-        if plain.0.len() as u64 > MAX_BYTES {
+        if plain.0.len() as u64 > MAX_SECRET_BYTES {
             return Err(too_long_error());
         }
 
@@ -114,10 +110,8 @@ impl Secret {
     /// If the variable, file or key is missing or invalid.
     pub fn resolve(&self, key: Option<&Key>) -> Result<Plain> {
         match &self.form {
-            SecretSource::Env(name) => std::env::var(name)
-                .map(Plain)
-                .map_err(|_| Error::Secret(format!("environment variable {name} is not set, or not UTF-8"))),
-            SecretSource::File(path) => read_file(path).map(Plain),
+            SecretSource::Env(name) => read(SecretReference::Env(name)).map(Plain),
+            SecretSource::File(path) => read(SecretReference::File(path)).map(Plain),
             SecretSource::Sealed(text) => {
                 let key = key.ok_or_else(|| {
                     Error::Secret(format!(
@@ -214,7 +208,7 @@ impl Key {
     /// # Errors
     /// If the secret is too long.
     pub fn seal_alike(&self, plain: &Plain) -> Result<String> {
-        if plain.0.len() as u64 > MAX_BYTES {
+        if plain.0.len() as u64 > MAX_SECRET_BYTES {
             return Err(too_long_error());
         }
         let mut nonce = [0; NONCE_LEN];
@@ -290,7 +284,7 @@ fn key_from_environment() -> Result<Option<String>> {
     if let Ok(text) = std::env::var(KEY_ENV) {
         return Ok(Some(text));
     }
-    std::env::var_os(KEY_FILE_ENV).map(|path| read_file(path.as_ref())).transpose()
+    std::env::var_os(KEY_FILE_ENV).map(|path| read(SecretReference::File(path.as_ref()))).transpose()
 }
 
 /// Whether a JSON value represents a secret.
@@ -322,25 +316,12 @@ pub(crate) fn check(value: &Value) -> std::result::Result<(), String> {
     }
 }
 
-fn read_file(path: &std::path::Path) -> Result<String> {
-    let fail = |reason: &dyn fmt::Display| Error::Secret(format!("file {}: {reason}", path.display()));
-    let mut text = match streamkeeper_text::read_file(path, MAX_BYTES) {
-        Ok(text) => text,
-        Err(e) if e.kind() == ErrorKind::FileTooLarge => return Err(too_long_error()),
-        // Replace the error, which could quote part of the secret.
-        Err(e) if e.kind() == ErrorKind::InvalidData => {
-            return Err(fail(&"the text is not UTF-8: save it as UTF-8"));
-        }
-        Err(e) => return Err(fail(&e)),
-    };
-
-    let end = text.strip_suffix('\n').map_or(text.len(), |t| t.strip_suffix('\r').unwrap_or(t).len());
-    text.truncate(end);
-    Ok(text)
+fn read(reference: SecretReference<'_>) -> Result<String> {
+    reference.read().map_err(|error| Error::Secret(error.to_string()))
 }
 
 fn too_long_error() -> Error {
-    Error::Secret(format!("it is longer than {MAX_BYTES} bytes"))
+    Error::Secret(format!("it is longer than {MAX_SECRET_BYTES} bytes"))
 }
 
 #[cfg(test)]

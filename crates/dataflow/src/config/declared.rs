@@ -367,8 +367,8 @@ pub const ZOOKEEPER: &[Setting] = &[
         ZOOKEEPER_DIGEST,
         Kind::Secret,
         "",
-        "source of the `digest` credentials (`user:password`): `env:NAME` for an environment \
-         variable, or `file:PATH` for a file",
+        "source of the `digest` credentials (`user:password`): `${env:NAME}` for an environment \
+         variable, or `${file:PATH}` for a file",
     ),
     setting(
         ZOOKEEPER_SASL,

@@ -3,6 +3,8 @@
 //! Validation, error messages, shell completion, `streamkeeper config keys` and the tables in the manual are
 //! derived from it.
 
+use streamkeeper_diagnostics::secret_reference::SecretReference;
+
 use super::{parse_directory, parse_duration};
 
 /// The declaration of a configuration option.
@@ -111,9 +113,9 @@ impl Kind {
             Kind::Boolean if matches!(value.to_ascii_lowercase().as_str(), "true" | "false") => Ok(()),
             Kind::Boolean => Err("it must be true or false".into()),
             Kind::Checked(check) => check(value),
-            Kind::Secret => match value.trim().split_once(':') {
-                Some(("env" | "file", source)) if !source.is_empty() => Ok(()),
-                _ => Err("it must be a reference to a secret: `env:NAME` or `file:PATH`".into()),
+            Kind::Secret => match SecretReference::from_setting(value) {
+                Some(_) => Ok(()),
+                None => Err("it must be a reference to a secret: `${env:NAME}` or `${file:PATH}`".into()),
             },
             Kind::Directory => parse_directory(value).map(drop),
             Kind::OneOf(values) if values.iter().any(|v| v.eq_ignore_ascii_case(value.trim())) => Ok(()),

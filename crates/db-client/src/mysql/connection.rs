@@ -10,6 +10,7 @@ use streamkeeper_net::stream::Stream;
 
 use super::packet::{MAX_EVENT_BYTES, PacketStream, Reader, protocol_error};
 use super::{Address, login};
+use crate::failure::current_password;
 use crate::{DatabaseError, TargetServerType, hosts, socket};
 use streamkeeper_tls::client_settings::SslMode;
 
@@ -160,7 +161,8 @@ impl Connection {
         greeting: Greeting,
     ) -> Result<(), DatabaseError> {
         let Greeting { mut nonce, mut plugin, .. } = greeting;
-        let password = address.password.as_deref().unwrap_or_default();
+        let password = current_password(address.password.as_deref())?;
+        let password = password.as_deref().unwrap_or_default();
 
         // Respond with the greeting's plugin. If this user needs another plugin, the server requests a
         // switch.

@@ -18,6 +18,7 @@ use streamkeeper_net::stream::Stream;
 
 use super::Address;
 use super::codes::recovery_for;
+use crate::failure::current_password;
 use crate::{DatabaseError, ErrorRecovery, TargetServerType, hosts, socket};
 use streamkeeper_tls::client_settings::SslMode;
 
@@ -177,8 +178,9 @@ impl Connection {
         let parameters = fixed_parameters.into_iter().chain(settings).chain(extra_parameters.iter().copied());
         self.send(|out| frontend::startup_message(parameters, out))?;
 
+        let password = current_password(address.password.as_deref())?;
         let password = || {
-            let password = address.password.as_deref();
+            let password = password.as_deref();
             password.ok_or_else(|| DatabaseError::settings("the server asks for a password: set 'password'"))
         };
         let mut scram = None;

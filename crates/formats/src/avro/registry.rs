@@ -10,7 +10,7 @@ use std::{fmt, io};
 use serde_json::{Value, json};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{secret_reference, warn};
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_net::failure::FailureKind;
@@ -143,7 +143,7 @@ impl Registry {
             let http = http.ok_or_else(|| options.invalid("url", url, "http://HOST:PORT"))?;
             let host = url.split_once("://").map_or(url, |(_, rest)| rest).split('/').next().unwrap_or(url);
             let name = host.rsplit_once('@').map_or(host, |(_, host)| host).trim().to_owned();
-            Ok(Server { http, name })
+            Ok(Server { http: http.with_login_resolver(secret_reference::resolve), name })
         };
         let servers = urls.split(',').map(server).collect::<Result<_, _>>()?;
         let subject = options.get("subject").or(options.get("schema-registry.subject"));

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
 use streamkeeper_flink_connectors::JarConnectors;
@@ -103,6 +104,7 @@ pub fn short_name(table: &str) -> &str {
 }
 
 /// A version of a pipeline's job. Its targets exist, and have the columns that it writes.
+#[derive(Serialize, Deserialize)]
 pub struct Revision {
     /// The state to store before, or together with, the start of this version.
     pub state: State,

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::config::parse_duration;
 
+use super::connections::{End, fill_in};
 use super::pattern::TablePattern;
 use super::yaml::Section;
 use super::{
-    Definition, Engine, Environment, Located, Options, Route, Rules, SchemaChangeBehavior, SinkKind,
-    Transform, endpoints,
+    ConnectionLookup, Definition, Engine, Environment, Expansion, Located, Options, Route, Rules,
+    SchemaChangeBehavior, SinkKind, Transform, endpoints,
 };
 use crate::error::{Error, Result};
 
@@ -31,22 +32,43 @@ impl Definition {
     /// # Errors
     /// If the file is invalid, or uses an unsupported feature.
     pub fn from_yaml(text: &str, default_name: &str, environment: Environment<'_>) -> Result<Self> {
-        parse(Section::parse(text, environment)?, default_name, environment)
+        Self::from_template(text, default_name, environment, &|text| Ok(text.to_owned()), &no_connections)
     }
+
+    /// Like [`Self::from_yaml`], but first passes each scalar through `expand`, and finds `connections`.
+    ///
+    /// # Errors
+    /// Also if `expand` fails.
+    pub fn from_template(
+        text: &str,
+        default_name: &str,
+        environment: Environment<'_>,
+        expand: Expansion<'_>,
+        connections: ConnectionLookup<'_>,
+    ) -> Result<Self> {
+        parse(Section::parse(text, environment, expand)?, default_name, environment, connections)
+    }
+}
+
+pub(super) fn no_connections(name: &str) -> std::result::Result<Options, String> {
+    Err(format!("connection `{name}` does not exist"))
 }
 
 pub(super) fn parse(
     mut file: Section,
     default_name: &str,
     environment: Environment<'_>,
+    connections: ConnectionLookup<'_>,
 ) -> Result<Definition> {
     let mut source = file.section("source")?;
-    let sink = file.section("sink")?;
+    let mut sink = file.section("sink")?;
     let routes = file.sections("route")?;
     let transforms = file.sections("transform")?;
     let mut pipeline = file.section("pipeline")?;
     file.finish()?;
 
+    fill_in(&mut source, End::Source, connections)?;
+    fill_in(&mut sink, End::Sink, connections)?;
     let engine = endpoints::source_engine(&mut source)?;
     let tables = source.required("tables")?;
     let excluded_tables = source.optional("tables.exclude")?;

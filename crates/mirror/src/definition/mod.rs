@@ -1,9 +1,11 @@
 //! A pipeline as the user has defined it.
 //!
 //! - `yaml`: YAML with line numbers; `file`: Flink CDC's pipeline files; `endpoints`: their source and sink
+//! - `connections`: the options that a source or sink takes from a connection
 //! - `urls`: a pipeline from two URLs
 //! - `pattern`: table patterns
 
+mod connections;
 mod endpoints;
 mod file;
 pub(crate) mod pattern;
@@ -14,6 +16,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
+use streamkeeper_diagnostics::secret_reference::has_references;
 
 pub use self::endpoints::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
 use self::pattern::TablePattern;
@@ -25,6 +29,12 @@ pub(crate) type Options = BTreeMap<String, String>;
 
 /// Looks up an environment variable.
 pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Rewrites a scalar of a pipeline file, or says why it is invalid.
+pub(crate) type Expansion<'a> = &'a dyn Fn(&str) -> Result<String, String>;
+
+/// Looks up the options of a connection, or says why that is impossible.
+pub type ConnectionLookup<'a> = &'a dyn Fn(&str) -> Result<BTreeMap<String, String>, String>;
 
 /// A pipeline: which tables are copied, how, and where to. It contains passwords, so it is not `Debug`.
 #[derive(Clone, Serialize, Deserialize)]
@@ -183,6 +193,12 @@ impl Definition {
     /// Whether the job copies one snapshot and ends.
     pub fn is_bounded(&self) -> bool {
         self.source.is_bounded()
+    }
+
+    /// Whether the pipeline has encrypted secrets or references, with which only a cluster's own processes can connect.
+    pub fn has_cluster_secrets(&self) -> bool {
+        let mut values = self.source.options.values().chain(self.sink.options.values());
+        values.any(|value| value.contains(CIPHERTEXT_PREFIX) || has_references(value))
     }
 
     /// Whether both pipelines copy a database of the same name into the same system.

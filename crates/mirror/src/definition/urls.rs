@@ -136,7 +136,7 @@ impl UrlPipeline<'_> {
         root.set_section("sink", target.map_or_else(|| self.other_sink(), |target| Ok(target.section))?);
         root.set_section("pipeline", pipeline);
 
-        let mut definition = file::parse(root, &source.database, environment)?;
+        let mut definition = file::parse(root, &source.database, environment, &file::no_connections)?;
         definition.rules.routes = routes;
         Ok(definition)
     }

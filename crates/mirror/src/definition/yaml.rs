@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_diagnostics::secret_reference::has_references;
 use streamkeeper_text::nearest;
 use yaml_rust2::Event;
 use yaml_rust2::parser::Parser;
 
-use super::{Environment, Located};
+use super::{Environment, Expansion, Located};
 use crate::error::{Error, Result};
 
 const MAX_DEPTH: usize = 16;
@@ -28,6 +29,7 @@ struct Reader<'a> {
     parser: Parser<std::str::Chars<'a>>,
     anchors: BTreeMap<usize, String>,
     environment: Environment<'a>,
+    expand: Expansion<'a>,
 }
 
 impl Reader<'_> {
@@ -54,6 +56,7 @@ impl Reader<'_> {
         let node = match event {
             _ if depth > MAX_DEPTH => return Err(invalid("the YAML is nested too deeply")),
             Event::Scalar(text, _, anchor, _) => {
+                let text = (self.expand)(&text).map_err(|reason| invalid(&reason))?;
                 let text = self.substitute(text).map_err(|error| error.at(line))?;
                 self.anchors.insert(anchor, text.clone());
                 Node::Scalar(text)
@@ -88,9 +91,10 @@ impl Reader<'_> {
         Ok(entries)
     }
 
-    /// Replaces a value of the form `${NAME}` with that environment variable.
+    /// Replaces a value of the form `${NAME}` with that environment variable. Secret references remain.
     fn substitute(&self, text: String) -> Result<String> {
-        let Some(name) = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) else {
+        let name = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
+        let Some(name) = name.filter(|_| !has_references(&text)) else {
             return Ok(text);
         };
         (self.environment)(name)
@@ -108,9 +112,9 @@ pub(super) struct Section {
 }
 
 impl Section {
-    pub(super) fn parse(text: &str, environment: Environment<'_>) -> Result<Self> {
+    pub(super) fn parse(text: &str, environment: Environment<'_>, expand: Expansion<'_>) -> Result<Self> {
         let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
-        let mut reader = Reader { parser, anchors: BTreeMap::new(), environment };
+        let mut reader = Reader { parser, anchors: BTreeMap::new(), environment, expand };
         let Some(root) = reader.entry(0)? else {
             return Err(Error::invalid("the file is empty: a pipeline needs a `source` and a `sink`"));
         };
@@ -137,6 +141,11 @@ impl Section {
 
     pub(super) fn set(&mut self, key: &str, value: impl Into<String>) {
         self.entries.insert(key.to_owned(), Entry { node: Node::Scalar(value.into()), line: None });
+    }
+
+    /// Sets an option unless the section has it.
+    pub(super) fn set_default(&mut self, key: &str, value: String, line: Option<usize>) {
+        self.entries.entry(key.to_owned()).or_insert(Entry { node: Node::Scalar(value), line });
     }
 
     pub(super) fn set_section(&mut self, key: &str, section: Self) {

@@ -5,6 +5,7 @@
 use streamkeeper_connector_api::jar::{CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION};
 use streamkeeper_connectors::secrets::is_secret;
 use streamkeeper_diagnostics::secret::{HIDDEN, shown};
+use streamkeeper_diagnostics::secret_reference::is_reference;
 use streamkeeper_sql_parser::parser::quote;
 
 use super::identifier;
@@ -66,6 +67,7 @@ impl<'a> Script<'a> {
     fn with_clause(&self, options: &Options) -> String {
         let entries = options.iter().map(|(key, value)| {
             let value = match self.is_standalone {
+                true if is_reference(value) => value.clone(),
                 true if is_secret(options, key) => HIDDEN.to_owned(),
                 true => shown(key, value),
                 false => value.clone(),

@@ -8,8 +8,13 @@ use crate::error::Result;
 use crate::schema::{Column, SourceTable, TableId};
 use crate::types::ColumnType;
 
+/// Validates the options without connecting.
+///
 /// Fails with the connector's message, and the line of the option without which that message changes.
-pub(crate) fn check_options(definition: &Definition) -> Result<()> {
+///
+/// # Errors
+/// If a connector rejects an option.
+pub fn check_options(definition: &Definition) -> Result<()> {
     let Err(mut error) = plan_sample(definition.clone()) else { return Ok(()) };
     for (option, line) in definition.source.option_lines.iter().chain(&definition.sink.option_lines) {
         let mut reduced = definition.clone();

@@ -2,7 +2,7 @@
 //! changes that the session's statements made.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::tables::{
@@ -44,8 +44,15 @@ fn to_database(content: &DatabaseContent) -> Database {
 
 fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
     let uses_other_database = definition.database != database;
+    let kind = if definition.is_view {
+        ObjectKind::View
+    } else if definition.is_connection() {
+        ObjectKind::Connection
+    } else {
+        ObjectKind::Table
+    };
     CatalogObject {
-        kind: if definition.is_view { ObjectKind::View } else { ObjectKind::Table },
+        kind,
         statement: definition.statement.clone(),
         details: if uses_other_database {
             json!({ VIEW_DATABASE_KEY: definition.database })
@@ -59,6 +66,7 @@ fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
 struct SharedCatalog {
     catalog: Catalog,
     decrypts_passwords: bool,
+    pending_tables: OnceLock<Vec<ObjectName>>,
 }
 
 impl CatalogSnapshot for SharedCatalog {
@@ -75,6 +83,7 @@ impl CatalogSnapshot for SharedCatalog {
             name,
             is_view: object.kind == ObjectKind::View,
             is_materialized: is_materialized(object),
+            is_connection: object.kind == ObjectKind::Connection,
         }))
     }
 
@@ -91,6 +100,14 @@ impl CatalogSnapshot for SharedCatalog {
 
     fn stale_reason(&self, table: &TableName) -> Option<String> {
         stale_reason(&self.catalog, table)
+    }
+
+    fn pending_tables(&self) -> &[ObjectName] {
+        self.pending_tables.get_or_init(|| {
+            let pending =
+                self.catalog.objects().filter(|(.., object)| pending_definition(&object.value).is_some());
+            pending.map(|(database, name, _)| (database.to_owned(), name.to_owned())).collect()
+        })
     }
 
     fn pending_definition(&self, database: &str, name: &str) -> Option<Definition> {
@@ -118,13 +135,15 @@ pub struct LoadedCatalog {
 
 /// Replaces a session's databases, tables and views with those of `catalog`.
 pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatalog {
-    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: false }.attach_to(session);
+    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: false, pending_tables: OnceLock::new() }
+        .attach_to(session);
     LoadedCatalog { catalog: catalog.clone(), databases: session.databases() }
 }
 
 /// Like [`load_from`], for a query that runs in this process and so needs the tables' passwords.
 pub(super) fn load_decrypted(catalog: &Catalog, session: &mut Session) {
-    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: true }.attach_to(session);
+    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: true, pending_tables: OnceLock::new() }
+        .attach_to(session);
 }
 
 /// Replaces a session's databases, tables and views with `databases` and `objects`. Each item includes the
@@ -177,17 +196,16 @@ impl LoadedCatalog {
                 names.iter().for_each(|name| add(name));
             } else {
                 self.catalog.objects_in(database).for_each(|(name, _)| add(name));
-                session
-                    .catalog()
-                    .names(&DatabasePath::of_default(database))
-                    .iter()
-                    .for_each(|(name, _)| add(name));
+                let path = DatabasePath::of_default(database);
+                session.catalog().names(&path).iter().for_each(|(name, _)| add(name));
+                session.catalog().connection_names(&path).iter().for_each(|name| add(name));
             }
         }
         changed
     }
 
-    fn database_version(&self, name: &str) -> Option<i32> {
+    /// The version of a database's znode, if it has one.
+    pub fn database_version(&self, name: &str) -> Option<i32> {
         self.catalog.databases().find(|(database, _)| *database == name).map(|(_, stored)| stored.version)
     }
 

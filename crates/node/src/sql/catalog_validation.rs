@@ -43,6 +43,8 @@ impl ValidatedCatalog {
         }
         self.catalog = catalog.clone();
 
+        // The outage of a database must not delay the catalog.
+        session.set_offline();
         load_from(catalog, &mut session);
         let mut errors = BTreeMap::new();
         for name in affected {

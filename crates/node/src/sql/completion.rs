@@ -299,6 +299,7 @@ fn column_names(object: &CatalogObject) -> Vec<String> {
     match object {
         CatalogObject::Table(table) => table.columns.iter().map(|column| column.name.clone()).collect(),
         CatalogObject::View(view) => view.schema.iter().flatten().map(|field| field.name.clone()).collect(),
+        CatalogObject::Connection(_) => Vec::new(),
     }
 }
 

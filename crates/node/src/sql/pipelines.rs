@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::pipeline::{PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use streamkeeper_cluster::{open_definition, seal_statement};
+use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{
-    Controller, Definition, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State, short_name,
+    Controller, Definition, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State,
+    printable_script, short_name,
 };
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
@@ -23,6 +27,32 @@ pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revis
     spec.statements.extend(revision.statements);
     spec.details.role =
         JobRole::Pipeline { definition: json!(definition), state: Some(json!(revision.state)) };
+}
+
+fn requested_definition(request: &Value) -> Result<Definition, String> {
+    serde_json::from_value(open_definition(request["definition"].clone()))
+        .map_err(|_| "the field `definition` is missing or invalid".to_owned())
+}
+
+/// Returns a pipeline's SQL without secrets, for a client that cannot connect to the source.
+pub(super) fn print_for_client(request: &Value) -> Result<Value, String> {
+    let script = printable_script(&requested_definition(request)?).map_err(|error| error.message)?;
+    Ok(json!({ "script": script }))
+}
+
+/// Creates a pipeline's targets and returns its first version, for a client that cannot connect to them.
+pub(super) fn start_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
+    let directory = request["directory"].as_str().unwrap_or_default();
+    let mut controller =
+        Controller::new(requested_definition(request)?, directory.into(), &Session::new(defaults.clone()));
+    let rereads = if request["rereads_all"] == true { Rereads::All } else { Rereads::None };
+    let observation = JobObservation { rereads, ..JobObservation::default() };
+
+    let mut revision = controller.start(None, &observation).map_err(|error| error.message)?;
+    for statement in &mut revision.statements {
+        *statement = seal_statement(statement, &is_secret_in);
+    }
+    Ok(json!({ "revision": revision }))
 }
 
 #[derive(Default)]

@@ -71,6 +71,7 @@ pub struct SqlPlanner {
 impl SqlPlanner {
     /// Creates a JobManager's planner.
     pub fn of_job_manager(defaults: Config, doctor: Doctor) -> Self {
+        streamkeeper_connector_api::delegation::set_delegate(Arc::new(super::delegation::LocalDelegate));
         Self::new(defaults, true, doctor)
     }
 
@@ -211,6 +212,14 @@ impl Planner for SqlPlanner {
         streamkeeper_connectors::secrets::is_secret_in(options, name)
     }
 
+    fn inspect(&self, request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
+        Ok(match request["operation"].as_str() {
+            Some("print_pipeline") => super::pipelines::print_for_client(request)?,
+            Some("start_pipeline") => super::pipelines::start_for_client(request, &self.defaults)?,
+            _ => super::delegation::serve(request).map_err(|error| error.to_string())?,
+        })
+    }
+
     fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
         let (session, _) = Self::plan_in_new_session(&self.with_current_quorum(old))?;
         let mut definitions = session.dead_letter_definitions();
@@ -322,6 +331,15 @@ impl Planner for SqlPlanner {
             gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
         }
         Ok(gaps)
+    }
+
+    fn lost_changes(
+        &self,
+        spec: &JobSpec,
+        progress: Vec<SourceProgress>,
+    ) -> Result<Option<String>, PlanError> {
+        let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        Ok(super::external_resources::lost_changes(&job, &progress)?)
     }
 
     fn subscriptions(&self, spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {

@@ -13,7 +13,7 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{AlterCatalog, Drop};
 use streamkeeper_types::ConnectorError;
 
-use super::external::{Backend, CachedExternalCatalog};
+use super::external::{Backend, CachedExternalCatalog, SharedTableCache};
 use super::table::set_options;
 use super::{Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, ObjectPath, Result, name_parts, show};
 
@@ -101,6 +101,18 @@ impl CatalogEntry {
         Self::in_memory(None, options, DEFAULT_DATABASE)
     }
 
+    /// Creates the catalog that a connection provides.
+    pub(super) fn of_connection(name: &str, backend: Backend, cache: &SharedTableCache) -> Self {
+        let external = CachedExternalCatalog::with_cache(name, backend, cache);
+        Self {
+            comment: None,
+            options: Vec::new(),
+            databases: BTreeMap::new(),
+            default_database: external.default_database().to_owned(),
+            external: Some(external),
+        }
+    }
+
     fn in_memory(comment: Option<String>, options: Vec<(String, String)>, database: &str) -> Self {
         let databases = BTreeMap::from([(database.to_owned(), Database::default())]);
         Self { comment, options, databases, external: None, default_database: database.to_owned() }
@@ -148,8 +160,12 @@ impl Catalog {
         self.catalogs.keys().map(String::as_str).collect()
     }
 
+    pub(super) fn find_entry(&self, catalog: &str) -> Option<&CatalogEntry> {
+        self.catalogs.get(catalog).or_else(|| Some(self.connection_catalog(catalog)?.1))
+    }
+
     pub fn entry(&self, catalog: &str, span: Span) -> Result<&CatalogEntry> {
-        self.catalogs.get(catalog).ok_or_else(|| {
+        self.find_entry(catalog).ok_or_else(|| {
             let known = self.catalogs().join("`, `");
             let there = if self.catalogs.len() == 1 { "is only" } else { "are" };
             SqlError::catalog(
@@ -208,6 +224,10 @@ impl Catalog {
         open: CatalogOpener<'_>,
     ) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
+        if !self.catalogs.contains_key(&name.value) {
+            let message = format!("`{}` is a connection: use ALTER CONNECTION", name.value);
+            return Err(SqlError::catalog(message).at(name.span));
+        }
 
         let mut comment = old.comment.clone();
         let mut options = old.options.clone();
@@ -234,9 +254,10 @@ impl Catalog {
     /// # Errors
     /// When there is no such catalog.
     pub fn use_catalog(&mut self, name: &Ident) -> Result<()> {
-        let database = self.entry(&name.value, name.span)?.default_database.clone();
-        if name.value != self.current.catalog {
-            self.current = DatabasePath { catalog: name.value.clone(), database };
+        let catalog = self.catalog_name_in(&self.current, &name.value);
+        let database = self.entry(&catalog, name.span)?.default_database.clone();
+        if catalog != self.current.catalog {
+            self.current = DatabasePath { catalog, database };
         }
         Ok(())
     }
@@ -251,6 +272,9 @@ impl Catalog {
             |why: &str| Err(SqlError::catalog(format!("catalog `{name}` {why}")).at(drop.name.span()));
         if name == DEFAULT_CATALOG {
             return reject("cannot be dropped");
+        }
+        if !self.catalogs.contains_key(&name) && !drop.if_exists {
+            return reject("is a connection: use DROP CONNECTION");
         }
         if name == self.current.catalog {
             return reject("is the current catalog; switch to another with USE CATALOG before dropping it");

@@ -53,7 +53,8 @@ impl Catalog {
     }
 
     pub(super) fn is_client_database(&self, name: &str) -> bool {
-        self.client_database.as_deref() == Some(name) && !self.catalogs.contains_key(name)
+        self.client_database.as_deref() == Some(name)
+            && self.find_entry(&self.catalog_name_in(&self.current, name)).is_none()
     }
 
     /// `USE [catalog.]database`.
@@ -176,7 +177,7 @@ impl Catalog {
     pub fn database_path(&self, name: &ObjectName) -> Result<DatabasePath> {
         let (catalog, database) = match name_parts(name)?.as_slice() {
             [database] => (self.current.catalog.clone(), database.clone()),
-            [catalog, database] => (catalog.clone(), database.clone()),
+            [catalog, database] => (self.catalog_name_in(&self.current, catalog), database.clone()),
             _ => {
                 let message = format!("invalid name {name}: expected database or catalog.database");
                 return Err(SqlError::validation(message, name.span()));

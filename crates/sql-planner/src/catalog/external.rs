@@ -32,6 +32,16 @@ pub enum ExternalChanges {
 
 type TableCache = BTreeMap<ObjectPath, Option<CatalogObject>>;
 
+/// A table cache that several catalogs share. Its content does not affect equality.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SharedTableCache(Arc<Mutex<TableCache>>);
+
+impl PartialEq for SharedTableCache {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
 /// The implementation of an external catalog.
 #[derive(Clone)]
 pub enum Backend {
@@ -63,6 +73,10 @@ impl PartialEq for CachedExternalCatalog {
 impl CachedExternalCatalog {
     pub(super) fn new(name: &str, backend: Backend) -> Self {
         Self { name: name.to_owned(), backend, table_cache: Arc::default() }
+    }
+
+    pub(super) fn with_cache(name: &str, backend: Backend, cache: &SharedTableCache) -> Self {
+        Self { name: name.to_owned(), backend, table_cache: cache.0.clone() }
     }
 
     pub(super) fn built_in(&self) -> Option<BuiltIn<'_>> {
@@ -280,7 +294,7 @@ impl Catalog {
     }
 
     pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {
-        self.catalogs.get(catalog)?.external.as_ref()
+        self.find_entry(catalog)?.external.as_ref()
     }
 
     pub(super) fn built_in(&self, catalog: &str) -> Option<BuiltIn<'_>> {
@@ -294,6 +308,7 @@ impl Catalog {
 
     /// Clears the cached external tables, so that the next statement reloads them.
     pub fn forget_seen(&self) {
+        self.connection_tables.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
         self.catalogs
             .values()
             .filter_map(|entry| entry.external.as_ref())

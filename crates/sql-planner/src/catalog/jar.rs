@@ -83,6 +83,9 @@ impl JarBacked<'_> {
                 query: &view.text,
                 comment: view.comment.as_deref(),
             },
+            CatalogObject::Connection(_) => {
+                return Err(self.external.error("connections are not supported", span));
+            }
         };
         self.change(mode, &path.database, change, span)?;
         Ok(CreateOutcome::Now)

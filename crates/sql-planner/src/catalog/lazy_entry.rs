@@ -13,7 +13,7 @@ use streamkeeper_sql_parser::error::SqlError;
 
 use super::{Catalog, CatalogObject, ObjectPath, Result};
 
-/// A permanent table or view, as text.
+/// A permanent table, view or connection, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Definition {
     /// Whether it is a view.
@@ -29,6 +29,11 @@ impl Definition {
     /// Whether the statement defines a materialized table.
     pub fn is_materialized(&self) -> bool {
         self.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
+    }
+
+    /// Whether the statement defines a connection.
+    pub fn is_connection(&self) -> bool {
+        self.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("CONNECTION"))
     }
 }
 
@@ -129,6 +134,25 @@ impl LazyEntry {
             (Some(stored), _) => stored.definition.is_view,
             (None, Some(Ok(parsed))) => matches!(parsed.object, CatalogObject::View(_)),
             (None, _) => false,
+        }
+    }
+
+    pub(super) fn is_connection(&self) -> bool {
+        match (&self.stored, self.parsed.get()) {
+            (Some(stored), _) => stored.definition.is_connection(),
+            (None, Some(Ok(parsed))) => matches!(parsed.object, CatalogObject::Connection(_)),
+            (None, _) => false,
+        }
+    }
+
+    /// `table`, `view` or `connection`.
+    pub(super) fn kind(&self) -> &'static str {
+        if self.is_view() {
+            "view"
+        } else if self.is_connection() {
+            "connection"
+        } else {
+            "table"
         }
     }
 

@@ -36,6 +36,10 @@ pub(super) fn merge(
     let mut table = CatalogTable {
         columns: merge_columns(base, create, &strategies)?,
         options: merge_options(base, create, strategies.of(LikeFeature::Options), span)?,
+        connection: base
+            .connection
+            .clone()
+            .filter(|_| strategies.of(LikeFeature::Options) != LikeStrategy::Excluding),
         comment: create.comment.clone(),
         ..CatalogTable::default()
     };

@@ -3,6 +3,7 @@
 //! - `mod`: resolves, creates and drops tables and views;
 //! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs, which are `built_in` or
 //!   come from a `jar`;
+//! - `connections`: named addresses and credentials; `secrets`: compares definitions with encrypted secrets;
 //! - `table`: table definitions and their validation;
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
@@ -20,6 +21,7 @@ mod alter;
 pub mod altered_table;
 mod built_in;
 mod catalogs;
+mod connections;
 mod databases;
 mod external;
 pub mod inferred;
@@ -31,6 +33,7 @@ mod objects;
 mod partitions;
 mod permanent;
 pub mod plain;
+mod secrets;
 mod show;
 mod table;
 mod table_rules;
@@ -42,8 +45,6 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
-use streamkeeper_diagnostics::sql_options::redacted;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind};
@@ -52,9 +53,11 @@ use streamkeeper_types::schema::Field;
 use self::catalogs::CatalogEntry;
 pub use self::catalogs::stand_in;
 pub use self::catalogs::{DatabasePath, ToDatabasePath};
+pub use self::connections::CatalogConnection;
 pub use self::databases::Database;
 pub use self::external::Backend;
 pub use self::external::ExternalChanges;
+use self::external::SharedTableCache;
 pub use self::lazy_entry::Definition;
 use self::lazy_entry::LazyEntry;
 pub use self::lazy_entry::{DefinitionParser, ParsedDefinition};
@@ -62,6 +65,8 @@ pub use self::materialized::MaterializedTableDefinition;
 use self::objects::AttachedSnapshot;
 pub use self::objects::{CatalogSnapshot, ListedObject};
 pub use self::permanent::permanent_path;
+pub use self::secrets::is_same_definition;
+use self::secrets::{Difference, difference};
 pub use show::DescribeRow;
 pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
 
@@ -126,7 +131,7 @@ pub struct CatalogView {
     pub schema: Option<Vec<Field>>,
 }
 
-/// A table or view in a catalog.
+/// A table, view or connection in a catalog.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a catalog has few objects")]
 pub enum CatalogObject {
@@ -134,19 +139,8 @@ pub enum CatalogObject {
     Table(CatalogTable),
     /// A view.
     View(CatalogView),
-}
-
-/// Whether two definitions differ at most in the options that are encrypted in the `stored` one.
-fn differs_only_in_secrets(stored: &str, new: &str) -> bool {
-    let encrypted = std::cell::RefCell::new(Vec::new());
-    let masked = redacted(stored, &|list, name| {
-        let is_encrypted = list.values.get(name).is_some_and(|value| value.starts_with(CIPHERTEXT_PREFIX));
-        encrypted.borrow_mut().push(is_encrypted);
-        is_encrypted
-    });
-    // Mask the options at the same positions.
-    encrypted.borrow_mut().reverse();
-    masked == redacted(new, &|_, _| encrypted.borrow_mut().pop().unwrap_or(false))
+    /// A connection.
+    Connection(CatalogConnection),
 }
 
 /// The outcome of a CREATE statement.
@@ -156,17 +150,20 @@ pub enum CreateOutcome {
     Now,
     /// The object already existed with the same definition.
     Before,
+    /// The object already existed with other secrets, which are now replaced.
+    WithNewSecrets(ObjectPath),
     /// An object of this name already existed with a different definition, and is unchanged.
     BeforeAsAnother(ObjectPath),
 }
 
 impl CatalogObject {
-    /// `table`, `materialized table` or `view`.
+    /// `table`, `materialized table`, `view` or `connection`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Table(CatalogTable { materialized: Some(_), .. }) => "materialized table",
             Self::Table(_) => "table",
             Self::View(_) => "view",
+            Self::Connection(_) => "connection",
         }
     }
 
@@ -186,6 +183,9 @@ pub struct Catalog {
     attached: Option<AttachedSnapshot>,
     /// The database of a PostgreSQL client. It stands for the current catalog, unless a catalog has that name.
     client_database: Option<String>,
+    /// The tables that the current statement has read from the catalogs of connections.
+    connection_tables: SharedTableCache,
+    is_offline: bool,
 }
 
 impl Default for Catalog {
@@ -204,6 +204,8 @@ impl Catalog {
             external_changes: ExternalChanges::default(),
             attached: None,
             client_database: None,
+            connection_tables: SharedTableCache::default(),
+            is_offline: false,
         }
     }
 
@@ -232,6 +234,7 @@ impl Catalog {
                 return Err(SqlError::validation(message, name.span()));
             }
         };
+        let catalog = &self.catalog_name_in(current, catalog);
         self.entry(catalog, name.span())?;
         let mut path =
             ObjectPath { catalog: catalog.clone(), database: database.clone(), object: object.clone() };
@@ -289,6 +292,11 @@ impl Catalog {
         if let Some(Err(reason)) = self.read(path) {
             return Err(SqlError::catalog(format!("`{path}` cannot be used: {}", reason.message)).at(span));
         }
+        if self.is_offline && self.connection_catalog(&path.catalog).is_some() {
+            return Err(
+                SqlError::catalog(format!("the columns of `{path}` are known only to its database")).at(span)
+            );
+        }
         let object = self.external(&path.catalog).map(|external| external.object(path, span)).transpose()?;
         object.flatten().map(Cow::Owned).ok_or_else(|| self.not_found(path, span))
     }
@@ -321,9 +329,17 @@ impl Catalog {
         let mut names: BTreeMap<String, bool> = BTreeMap::new();
         let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
         if let Some(database) = self.database(database) {
-            names.extend(database.objects.list().map(|object| (object.name.to_owned(), object.is_view)));
+            names.extend(
+                database
+                    .objects
+                    .list()
+                    .filter(|object| !object.is_connection)
+                    .map(|object| (object.name.to_owned(), object.is_view)),
+            );
         }
-        for (path, object) in self.temporary.iter().filter(|(path, _)| path.parent() == *database) {
+        for (path, object) in
+            self.temporary.iter().filter(|(path, _)| path.parent() == *database && !self.is_connection(path))
+        {
             names.insert(path.object.clone(), is_view(object));
         }
         names.into_iter().collect()
@@ -355,12 +371,12 @@ impl Catalog {
     /// # Errors
     /// When the declaration is not valid.
     pub fn resolve_table(&self, create: &CreateTable) -> Result<CatalogTable> {
-        let table = match &create.like {
+        let mut table = match &create.like {
             None => CatalogTable::new(create)?,
             Some(like) => {
                 let (_, base) = self.resolve(&like.table)?;
                 let CatalogObject::Table(base) = &*base else {
-                    let message = format!("LIKE needs a table; `{}` is a view", like.table);
+                    let message = format!("LIKE needs a table; `{}` is a {}", like.table, base.kind());
                     return Err(SqlError::validation(message, like.table.span()));
                 };
                 let mut base = base.clone();
@@ -368,12 +384,15 @@ impl Catalog {
                 if inferred::has_physical_columns(create) {
                     base.reduce_to_template();
                 }
-                if create.options.iter().any(|(key, _)| key == "connector") {
+                if create.connection.is_some() || create.options.iter().any(|(key, _)| key == "connector") {
                     base.remove_rules();
                 }
                 like::merge(&base, create, &like.options)?
             }
         };
+        if let Some(name) = &create.connection {
+            self.set_connection(&mut table, name)?;
+        }
         table.check()?;
         Ok(table)
     }
@@ -438,7 +457,7 @@ impl Catalog {
         let entry = self.permanent_entry(&path);
         let existing = match temporary {
             true => self.temporary.get(&path).map(CatalogObject::kind),
-            false => entry.map(|entry| if entry.is_view() { "view" } else { "table" }),
+            false => entry.map(LazyEntry::kind),
         };
         if let Some(kind) = existing {
             // Accept an object that is identical to one that the cluster has persisted, so that a script can
@@ -450,21 +469,26 @@ impl Catalog {
                     false => self.read(&path).and_then(|read| Some(&read.as_ref().ok()?.object)),
                 };
                 let text = |object: &CatalogObject| object.show_create(&path, temporary);
-                let is_same = existing.is_some_and(|existing| text(existing) == text(&object));
-                let may_be_same = existing.is_some_and(|existing| {
-                    let stored = text(existing);
-                    stored.contains(CIPHERTEXT_PREFIX) && differs_only_in_secrets(&stored, &text(&object))
-                });
-                if is_same || may_be_same && if_not_exists {
+                let stored = existing.map(text).unwrap_or_default();
+                let new = text(&object);
+                let difference = difference(&stored, &new)?;
+                if stored == new || if_not_exists && difference == Difference::None {
                     return Ok(CreateOutcome::Before);
                 }
                 if if_not_exists {
                     return Ok(CreateOutcome::BeforeAsAnother(path));
                 }
-                // Encrypted secrets cannot be compared here, so store those of the script.
-                if may_be_same && let Some(database) = self.database_mut(&path.parent()) {
-                    database.objects.insert(path.object, LazyEntry::new(object));
-                    return Ok(CreateOutcome::Before);
+                // Take even unchanged secrets from the script, because a connector JAR may need them for planning.
+                if difference != Difference::Other
+                    && let Some(database) = self.database_mut(&path.parent())
+                {
+                    database.objects.insert(path.object.clone(), LazyEntry::new(object));
+                    let is_same = difference == Difference::None;
+                    return Ok(if is_same {
+                        CreateOutcome::Before
+                    } else {
+                        CreateOutcome::WithNewSecrets(path)
+                    });
                 }
             }
             let message = SqlState::DuplicateTable
@@ -511,10 +535,7 @@ impl Catalog {
             if external.drop_object(self.external_changes, &path, drop.kind, span)? {
                 return Ok(());
             }
-        } else if self
-            .permanent_entry(&path)
-            .is_some_and(|entry| entry.is_view() == (drop.kind == DropKind::View))
-        {
+        } else if self.permanent_entry(&path).is_some_and(|entry| entry.kind() == kind) {
             self.reject_materialized("DROP", &drop.name)?;
             self.forget_object(&path);
             return Ok(());

@@ -28,6 +28,9 @@ pub trait CatalogSnapshot: Send + Sync {
     /// The reason why a materialized table is stale, if it is.
     fn stale_reason(&self, table: &TableName) -> Option<String>;
 
+    /// The databases and names of the tables that have a [pending definition](Self::pending_definition).
+    fn pending_tables(&self) -> &[(String, String)];
+
     /// The definition that replaces that of a materialized table once its new job has caught up.
     fn pending_definition(&self, database: &str, name: &str) -> Option<Definition>;
 }
@@ -38,6 +41,7 @@ pub struct ListedObject<'a> {
     pub name: &'a str,
     pub is_view: bool,
     pub is_materialized: bool,
+    pub is_connection: bool,
 }
 
 /// A catalog snapshot, with the parser that one session uses for its definitions.
@@ -194,6 +198,7 @@ impl Objects {
             name,
             is_view: entry.is_view(),
             is_materialized: entry.is_materialized(),
+            is_connection: entry.is_connection(),
         });
         own.chain(self.list_stored())
     }

@@ -135,8 +135,8 @@ impl Catalog {
         let (path, object) = self.resolve(name)?;
         match object.into_owned() {
             CatalogObject::Table(table) => Ok((path, table)),
-            CatalogObject::View(_) => Err(SqlError::validation(
-                format!("`{path}` is a view; {statement} needs a table"),
+            other => Err(SqlError::validation(
+                format!("`{path}` is a {}; {statement} needs a table", other.kind()),
                 name.span(),
             )),
         }

@@ -28,17 +28,19 @@ impl CatalogObject {
     pub fn query(&self) -> Option<(&Query, &DatabasePath)> {
         match self {
             Self::View(view) => Some((&view.query, &view.database)),
+            Self::Connection(_) => None,
             Self::Table(table) => {
                 table.materialized.as_ref().map(|definition| (&*definition.query, &definition.database))
             }
         }
     }
 
-    /// The text of `SHOW CREATE TABLE` or `SHOW CREATE VIEW`.
+    /// The statement that creates the object, with its secrets.
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
         match self {
             Self::Table(table) => table.show_create(path, temporary),
             Self::View(view) => view.show_create(path, temporary),
+            Self::Connection(connection) => connection.to_statement(path, temporary).to_string(),
         }
     }
 }
@@ -183,6 +185,7 @@ impl Catalog {
                     .clone(),
             ),
             CatalogObject::View(view) => (true, view.database.database.clone()),
+            CatalogObject::Connection(_) => (false, path.database.clone()),
         };
 
         Some(Definition { is_view, statement: object.show_create(path, false), database })

@@ -178,6 +178,9 @@ impl CatalogTable {
             let columns = quoted_names(self.partition_keys.iter().map(|c| c.value.as_str()));
             let _ = writeln!(out, "PARTITIONED BY ({columns})");
         }
+        if let Some(connection) = &self.connection {
+            let _ = writeln!(out, "USING CONNECTION {}", connection.quoted());
+        }
         if !self.options.is_empty() {
             let mut options: Vec<String> = self
                 .options

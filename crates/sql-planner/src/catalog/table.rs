@@ -65,6 +65,8 @@ pub struct CatalogTable {
     pub partition_keys: Vec<Ident>,
     /// The `DISTRIBUTED BY` clause.
     pub distribution: Option<Distribution>,
+    /// The connection in the `USING CONNECTION` clause. Its options are not among the table's.
+    pub connection: Option<super::ObjectPath>,
     /// The options of the `WITH` clause, in declaration order.
     pub options: Vec<(String, String)>,
     /// The text of the `COMMENT` clause.
@@ -209,6 +211,12 @@ impl CatalogTable {
 
     /// Runs the validations that do not need the types of computed columns.
     pub(super) fn check(&self) -> Result<()> {
+        if self.connection.is_some() && self.option("connector").is_none() {
+            return Err(SqlError::validation(
+                "a table that uses a connection needs a 'connector'",
+                Span::empty(),
+            ));
+        }
         for key in &self.partition_keys {
             let is_physical = self.column(&key.value).is_some_and(|c| c.source == ColumnSource::Physical);
             if !is_physical {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connectors::catalog;
+use streamkeeper_connectors::secrets::check_references;
 use streamkeeper_flink_connectors::{JarCatalog, JarConnectors};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{AlterCatalog, AlterTable, CreateView};
@@ -31,7 +32,9 @@ impl CatalogSources {
     /// Opens an external catalog. Returns `None` for an in-memory one.
     fn open(&self, name: &str, options: &OptionMap) -> std::result::Result<Option<Backend>, ConnectorError> {
         let is_forced = options.get("type").is_some_and(|kind| self.forced_types.contains(kind));
-        if is_forced || self.jars.provides_catalog(options) {
+        let is_jar = is_forced || self.jars.provides_catalog(options);
+        check_references(options, is_jar)?;
+        if is_jar {
             let opened = JarCatalog::open(&self.jars, name, options.clone())
                 .map_err(|error| self.jars.catalog_error(options, error.to_string()))?;
             return Ok(Some(Backend::Jar(Arc::new(opened))));
@@ -80,6 +83,10 @@ impl Session {
     /// Executes `DESCRIBE` for a table or view.
     pub(super) fn describe_object(&self, name: &ObjectName) -> Result<StatementResult> {
         let (path, mut object) = self.catalog.resolve(name)?;
+        if matches!(*object, CatalogObject::Connection(_)) {
+            let message = format!("`{path}` is a connection; use DESCRIBE CONNECTION");
+            return Err(SqlError::validation(message, name.span()));
+        }
         if self.catalog.is_from_jar(&path.catalog)
             && !self.catalog.is_temporary(&path)
             && let CatalogObject::Table(table) = object.to_mut()

@@ -51,6 +51,7 @@ impl Session {
             return;
         }
         let Ok((_, _, definition)) = self.catalog.materialized(&drop.name) else { return };
+        self.use_slots_of_materialized_table();
         let previous_database = self.catalog.enter(definition.database);
         let ctx = self.context();
         let plan = Binder::new(&self.resolver_for_writing(&ctx), &ctx).query(&definition.query);

@@ -36,9 +36,10 @@ pub(super) fn view_fields(
 impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let mut table = self.define_table(create)?;
+        self.check_connection(create, &table)?;
         self.resolve_rules(&self.catalog.path(&create.name)?, create.temporary, &mut table)?;
         let created = self.catalog.add_table(create, table)?;
-        self.warn_of_different_definition(&created);
+        self.report_outcome(&created);
         Ok(created)
     }
 
@@ -111,7 +112,7 @@ impl Session {
         let view = CatalogView::new(create, self.catalog.current(), Some(fields));
         let view = CatalogView { needs_session: self.depends_on_session_catalog(), ..view };
         let created = self.catalog.add_view(create, view)?;
-        self.warn_of_different_definition(&created);
+        self.report_outcome(&created);
         Ok(())
     }
 
@@ -136,15 +137,21 @@ impl Session {
         let is_session_specific = |path: &ObjectPath| {
             let is_session_view =
                 matches!(self.catalog.object(path), Some(CatalogObject::View(view)) if view.needs_session);
-            path.catalog != DEFAULT_CATALOG || is_session_view && !self.catalog.is_temporary(path)
+            let connection = self.catalog.connection_of_catalog(&path.catalog);
+            let is_shared_catalog = path.catalog == DEFAULT_CATALOG
+                || connection.is_some_and(|connection| !self.catalog.is_temporary(&connection));
+            !is_shared_catalog || is_session_view && !self.catalog.is_temporary(path)
         };
         self.catalog.current().catalog != DEFAULT_CATALOG
             || super::lock_lookups(&self.lookups).object_paths.iter().any(is_session_specific)
     }
 
-    /// Warns if IF NOT EXISTS skipped an object with a different definition. That is not an error, but later
-    /// statements may rely on the new definition.
-    fn warn_of_different_definition(&mut self, created: &CreateOutcome) {
+    /// Reports replaced secrets, and warns if IF NOT EXISTS skipped an object with a different definition. That is
+    /// not an error, but later statements may rely on the new definition.
+    pub(super) fn report_outcome(&mut self, created: &CreateOutcome) {
+        if let CreateOutcome::WithNewSecrets(path) = created {
+            self.note_unchanged_jobs(path);
+        }
         if let CreateOutcome::BeforeAsAnother(path) = created {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();

@@ -34,6 +34,12 @@ impl Session {
         let found = self.catalog.find(&path, Span::empty());
         let Ok(CatalogObject::Table(table)) = found.as_deref() else { return Vec::new() };
 
+        let Ok(table) =
+            super::connections::connected(&self.catalog, table, &Default::default(), Span::empty())
+        else {
+            return Vec::new();
+        };
+
         let mut statements = Vec::new();
         if path.catalog != DEFAULT_CATALOG {
             statements.push(stand_in(&path.catalog));

@@ -22,6 +22,7 @@ use streamkeeper_sql_planner::catalog::{
     DatabasePath, Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
 };
 
+use super::connections::{build_connection, connected};
 use super::plain::PlainScope;
 use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
@@ -46,6 +47,11 @@ impl Session {
         self.catalog.forget();
         self.table_jobs.clear();
         self.plain.clear_cluster_state();
+    }
+
+    /// Removes a permanent object, whatever depends on it, so that a statement can define it again.
+    pub fn forget_object(&mut self, path: &ObjectPath) {
+        self.catalog.forget_object(path);
     }
 
     /// Creates a database, or replaces its comment and options.
@@ -129,7 +135,10 @@ impl Session {
             .collect();
         let object =
             |path| files.get(path).map(Cow::Borrowed).or_else(|| self.catalog.find(path, Span::empty()).ok());
-        let objects: Vec<_> = in_dependency_order.filter_map(|path| Some((path, object(path)?))).collect();
+        let objects: Vec<_> = in_dependency_order
+            .filter(|path| !self.catalog.is_connection(path))
+            .filter_map(|path| Some((path, object(path)?)))
+            .collect();
 
         let current_database = self.catalog.current();
         let mut databases: BTreeSet<DatabasePath> = objects.iter().map(|(path, _)| path.parent()).collect();
@@ -147,9 +156,13 @@ impl Session {
             body.push(match &*object {
                 CatalogObject::Table(table) => match lookups.plain_tables.get(path) {
                     Some(storage) => table.stored_in(*storage).show_create(path, temporary),
-                    None => table.for_readers().show_create(path, temporary),
+                    // Binding has reported an invalid connection.
+                    None => connected(&self.catalog, table, &lookups.slot_owner, Span::empty())
+                        .unwrap_or(Cow::Borrowed(table))
+                        .for_readers()
+                        .show_create(path, temporary),
                 },
-                CatalogObject::View(view) => view.show_create(path, temporary),
+                other => other.show_create(path, temporary),
             });
         }
         push_use_statement(&mut current, current_database, &mut body);
@@ -218,6 +231,7 @@ impl DefinitionReader {
             Statement::CreateTable(create) => (false, &create.name.0, create.temporary),
             Statement::CreateMaterializedTable(create) => (false, &create.table.name.0, false),
             Statement::CreateView(create) => (true, &create.name, create.temporary),
+            Statement::CreateConnection(create) => (false, &create.name, create.temporary),
             _ => return Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         };
 
@@ -253,6 +267,10 @@ impl DefinitionReader {
                 Ok(ParsedDefinition { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateView(create) => Ok(self.parse_view(catalog, create, &ctx)),
+            Statement::CreateConnection(create) => {
+                let object = CatalogObject::Connection(build_connection(catalog, create)?);
+                Ok(ParsedDefinition { object, unbound: None, uses: Vec::new() })
+            }
             _ => Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         }
     }
@@ -274,6 +292,7 @@ impl DefinitionReader {
             plain: PlainScope::CLUSTER,
             settings: self.settings,
             has_dead_letters: false,
+            fixtures: None,
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {
             Ok(fields) => (Some(fields), None),
@@ -281,7 +300,9 @@ impl DefinitionReader {
         };
         let object = CatalogObject::View(CatalogView::new(create, &base_database, schema));
         let uses = std::mem::take(&mut super::lock_lookups(&lookups).object_paths);
-        ParsedDefinition { object, unbound, uses }
+        let needs_database =
+            catalog.is_offline() && uses.last().is_some_and(|path| catalog.is_connection(path));
+        ParsedDefinition { object, unbound: unbound.filter(|_| !needs_database), uses }
     }
 }
 

@@ -5,7 +5,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{
-    AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement,
+    AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, Show, ShowKind, Statement,
 };
 
 use super::{PlannedJob, Result, Session, StatementResult, functions, show};
@@ -102,6 +102,20 @@ impl Session {
             Statement::Describe { object: DescribeObject::Model, name, .. } => {
                 Ok(show::describe_model(&*self.models.find(name)?))
             }
+            Statement::CreateConnection(create) => self.create_connection(create).and_then(|()| ok()),
+            Statement::AlterConnection { if_exists, name, operation } => {
+                self.alter_connection(name, *if_exists, operation).and_then(|()| ok())
+            }
+            Statement::Drop(drop) if drop.kind == DropKind::Connection => {
+                self.drop_connection(drop).and_then(|()| ok())
+            }
+            Statement::Show(show) if show.kind == ShowKind::Connections => self.show_connections(show),
+            Statement::Show(Show { kind: ShowKind::CreateConnection, name: Some(name), .. }) => {
+                self.show_create_connection(name)
+            }
+            Statement::Describe { object: DescribeObject::Connection, name, .. } => {
+                self.describe_connection(name)
+            }
             Statement::Drop(drop) => {
                 self.note_replication_slots(drop);
                 self.drop_and_discard_rows(|session| session.drop_with_dependents(drop)).and_then(|()| ok())
@@ -114,8 +128,9 @@ impl Session {
             Statement::AlterDatabase { name, options } => {
                 self.catalog.alter_database(name, options).and_then(|()| ok())
             }
-            Statement::CreateCatalog { if_not_exists, name, comment, options } => {
-                self.create_catalog((name, *if_not_exists), comment.as_ref(), options).and_then(|()| ok())
+            Statement::CreateCatalog { if_not_exists, name, comment, connection, options } => {
+                let options = self.catalog_options(connection.as_ref(), options)?;
+                self.create_catalog((name, *if_not_exists), comment.as_ref(), &options).and_then(|()| ok())
             }
             Statement::AlterCatalog { name, operation } => {
                 self.alter_catalog(name, operation).and_then(|()| ok())

@@ -1,6 +1,9 @@
 //! Asks the connector of a `CREATE TABLE` without columns for the schema of its source.
 
+use sqlparser::tokenizer::Span;
+use streamkeeper_connector_api::delegation::{SchemaRequest, delegate_for};
 use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::connections::SlotOwner;
 use streamkeeper_connectors::table::infer_schema;
 use streamkeeper_sql_parser::parser::CreateTable;
 use streamkeeper_sql_planner::catalog::inferred::{has_physical_columns, with_schema};
@@ -8,6 +11,7 @@ use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable};
 use streamkeeper_types::ConnectorError;
 
 use super::Session;
+use super::connections::connected;
 
 impl Session {
     /// Returns the statement with the columns of its source, or `None` if it has its own or cannot infer any.
@@ -22,6 +26,12 @@ impl Session {
         };
         if self.is_confined || (!create.temporary && self.catalog.is_external(&path.catalog)) {
             return Ok(None);
+        }
+
+        if self.fixtures.is_some() {
+            return Err(ConnectorError::invalid(
+                "A test reads no source: declare the table in a SQL file in tests/",
+            ));
         }
 
         // A script that runs again must yield the existing definition, although the source may have changed.
@@ -41,10 +51,14 @@ impl Session {
         if self.jar_connectors().reason(&table.options).is_some() {
             return Ok(None);
         }
-        Ok(infer_schema(&table)?.map(|schema| with_schema(create, &declared, schema)))
+        let schema = match delegate_for(&table.options) {
+            Some(delegate) => delegate.read_schema(&table.options, SchemaRequest::Infer)?.table,
+            None => infer_schema(&table)?,
+        };
+        Ok(schema.map(|schema| with_schema(create, &declared, schema)))
     }
 
-    /// The statement's options merged with those of its LIKE table, if neither has physical columns.
+    /// The statement's options merged with those of its LIKE table and its connection, if neither table has physical columns.
     fn options_without_columns(&self, create: &CreateTable) -> Option<CatalogTable> {
         if has_physical_columns(create) {
             return None;
@@ -57,6 +71,8 @@ impl Session {
             partitioned_by: Vec::new(),
             ..create.clone()
         };
-        self.catalog.resolve_table(&only_options).ok().filter(|table| table.columns.is_empty())
+        let table =
+            self.catalog.resolve_table(&only_options).ok().filter(|table| table.columns.is_empty())?;
+        Some(connected(&self.catalog, &table, &SlotOwner::Query, Span::empty()).ok()?.into_owned())
     }
 }

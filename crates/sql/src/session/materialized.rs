@@ -453,6 +453,7 @@ impl Session {
             .as_deref()
             .ok_or_else(|| SqlError::validation("a materialized table requires a query", name.span()))?;
 
+        self.use_slots_of_materialized_table();
         let ctx = self.context();
         let names = self.resolver_for_writing(&ctx);
         let plan = Binder::new(&names, &ctx).query(query)?;

@@ -7,6 +7,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::secrets::{is_secret, is_secret_in, is_secret_of_unknown_connector};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, shown};
+use streamkeeper_diagnostics::secret_reference::is_reference;
 use streamkeeper_diagnostics::sql_options::redacted;
 use streamkeeper_sql_expr::models::{Model, Models};
 use streamkeeper_sql_parser::error::SqlError;
@@ -95,6 +96,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
                 if_not_exists: false,
                 name: Ident::with_quote('`', name),
                 comment: entry.comment.clone(),
+                connection: None,
                 options: shown_catalog_options(&entry.options),
             };
             Ok(StatementResult::Text(statement.to_string()))
@@ -174,16 +176,26 @@ fn without_secrets(table: &CatalogTable) -> CatalogTable {
     table.remove_catalog_options();
     let options = table.options.iter().cloned().collect();
     for (name, value) in &mut table.options {
-        *value = if is_secret(&options, name) { HIDDEN.to_owned() } else { shown(name, value) };
+        *value = shown_option(name, value, is_secret(&options, name));
     }
     table
 }
 
-fn shown_catalog_options(options: &[(String, String)]) -> Vec<(String, String)> {
+fn shown_option(name: &str, value: &str, is_secret: bool) -> String {
+    if is_reference(value) {
+        value.to_owned()
+    } else if is_secret {
+        HIDDEN.to_owned()
+    } else {
+        shown(name, value)
+    }
+}
+
+pub(super) fn shown_catalog_options(options: &[(String, String)]) -> Vec<(String, String)> {
     let values = options.iter().cloned().collect();
     let redact = |(name, value): &(String, String)| {
         let is_secret = is_secret_of_unknown_connector(&values, name);
-        (name.clone(), if is_secret { HIDDEN.to_owned() } else { shown(name, value) })
+        (name.clone(), shown_option(name, value, is_secret))
     };
     options.iter().map(redact).collect()
 }
@@ -215,6 +227,7 @@ pub(super) fn describe_object(object: &CatalogObject) -> StatementResult {
     let described = match object {
         CatalogObject::Table(table) => table.describe(),
         CatalogObject::View(view) => view.describe(),
+        CatalogObject::Connection(_) => Vec::new(),
     };
     let mut columns = vec!["name", "type", "null", "key", "extras", "watermark"];
     let has_comments = described.iter().any(|row| row.comment.is_some());

@@ -11,6 +11,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_connectors::resolution;
+use streamkeeper_connectors::secrets::check_references;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -36,7 +37,9 @@ use streamkeeper_sql_planner::plan::{Column, Plan, column};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
-use crate::analysis::tables::has_bounded_input;
+use crate::analysis::tables::{has_bounded_input, tables};
+use crate::session::connections::connected;
+use crate::session::fixtures::Fixtures;
 use crate::session::materialized::scan_hints;
 use crate::session::plain::PlainScope;
 use crate::session::postgres::respell;
@@ -64,6 +67,7 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) plain: PlainScope,
     pub(super) settings: QuerySettings,
     pub(super) has_dead_letters: bool,
+    pub(super) fixtures: Option<&'a dyn Fixtures>,
 }
 
 impl RelationResolver for CatalogResolver<'_> {
@@ -73,6 +77,9 @@ impl RelationResolver for CatalogResolver<'_> {
 
     fn is_bounded(&self, plan: &Plan) -> bool {
         let plan = if self.ctx.streaming { plan.clone() } else { scan_snapshots(plan.clone()) };
+        if let Some(fixtures) = self.fixtures {
+            return tables(&plan).into_iter().all(|table| fixtures.is_bounded(table, !self.ctx.streaming));
+        }
         // An invalid table is reported when its source is created.
         has_bounded_input(&plan, self.base_dir) == Ok(true)
     }
@@ -142,6 +149,16 @@ impl RelationResolver for CatalogResolver<'_> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
         let base_database = database.or(self.base_database).unwrap_or(self.catalog.current());
         let path = self.catalog.path_in(base_database, &ObjectName::from(parts))?;
+        if let Some(connection) = self.catalog.connection_of_catalog(&path.catalog) {
+            super::lock_lookups(self.lookups).object_paths.push(connection);
+            if self.is_confined {
+                return Err(permission_denied(&path.object, span));
+            }
+            if self.fixtures.is_some() {
+                let message = format!("a test reads no database: declare `{path}` in a SQL file in tests/");
+                return Err(SqlError::validation(message, span));
+            }
+        }
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
 
         super::lock_lookups(self.lookups).object_paths.push(path.clone());
@@ -170,7 +187,9 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             CatalogObject::Table(_) if self.is_confined => Err(permission_denied(&path.object, span)),
             CatalogObject::Table(table) => {
-                let mut resolved = self.resolve(&path, table, hints)?;
+                let slot_owner = super::lock_lookups(self.lookups).slot_owner.clone();
+                let table = connected(self.catalog, table, &slot_owner, span)?;
+                let mut resolved = self.resolve(&path, &table, hints)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
                     resolved.stream = Some(stream.input);
                     // The option makes the stream's uid part of the digests of downstream operators.
@@ -184,6 +203,10 @@ impl RelationResolver for CatalogResolver<'_> {
                 columns: view.columns.clone(),
                 database: view.database.clone(),
             }),
+            CatalogObject::Connection(_) => Err(SqlError::validation(
+                SqlState::WrongObjectType.error(format!("`{path}` is a connection, not a table")),
+                span,
+            )),
         }
     }
 
@@ -197,6 +220,11 @@ impl RelationResolver for CatalogResolver<'_> {
     ) -> Result<ResolvedRelation, SqlError> {
         if self.is_confined {
             return Err(permission_denied(path, span));
+        }
+        if self.fixtures.is_some() {
+            let message =
+                format!("a test cannot replace the path '{path}' by a fixture: declare a table for it");
+            return Err(SqlError::validation(message, span));
         }
 
         let database = database.or(self.base_database);
@@ -399,6 +427,8 @@ pub(super) fn resolve(
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
 
     let jar = jar_table(path, table, &options, ctx, jars)?;
+    check_references(&options, jar.is_some())
+        .map_err(|error| SqlError::validation(format!("table `{}`: {error}", path.object), Span::empty()))?;
     let types = match &jar {
         Some(jar) => jar.readable_metadata().map_or(MetadataTypes::Declared, MetadataTypes::Jar),
         // Accept the declared types for now. The planner reports the missing connector later.

@@ -28,7 +28,9 @@ impl Session {
                 ));
             }
         };
-        let table = tables::resolve(&path, table, &BTreeMap::new(), &self.context(), &self.jar_connectors())?;
+        let table = super::connections::connected(&self.catalog, table, &Default::default(), span)?;
+        let table =
+            tables::resolve(&path, &table, &BTreeMap::new(), &self.context(), &self.jar_connectors())?;
 
         match self.catalog.external_changes() {
             ExternalChanges::Made => truncate(&descriptor(&table, &self.base_dir))

@@ -35,10 +35,7 @@ fn show_create_table(catalog: &Catalog, name: &str) -> String {
         panic!()
     };
     let (path, object) = catalog.resolve(show.name.as_ref().unwrap()).unwrap();
-    match &*object {
-        CatalogObject::Table(table) => table.show_create(&path, catalog.is_temporary(&path)),
-        CatalogObject::View(view) => view.show_create(&path, catalog.is_temporary(&path)),
-    }
+    object.show_create(&path, catalog.is_temporary(&path))
 }
 
 fn describe(catalog: &Catalog, name: &str) -> String {

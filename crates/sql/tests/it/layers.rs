@@ -71,6 +71,7 @@ const CONNECTORS: &[&str] = &[
     "catalog",
     "change_logs",
     "table",
+    "connections",
     "probe",
     "resnapshot",
     "resolution",

@@ -1,12 +1,14 @@
 //! Loads a cluster's catalog into a local session, and stores the session's changes, over the REST API.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::catalog::{LoadedCatalog, define};
+use streamkeeper_node::sql::delegation::delegate_to;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_sql::session::Session;
 
@@ -14,6 +16,7 @@ use super::client::Client;
 use crate::Failure;
 
 const CATALOG_PATH: &str = "/v1/streamkeeper/catalog";
+pub(super) const INSPECT_PATH: &str = "/v1/streamkeeper/catalog/inspect";
 
 #[derive(Deserialize)]
 struct CatalogResponse {
@@ -44,6 +47,12 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
     for (object, reason) in &response.problems {
         relay_warning!("catalog/{object} in ZooKeeper is ignored: {reason}");
     }
+
+    let client = Mutex::new(client.clone());
+    delegate_to(move |request| {
+        let client = client.lock().unwrap_or_else(PoisonError::into_inner);
+        client.post(INSPECT_PATH, request).map_err(|failure| failure.message)
+    });
 
     let databases =
         response.databases.into_iter().map(|entry| (entry.database, entry.content, entry.version));
@@ -77,7 +86,11 @@ fn post_changes(
     if changes.is_empty() {
         return Ok(());
     }
+    send(client, &json!(changes), dry_run)
+}
 
+/// Sends a list of changes, and prints the cluster's notices.
+pub(super) fn send(client: &Client, changes: &Value, dry_run: bool) -> Result<(), Failure> {
     let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes, "dry_run": dry_run }))?;
     for notice in response["notices"].as_array().into_iter().flatten().filter_map(|notice| notice.as_str()) {
         relay_warning!("{notice}");

@@ -1,14 +1,17 @@
 //! Submits a pipeline to a cluster, or replaces the pipeline of a job. The leader then follows its source.
 
+use std::path::Path;
+
 use serde_json::{Value, json};
 use streamkeeper_cluster::name_conflict_reason;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_mirror::{JobObservation, Rereads, printable_script};
+use streamkeeper_mirror::{JobObservation, Rereads, Revision, check_options, printable_script};
 use streamkeeper_node::sql::pipelines::set_revision;
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
 
+use super::catalog::{self, INSPECT_PATH};
 use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::submit::{describe_submission, plan_submissions, submit, wait_for_job};
@@ -17,6 +20,64 @@ use super::{ClusterTarget, settings};
 use crate::Failure;
 use crate::output::print;
 use crate::pipeline::Pipeline;
+
+/// Reads a pipeline file, whose connections are those of the cluster.
+pub(crate) fn read_pipeline(
+    path: &Path,
+    target: &ClusterTarget,
+    config: &Config,
+) -> Result<Pipeline, Failure> {
+    Pipeline::read(path, &|name| {
+        let mut session = Session::new(config.clone());
+        let loaded = Client::new(target, config).and_then(|client| catalog::load(&client, &mut session));
+        loaded.map_err(|failure| failure.message)?;
+        session.connection_options(name).map_err(|error| error.message)
+    })
+}
+
+/// Prints the SQL of a pipeline that is meant for a cluster.
+pub(crate) fn print_pipeline(
+    pipeline: &Pipeline,
+    target: &ClusterTarget,
+    config: &Config,
+) -> Result<(), Failure> {
+    print(&script_of(pipeline, &Client::new(target, config)?)?)
+}
+
+/// A pipeline's SQL without secrets. This reads the source's tables, and changes no target.
+pub(super) fn script_of(pipeline: &Pipeline, client: &Client) -> Result<String, Failure> {
+    if !pipeline.definition.has_cluster_secrets() {
+        return printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error));
+    }
+    check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
+    let request = json!({ "operation": "print_pipeline", "definition": pipeline.definition });
+    Ok(str_field(&client.post(INSPECT_PATH, &request)?, "script").to_owned())
+}
+
+/// Creates a pipeline's targets, and returns its first version.
+fn first_revision(
+    pipeline: &Pipeline,
+    client: &Client,
+    session: &Session,
+    observation: &JobObservation,
+) -> Result<Revision, Failure> {
+    if !pipeline.definition.has_cluster_secrets() {
+        return pipeline
+            .controller(session)
+            .start(None, observation)
+            .map_err(|error| pipeline.failure(&error));
+    }
+    check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
+    let request = json!({
+        "operation": "start_pipeline",
+        "definition": pipeline.definition,
+        "directory": std::env::current_dir().map_err(Failure::usage)?.to_string_lossy(),
+        "rereads_all": observation.rereads == Rereads::All,
+    });
+    serde_json::from_value(client.post_once(INSPECT_PATH, &request)?["revision"].take()).map_err(|error| {
+        Failure::job(format!("cannot parse the JobManager's version of the pipeline: {error}"))
+    })
+}
 
 /// Creates a pipeline's targets, and submits its job.
 pub(crate) fn submit_pipeline(
@@ -37,7 +98,7 @@ pub(crate) fn submit_pipeline(
 }
 
 /// Returns the job's id and the response.
-fn expand_and_submit(
+pub(super) fn expand_and_submit(
     pipeline: &Pipeline,
     client: &Client,
     config: Config,
@@ -67,8 +128,7 @@ fn expand_and_submit(
     let mut session = Session::new(config);
     session.inherit_settings(&settings::fetch(client)?);
 
-    let revision =
-        pipeline.controller(&session).start(None, &observation).map_err(|error| pipeline.failure(&error))?;
+    let revision = first_revision(pipeline, client, &session, &observation)?;
     let submission = plan_submissions(&revision.statements.join(";\n"), None, &mut session)?.pop();
     let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
     set_revision(&mut spec, &pipeline.definition, revision);
@@ -105,7 +165,7 @@ pub(super) fn upgrade_pipeline(
     is_detached: bool,
 ) -> Result<(), Failure> {
     // Expand it here first, where errors have their lines.
-    printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
+    script_of(pipeline, client)?;
 
     let id = JobId::random().to_string();
     let body = json!({ "id": id, "definition": pipeline.definition });

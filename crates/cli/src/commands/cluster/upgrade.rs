@@ -26,11 +26,11 @@ use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
-use crate::pipeline::{Pipeline, is_pipeline_file};
+use crate::pipeline::is_pipeline_file;
 use crate::script::{read_script, script_session};
 
 /// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
-const MAX_RESUME_RESTARTS: u64 = 3;
+pub(super) const MAX_RESUME_RESTARTS: u64 = 3;
 
 /// The arguments of `streamkeeper upgrade`.
 #[derive(Args, Debug)]
@@ -117,7 +117,8 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
             ));
         }
         args.script.reject_for("a pipeline file")?;
-        return upgrade_pipeline(&Pipeline::read(path)?, &client, &args.target, &job, args.detached);
+        let pipeline = super::pipeline::read_pipeline(path, &args.target, &config)?;
+        return upgrade_pipeline(&pipeline, &client, &args.target, &job, args.detached);
     }
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;

@@ -6,14 +6,15 @@ mod local;
 mod state_directory;
 mod status;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{UrlPipeline, printable_script};
 use streamkeeper_sql::config::RESNAPSHOT;
 
 use self::state_directory::StateDirectory;
-use super::cluster::{ClusterTarget, configuration, submit_pipeline};
+use super::cluster::{ClusterTarget, configuration, print_pipeline, read_pipeline, submit_pipeline};
 use crate::Failure;
 use crate::configuration::set;
 use crate::output::print;
@@ -80,10 +81,21 @@ pub(crate) struct MirrorArgs {
 }
 
 impl MirrorArgs {
-    fn pipeline(&self) -> Result<Pipeline, Failure> {
+    fn cluster(&self) -> Option<ClusterTarget> {
+        let jobmanager = Some(self.jobmanager.clone()?);
+        Some(ClusterTarget { jobmanager, set: self.set.clone(), json: false })
+    }
+
+    fn pipeline(&self, config: &Config) -> Result<Pipeline, Failure> {
+        let read = |path: &Path| match self.cluster() {
+            Some(target) => read_pipeline(path, &target, config),
+            None => Pipeline::read(path, &|name| {
+                Err(format!("connection `{name}` is stored in a cluster: add -m HOST:PORT"))
+            }),
+        };
         match (&self.file, &self.source, &self.target) {
-            (Some(file), _, _) => Pipeline::read(file),
-            (None, Some(file), None) if is_pipeline_file(file.as_ref()) => Pipeline::read(file.as_ref()),
+            (Some(file), _, _) => read(file),
+            (None, Some(file), None) if is_pipeline_file(file.as_ref()) => read(file.as_ref()),
             (None, Some(source), Some(target)) => {
                 let urls = UrlPipeline {
                     source,
@@ -105,11 +117,14 @@ impl MirrorArgs {
 /// Runs the command.
 pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
     let mut config = configuration(&args.set)?;
-    let mut pipeline = args.pipeline()?;
+    let mut pipeline = args.pipeline(&config)?;
     if let Some(name) = &args.name {
         pipeline.definition.name.clone_from(name);
     }
     if args.print_sql {
+        if let Some(target) = args.cluster().filter(|_| pipeline.definition.has_cluster_secrets()) {
+            return print_pipeline(&pipeline, &target, &config);
+        }
         return print(&printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error))?);
     }
 
@@ -117,9 +132,7 @@ pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
     if args.resnapshot {
         set(&mut config, RESNAPSHOT, "true")?;
     }
-    if args.jobmanager.is_some() {
-        let target =
-            ClusterTarget { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: false };
+    if let Some(target) = args.cluster() {
         return submit_pipeline(&pipeline, &target, config, None, args.detached);
     }
 

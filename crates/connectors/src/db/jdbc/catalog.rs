@@ -9,12 +9,10 @@ use streamkeeper_types::ConnectorError;
 
 use super::mysql::quoted as mysql_quoted;
 use crate::db::TargetServerType;
-use crate::db::definition::{Rows, Vendor};
+use crate::db::definition::{MYSQL_SYSTEM_DATABASES, Rows, Vendor};
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
 
-/// MySQL's system databases.
-const MYSQL_SYSTEM_DATABASES: [&str; 4] = ["information_schema", "mysql", "performance_schema", "sys"];
 /// The `FROM` clause that lists PostgreSQL's views and tables, including partitioned and foreign tables.
 const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_namespace AS s ON s.oid = t.relnamespace \
                                AND t.relkind IN ('r', 'p', 'f', 'v', 'm')";

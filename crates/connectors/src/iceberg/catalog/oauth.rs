@@ -2,13 +2,15 @@
 //!
 //! Invariant: a token is renewed before its `expires_in` lifetime ends.
 
+use std::borrow::Cow;
+use std::io::ErrorKind;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{secret_reference, warn};
 use streamkeeper_net::form;
 
 /// A token is renewed after nine tenths of its lifetime, but at most this long before it expires.
@@ -17,8 +19,10 @@ const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(300);
 pub(super) struct OAuthSession {
     /// The token endpoint.
     pub(super) url: String,
-    /// The body of a token request.
-    pub(super) form: String,
+    /// `CLIENT:SECRET` or `SECRET`, before its secret references are resolved.
+    credential: String,
+    /// The other fields of a token request, each after a `&`.
+    other_fields: String,
     token: Mutex<Option<AccessToken>>,
 }
 
@@ -28,27 +32,38 @@ struct AccessToken {
     lifetime: Duration,
 }
 
+fn encode_fields(fields: &[(&str, Option<&str>)]) -> String {
+    fields.iter().filter_map(|(name, value)| Some(format!("&{name}={}", form::encoded((*value)?)))).collect()
+}
+
+/// Replaces the secret references in a credential with their current values.
+pub(super) fn current(credential: &str) -> OperatorResult<Cow<'_, str>> {
+    secret_reference::resolve(credential).map_err(|error| {
+        OperatorError::service(error.to_string(), error.kind() != ErrorKind::PermissionDenied)
+    })
+}
+
 impl OAuthSession {
     /// Creates the session, or returns `None` if the options have no client credential.
     pub(super) fn from_options(options: &OptionMap, catalog_uri: &str) -> Option<Self> {
         let get = |name: &str| options.get(name).map(String::as_str);
-        let credential = get("credential")?;
-        let (client, secret) = credential.split_once(':').map_or((None, credential), |(c, s)| (Some(c), s));
-        let fields = [
-            ("grant_type", Some("client_credentials")),
-            ("client_id", client),
-            ("client_secret", Some(secret)),
+        let credential = get("credential")?.to_owned();
+        let other_fields = encode_fields(&[
             ("scope", get("scope").or(Some("catalog")).filter(|scope| !scope.is_empty())),
             ("audience", get("audience")),
             ("resource", get("resource")),
-        ];
-        let fields: Vec<String> = fields
-            .iter()
-            .filter_map(|(name, value)| Some(format!("{name}={}", form::encoded((*value)?))))
-            .collect();
+        ]);
         let url =
             get("oauth2-server-uri").map_or_else(|| format!("{catalog_uri}/v1/oauth/tokens"), str::to_owned);
-        Some(Self { url, form: fields.join("&"), token: Mutex::default() })
+        Some(Self { url, credential, other_fields, token: Mutex::default() })
+    }
+
+    /// The body of a token request.
+    pub(super) fn form(&self) -> OperatorResult<String> {
+        let credential = current(&self.credential)?;
+        let (client, secret) = credential.split_once(':').map_or((None, &*credential), |(c, s)| (Some(c), s));
+        let login = encode_fields(&[("client_id", client), ("client_secret", Some(secret))]);
+        Ok(format!("grant_type=client_credentials{login}{}", self.other_fields))
     }
 
     /// Returns a valid token other than `rejected`. `request` asks the token endpoint for a new one.

@@ -19,7 +19,7 @@ use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 use super::super::format::metadata::{MAX_DOCUMENT_BYTES, texts};
 use super::super::storage_options::s3_settings;
 use super::History;
-use super::oauth::OAuthSession;
+use super::oauth::{OAuthSession, current};
 use super::signer::RequestSigner;
 use crate::sigv4::Headers;
 
@@ -200,11 +200,13 @@ impl RestClient {
     ) -> OperatorResult<BufferedResponse> {
         let send = |token: Option<&str>| self.send(method, url, token, ("application/json", body));
         let (Some(oauth), None) = (&self.oauth, table_token) else {
-            return send(table_token.or(self.user_options.get("token").map(String::as_str)));
+            let token = self.user_options.get("token").map(|token| current(token)).transpose()?;
+            return send(table_token.or(token.as_deref()));
         };
 
         let request_token = || {
-            let form = ("application/x-www-form-urlencoded", oauth.form.as_str());
+            let body = oauth.form()?;
+            let form = ("application/x-www-form-urlencoded", body.as_str());
             self.parse_json("issue a token", &self.send(&Method::POST, &oauth.url, None, form)?)
         };
 

@@ -64,7 +64,7 @@ impl Session {
     pub(super) fn table_at(&self, path: &ObjectPath) -> Result<CatalogTable> {
         match self.catalog.find(path, Span::empty())?.into_owned() {
             CatalogObject::Table(table) => Ok(table),
-            CatalogObject::View(_) => {
+            CatalogObject::View(_) | CatalogObject::Connection(_) => {
                 Err(rejection(SqlState::WrongObjectType, format!("\"{}\" is not a table", path.object)))
             }
         }
@@ -107,7 +107,9 @@ impl Session {
             Some(object) => matches!(object, CatalogObject::View(_)),
             None => self.catalog.definition(path).is_some_and(|definition| definition.is_view),
         };
-        if is_view {
+        if self.catalog.is_connection(path) {
+            DropKind::Connection
+        } else if is_view {
             DropKind::View
         } else if self.catalog.is_materialized(path) && !self.catalog.is_temporary(path) {
             DropKind::MaterializedTable

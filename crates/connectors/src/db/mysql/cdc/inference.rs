@@ -7,12 +7,20 @@ use streamkeeper_types::ConnectorError;
 
 use super::server::endpoint;
 use crate::db::TargetServerType;
-use crate::db::definition::{Vendor, common_definition};
+use crate::db::definition::{Rows, Vendor, common_definition};
 use crate::db::mysql::client::Connection;
 
 const TABLES_QUERY: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
 
-pub(super) fn infer_schema(
+/// Lists the database and the name of each table.
+pub(crate) fn list_tables(options: &Options<'_>) -> Result<Rows, ConnectorError> {
+    let address = super::address("", options)?;
+    let rows = Connection::open(&address, TargetServerType::Any)
+        .and_then(|mut connection| connection.query(TABLES_QUERY));
+    rows.map_err(|failure| ConnectorError::invalid(failure.during(endpoint(&address)).to_string()))
+}
+
+pub(crate) fn infer_schema(
     table: &TableDescriptor,
     options: &Options<'_>,
 ) -> Result<ExternalTable, ConnectorError> {

@@ -41,7 +41,7 @@ mod events;
 mod failure;
 mod follow;
 mod foreign_keys;
-mod inference;
+pub(crate) mod inference;
 mod json;
 mod layout;
 mod lookahead;

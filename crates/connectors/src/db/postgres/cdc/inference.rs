@@ -5,10 +5,21 @@ use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use crate::db::definition::{Vendor, common_definition};
+use crate::db::definition::{Rows, Vendor, common_definition};
 use crate::db::postgres::client::{Connection, literal};
 
-pub(super) fn infer_schema(
+const CAPTURABLE_TABLES: &str = "pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace \
+    WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND nspname NOT IN ('pg_catalog', 'information_schema')";
+
+/// Lists the schema and the name of each table that can be captured.
+pub(crate) fn list_tables(options: &Options<'_>) -> Result<Rows, ConnectorError> {
+    let address = super::address("", options)?;
+    let query = format!("SELECT nspname::text, relname::text FROM {CAPTURABLE_TABLES}");
+    let rows = Connection::open(&address).and_then(|mut connection| connection.query(&query));
+    rows.map_err(|failure| ConnectorError::invalid(failure.during(address.place()).to_string()))
+}
+
+pub(crate) fn infer_schema(
     table: &TableDescriptor,
     options: &Options<'_>,
 ) -> Result<ExternalTable, ConnectorError> {
@@ -18,8 +29,7 @@ pub(super) fn infer_schema(
         Ok::<_, ConnectorError>(format!("({column} = {pattern} OR {column} ~ ('^(?:' || {pattern} || ')$'))"))
     };
     let query = format!(
-        "SELECT c.oid::regclass FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace WHERE relkind IN ('r', 'p') \
-         AND relpersistence = 'p' AND nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {} ORDER BY nspname, relname",
+        "SELECT c.oid::regclass FROM {CAPTURABLE_TABLES} AND {} AND {} ORDER BY nspname, relname",
         matches("nspname", "schema-name")?,
         matches("relname", "table-name")?
     );

@@ -32,7 +32,7 @@ mod deferred;
 mod drift;
 mod follow;
 mod identity;
-mod inference;
+pub(crate) mod inference;
 pub(crate) mod job_slot;
 mod membership;
 mod options;

@@ -21,6 +21,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "required",
         "the replication slot, which is created if it does not exist. Each job needs its own",
     ),
+    text(
+        "slot.prefix",
+        "none",
+        "in place of `slot.name`, derives [a slot for each job](connections.md#replication-slots)",
+    ),
     text(SUFFIX_OPTION, "none", "appended to `slot.name`; a materialized table sets it to get its own slot"),
     flag(TEMPORARY_OPTION, "`false`", "uses a [temporary slot](#temporary-slots) in place of `slot.name`"),
     choice(

@@ -30,6 +30,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, RECOVERY_PATH, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file,
 };
+use streamkeeper_diagnostics::secret_reference::SecretReference;
 use streamkeeper_flink_client::EntryPoint;
 use streamkeeper_jvm::{Flink, bundled_jar, java_executable};
 use streamkeeper_net::blocking::{Body, Client, Request};
@@ -245,9 +246,13 @@ fn generate_password() -> Result<String, Failure> {
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
-/// Streamkeeper's own environment variables, and those that its configuration refers to as `env:NAME`.
+/// Streamkeeper's own environment variables, and those that its configuration refers to as `${env:NAME}`.
 fn secret_variables(config: &Config) -> Vec<OsString> {
-    let referenced = config.entries().values().filter_map(|value| value.trim().strip_prefix("env:"));
+    let referenced =
+        config.entries().values().filter_map(|value| match SecretReference::from_setting(value)? {
+            SecretReference::Env(name) => Some(name),
+            SecretReference::File(_) => None,
+        });
     let names = std::env::vars_os().map(|(name, _)| name);
     let own = names.filter(|name| name.to_string_lossy().starts_with("STREAMKEEPER_"));
     own.chain(referenced.map(OsString::from)).collect()
