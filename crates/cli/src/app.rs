@@ -1,13 +1,14 @@
 //! The top-level command: parses the arguments, sets up the process and dispatches to a subcommand.
 
+use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use streamkeeper_node::address_space::is_address_space_limited;
 
-use crate::commands::sql_args::SqlArgs;
-use crate::commands::{cluster, completion, config, example, keeper, manual, mirror, sql, user, zk};
+use crate::commands::sql_args::{self, SqlArgs};
+use crate::commands::{cluster, completion, config, example, keeper, manual, mirror, sql, test, user, zk};
 use crate::output::messages::{self, JsonLogWriter};
 use crate::output::screen;
 use crate::{Failure, allocator, doctor, flink, help, program_arguments, usage_hints, version};
@@ -40,11 +41,14 @@ struct Cli<X: Subcommand> {
 #[derive(Subcommand)]
 enum Command<X: Subcommand> {
     /// Run SQL from a script or in an interactive shell.
+    #[command(after_help = sql_args::after_help())]
     Sql(SqlArgs),
     /// Copy a database into Iceberg, Kafka or another database, and follow its changes.
     Mirror(mirror::MirrorArgs),
     /// Write the flight delays example to ./examples and run it.
     Example,
+    /// Run a project's tests, without a cluster or any service.
+    Test(test::TestArgs),
     /// Run a complete cluster in one process.
     Standalone(cluster::StandaloneArgs),
     /// Run a JobManager.
@@ -53,6 +57,8 @@ enum Command<X: Subcommand> {
     Taskmanager(cluster::RoleArgs),
     /// Submit a SQL script, a pipeline file or a Flink program to a cluster.
     Run(cluster::RunArgs),
+    /// Deploy a directory of SQL files, pipeline files and configuration documents.
+    Apply(cluster::ApplyArgs),
     /// Compare a script's results with those of a Flink cluster.
     Compare(flink::CompareArgs),
     /// List jobs.
@@ -85,6 +91,10 @@ enum Command<X: Subcommand> {
     Drain(cluster::DrainArgs),
     /// Let a drained TaskManager run jobs again.
     Undrain(cluster::UndrainArgs),
+    /// Save the cluster's catalog, configuration, users, tables and job state.
+    Backup(cluster::BackupArgs),
+    /// Restore a backup on an empty cluster.
+    Restore(cluster::RestoreArgs),
     /// Find and delete orphaned checkpoints.
     Gc(cluster::GcArgs),
     /// Check a cluster and its ZooKeeper ensemble for problems.
@@ -125,12 +135,25 @@ pub fn command_line<X: ExtraCommands>() -> clap::Command {
     help::with_grouped_commands(Cli::<X>::command())
 }
 
+fn parse_command<X: ExtraCommands>(arguments: Vec<OsString>) -> Result<Command<X>, clap::Error> {
+    // Defining all subcommands is a noticeable part of a small query, and the Python package starts a process
+    // for each query. Errors and `--help` come from the full definition.
+    if arguments.get(1).is_some_and(|name| name == "sql")
+        && let Ok(args) = SqlArgs::try_parse_from(&arguments[1..])
+    {
+        return Ok(Command::Sql(args));
+    }
+
+    let matches = command_line::<X>().try_get_matches_from(arguments).map_err(usage_hints::with_hint)?;
+    Ok(Cli::<X>::from_arg_matches(&matches)?.command)
+}
+
 /// Runs the command that the process's arguments name, and returns the exit code.
 pub fn main<X: ExtraCommands>() -> ExitCode {
     install_panic_hook();
     let arguments = program_arguments::normalize(std::env::args_os().collect());
-    let matches = match command_line::<X>().try_get_matches_from(arguments).map_err(usage_hints::with_hint) {
-        Ok(matches) => matches,
+    let command = match parse_command::<X>(arguments) {
+        Ok(command) => command,
         Err(error) if error.use_stderr() && messages::is_json() => {
             let failure = Failure::new(error.to_string().trim_end().to_owned(), 2);
             failure.report();
@@ -138,7 +161,6 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    let command = Cli::<X>::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
 
     let is_server = matches!(
         command,
@@ -155,6 +177,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Command::Sql(args) => sql::sql(&args).inspect(|()| streamkeeper_sql_expr::work::log()),
         Command::Mirror(args) => mirror::mirror(&args),
         Command::Example => example::run(),
+        Command::Test(args) => test::test(&args),
         Command::Standalone(args) => cluster::standalone(&args),
         Command::Jobmanager(args) => cluster::job_manager(&args),
         Command::Taskmanager(args) => cluster::task_manager(&args),
@@ -169,12 +192,15 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Command::Verify(args) => cluster::verify(&args),
         Command::Rerun(args) => cluster::rerun(&args),
         Command::Rescale(args) => cluster::rescale(&args),
+        Command::Apply(args) => cluster::apply(&args),
         Command::Upgrade(args) => cluster::upgrade(&args),
         Command::Events(args) => cluster::events(&args),
         Command::Logs(args) => cluster::logs(&args),
         Command::Alerts(args) => cluster::alerts(&args),
         Command::Drain(args) => cluster::drain(&args),
         Command::Undrain(args) => cluster::undrain(&args),
+        Command::Backup(args) => cluster::backup(&args),
+        Command::Restore(args) => cluster::restore(&args),
         Command::Gc(args) => cluster::gc(&args),
         Command::Doctor(args) => doctor::doctor(&args),
         Command::Extra(extra) => extra.run(),

@@ -4,12 +4,13 @@ use clap::Command;
 
 /// The headings and their subcommands, in the order shown. Each visible subcommand is in exactly one group.
 pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Run SQL", &["sql", "mirror", "example", "compare"]),
+    ("Run SQL", &["sql", "mirror", "test", "example", "compare"]),
     ("Run a cluster", &["standalone", "jobmanager", "taskmanager"]),
     (
         "Manage jobs",
         &[
             "run",
+            "apply",
             "list",
             "info",
             "cancel",
@@ -22,7 +23,7 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
             "verify",
         ],
     ),
-    ("Manage a cluster", &["config", "user", "drain", "undrain", "gc"]),
+    ("Manage a cluster", &["config", "user", "backup", "restore", "drain", "undrain", "gc"]),
     ("Diagnose", &["doctor", "events", "logs", "alerts"]),
     ("ZooKeeper", &["keeper", "zk"]),
     ("Benchmarks", &["bench", "model"]),

@@ -4,6 +4,7 @@
 //! - `shell`: the interactive SQL shell; `doctor`: cluster diagnostics; `flink`: scripts on a Flink cluster
 //! - `script`: reads SQL scripts; `local_job`: starts their jobs in this process
 //! - `pipeline`: reads pipeline files; `mirror_control`: connects `verify` to a local mirror
+//! - `project`: loads a project's directory for `apply` and `test`
 //! - `local_secrets`: finds the generated secrets of this machine's clusters
 //! - [`output`]: tables, charts and progress
 //! - [`configuration`], [`rest_client`], [`zookeeper_probe`]: shared with the benchmarks
@@ -25,6 +26,7 @@ mod mirror_control;
 pub mod output;
 mod pipeline;
 mod program_arguments;
+mod project;
 pub mod rest_client;
 mod script;
 mod shell;

@@ -11,6 +11,7 @@ use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, WritePlan, now, rollback};
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::{Document, Scope, keys};
+use streamkeeper_coordination::document::VERSION;
 use streamkeeper_coordination::{Error, Result};
 use streamkeeper_zookeeper::block_on;
 
@@ -109,6 +110,17 @@ pub fn write(
         Settings::read(&edit.data).map_err(invalid)?;
     }
     block_on(store.write(scope, edit, &BTreeSet::new()))
+}
+
+/// Validates a document as [`write()`] would.
+pub(crate) fn check(scope: &Scope, data: Value, schema: Option<Value>) -> std::result::Result<(), String> {
+    if *scope == Scope::Alerts {
+        Settings::read(&data)?;
+    }
+    let author = String::new();
+    let document =
+        Document { v: VERSION, revision: 1, author, time: now(), comment: String::new(), schema, data };
+    document.encode().map(drop)
 }
 
 /// Sets and removes single keys. Concurrent changes to other keys are preserved.

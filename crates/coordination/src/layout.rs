@@ -99,6 +99,11 @@ impl Layout {
         }
     }
 
+    /// The parent of the projects' records.
+    pub(crate) fn projects(&self) -> String {
+        format!("{}/projects", self.base)
+    }
+
     /// The parent of the jobs.
     pub fn jobs(&self) -> String {
         format!("{}/jobs", self.base)
@@ -132,6 +137,11 @@ impl Layout {
     /// The znode with the active alerts and their pending notifications.
     pub(crate) fn alerts(&self) -> String {
         format!("{}/alerts", self.base)
+    }
+
+    /// The znode that names the backup of an unfinished restore.
+    pub(crate) fn restore(&self) -> String {
+        format!("{}/restore", self.base)
     }
 
     /// The znode with the key by which the cluster's processes authenticate each other.

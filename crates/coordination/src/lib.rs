@@ -10,6 +10,7 @@
 //! - [`jobs`]: job definitions, assignments, status and results
 //! - `intents`: backfills, and replication slots to drop
 //! - [`catalog`]: tables and views; `persistent_map`: the map that its versions share
+//! - [`projects`]: the objects that each applied project owns
 //! - [`alerts`]: active alerts and their pending notifications
 //! - [`config`]: configuration documents, which running jobs read
 //! - [`tree`]: read-only browsing of the cluster's znodes
@@ -18,6 +19,7 @@
 //! - `blocking_errors`: ZooKeeper errors that require an administrator's intervention
 
 pub mod alerts;
+pub mod backup;
 mod blocking_errors;
 pub mod catalog;
 mod cluster;
@@ -36,6 +38,7 @@ pub mod membership;
 mod name;
 mod packed;
 pub mod persistent_map;
+pub mod projects;
 pub mod tree;
 
 pub use cluster::Cluster;

@@ -64,12 +64,8 @@ impl CatalogCache {
         catalog.ok_or(Error::CatalogUnknown)
     }
 
-    /// Validates changes, applies them atomically, and waits until the cache has their versions. The client's
-    /// next statement is planned against the cache, and would otherwise conflict with its own predecessor.
-    ///
-    /// # Errors
-    /// [`Error::InvalidObject`]; [`Error::Coordination`] on a concurrent modification.
-    pub(super) fn apply(&self, changes: &[Change]) -> Result<()> {
+    /// Checks the definitions that `changes` would write.
+    pub(super) fn validate(&self, changes: &[Change]) -> Result<()> {
         let after = self.current()?.with(changes);
         let mut errors = self.planner.check_catalog(&after, true);
         for change in changes {
@@ -81,6 +77,16 @@ impl CatalogCache {
                 });
             }
         }
+        Ok(())
+    }
+
+    /// Validates changes, applies them atomically, and waits until the cache has their versions. The client's
+    /// next statement is planned against the cache, and would otherwise conflict with its own predecessor.
+    ///
+    /// # Errors
+    /// [`Error::InvalidObject`]; [`Error::Coordination`] on a concurrent modification.
+    pub(super) fn apply(&self, changes: &[Change]) -> Result<()> {
+        self.validate(changes)?;
         block_on(async {
             self.store.apply(changes).await?;
             let mut snapshot = self.snapshot.clone();

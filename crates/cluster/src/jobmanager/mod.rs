@@ -33,6 +33,7 @@
 //! - `documents`: a job's ZooKeeper documents
 
 pub(crate) mod backfill;
+pub(crate) mod backup;
 mod catalog;
 mod claims;
 mod connections;
@@ -58,6 +59,7 @@ mod overview;
 mod periodic_task;
 pub(crate) mod pipelines;
 mod plain_tables;
+mod projects;
 mod rerun;
 mod services;
 mod shared_readers;

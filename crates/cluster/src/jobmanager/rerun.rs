@@ -166,8 +166,9 @@ impl JobManagerHandle {
         let current = load(result);
         let mut spec = self.resolve_upgrade(&store, &job.to_string(), wanted.spec, current.as_ref())?;
         spec.parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { result.parallelism };
-        if let Some(parallelism) =
-            current.as_ref().and_then(|current| current.configuration.get(PARALLELISM_KEY))
+        if wanted.parallelism == 0
+            && let Some(parallelism) =
+                current.as_ref().and_then(|current| current.configuration.get(PARALLELISM_KEY))
         {
             spec.configuration.insert(PARALLELISM_KEY.to_owned(), parallelism.clone());
         }

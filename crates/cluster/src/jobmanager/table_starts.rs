@@ -26,6 +26,7 @@ use super::tables::{has_rows, table_error};
 use crate::planner::Planner;
 use crate::planner::TableDraft;
 use crate::sealed;
+use crate::spec_equality::has_same_version;
 use crate::tables::rebuilds::TableGraph;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, is_materialized, subscriptions,
@@ -176,6 +177,8 @@ impl Decision {
 /// The state of the decisions on one catalog change. Tables are decided after their inputs.
 struct Decider<'a> {
     handle: &'a JobManagerHandle,
+    /// The ids of the jobs that count as ended.
+    ignored_jobs: &'a [String],
     inputs: BTreeMap<TableName, Input>,
     consent: Consent,
     notices: Vec<String>,
@@ -230,6 +233,15 @@ fn refusal(table: &TableName, state: SqlState, message: String) -> Error {
 impl JobManagerHandle {
     /// Decides on the requests among `changes`. Adds the changes of dependents, and removes those without effect.
     pub(super) fn decide_table_starts(&self, changes: &mut Vec<Change>) -> Result<TableStarts> {
+        self.decide_table_starts_without(changes, &[])
+    }
+
+    /// Like [`Self::decide_table_starts`], as if the `ignored_jobs` had ended.
+    pub(super) fn decide_table_starts_without(
+        &self,
+        changes: &mut Vec<Change>,
+        ignored_jobs: &[String],
+    ) -> Result<TableStarts> {
         let mut requests = requests_in(changes, self.planner());
         if requests.is_empty() {
             return Ok(TableStarts::default());
@@ -250,7 +262,8 @@ impl JobManagerHandle {
             }
         }
 
-        let mut decider = Decider { handle: self, inputs, consent: Consent::default(), notices: Vec::new() };
+        let mut decider =
+            Decider { handle: self, ignored_jobs, inputs, consent: Consent::default(), notices: Vec::new() };
         let mut tables = BTreeMap::new();
         for name in order {
             let table = self.stored_table(&name)?;
@@ -374,7 +387,8 @@ impl Decider<'_> {
         let has_failed = table.details.stale.as_ref().is_some_and(|stale| stale.frozen_ms.is_some());
         let stays_suspended = table.is_suspended() && !has_failed;
         let wish = if stays_suspended { RefreshAction::Suspend } else { RefreshAction::Resume };
-        let in_place = RefreshRequest { wish, spec: request.spec.clone(), settings };
+        let in_place =
+            RefreshRequest { wish, spec: request.spec.clone(), settings, is_exact: request.is_exact };
 
         if let Some(next) = &table.details.next
             && self.is_repeated(table, next, &in_place, definition)?
@@ -393,7 +407,11 @@ impl Decider<'_> {
             return self.rebuild(table, &request, definition, true).map(Some);
         }
 
-        if draft.spec.statements != current.statements || self.consent.is_from_now {
+        let is_outdated = request.is_exact
+            && (has_failed
+                || !table.is_live()
+                || !has_same_version(&self.handle.planner.resolve(draft.spec.clone()), &current));
+        if draft.spec.statements != current.statements || self.consent.is_from_now || is_outdated {
             let request = RefreshRequest { spec: draft.spec, ..in_place };
             return Ok(Some(Decision::continues(request, false, &draft.definition)));
         }
@@ -547,6 +565,7 @@ impl Decider<'_> {
             let Some(spec) = job.spec.as_ref().map(|spec| &spec.value) else { continue };
             if spec.role().is_table()
                 || spec.role().is_query()
+                || self.ignored_jobs.iter().any(|ignored| ignored == id)
                 || !self.handle.input_tables(spec).contains(name)
             {
                 continue;

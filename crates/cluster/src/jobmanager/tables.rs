@@ -35,6 +35,7 @@ use super::table_supervisor::steps::{orphaned_jobs, references};
 use crate::plan_version::CONFIG_KEY;
 use crate::planner::Planner;
 use crate::sealed;
+use crate::spec_equality::is_derived_setting;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, is_materialized,
     job_of, plain, subscriptions, take_refresh_request,
@@ -596,7 +597,12 @@ fn next_spec(
         Some(old) => {
             let mut spec = crate::job_files::with_statements_of(old.clone(), &request.spec);
             spec.details.known_sinks.extend(request.spec.details.known_sinks.clone());
-            if request.settings.contains_key(DEAD_LETTER_TABLE)
+            if request.is_exact {
+                spec.configuration.retain(|key, _| is_derived_setting(key));
+                spec.configuration.extend(request.spec.configuration.clone());
+                spec.details.directory.clone_from(&request.spec.details.directory);
+                spec
+            } else if request.settings.contains_key(DEAD_LETTER_TABLE)
                 || !old.configuration.contains_key(DEAD_LETTER_TABLE)
             {
                 spec

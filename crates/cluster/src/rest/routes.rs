@@ -165,7 +165,7 @@ const EXTENSION_ROUTES: Routes = &[
     (MethodFilter::PUT, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::start),
     (GET, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::poll),
     (DELETE, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::cancel),
-    (GET, OPERATE, "/v1/streamkeeper/projects", projects::list),
+    (GET, SEE, "/v1/streamkeeper/projects", projects::list),
     (MethodFilter::PUT, OPERATE, "/v1/streamkeeper/projects/{project}", projects::write),
     (POST, OPERATE, "/v1/streamkeeper/projects/{project}/compare", projects::compare),
     (POST, OPERATE, "/v1/streamkeeper/projects/{project}/preview", projects::preview),

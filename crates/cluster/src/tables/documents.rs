@@ -78,6 +78,10 @@ pub struct RefreshRequest {
     pub spec: JobSpec,
     /// Settings that override the job's configuration.
     pub settings: BTreeMap<String, String>,
+    /// Whether the job must run with the settings of the spec, and no others. An ALTER then also applies changed
+    /// settings, and resumes a job that has failed or was cancelled.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_exact: bool,
 }
 
 impl RefreshRequest {

@@ -58,7 +58,7 @@ impl Document {
     ///
     /// # Errors
     /// Returns the validation errors, one per line.
-    pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
+    pub fn encode(&self) -> Result<Vec<u8>, String> {
         self.check()?;
         let text = serde_json::to_vec(self).map_err(|e| e.to_string())?;
         check_size(text.len())?;

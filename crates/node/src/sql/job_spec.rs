@@ -114,7 +114,7 @@ pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshReque
         session::TableJobAction::Suspend => RefreshAction::Suspend,
         session::TableJobAction::Resume => RefreshAction::Resume,
     };
-    RefreshRequest { wish, spec: table(name, job), settings: job.settings.clone() }
+    RefreshRequest { wish, spec: table(name, job), settings: job.settings.clone(), is_exact: false }
 }
 
 /// Attaches the request for a plain table's rows to its changed catalog object.

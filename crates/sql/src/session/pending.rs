@@ -7,7 +7,7 @@ use sqlparser::ast::Query;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Statement, parse_statement};
-use streamkeeper_sql_planner::catalog::{Catalog, DatabasePath, Definition, ObjectPath};
+use streamkeeper_sql_planner::catalog::{Catalog, DatabasePath, Definition, ObjectPath, permanent_path};
 
 use super::{Result, Session, TableJobAction};
 
@@ -33,7 +33,8 @@ impl Session {
     /// there are none.
     pub(super) fn assume_pending_definitions(&mut self, except: &ObjectPath) -> Option<Catalog> {
         let mut pending = Vec::new();
-        for (path, _) in self.catalog.permanent_where(|object| object.is_materialized) {
+        for (database, name) in self.catalog.snapshot()?.pending_tables() {
+            let path = permanent_path(database, name);
             if let Some(definition) = self.pending_definition(&path).filter(|_| path != *except) {
                 pending.push(((path.database, path.object), definition));
             }

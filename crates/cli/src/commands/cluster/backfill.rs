@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the progress is printed if there is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-fn sink_changes(response: &Value) -> impl Iterator<Item = SinkChange> {
+pub(super) fn sink_changes(response: &Value) -> impl Iterator<Item = SinkChange> {
     array_field(response, "sinks").filter_map(|sink| SinkChange::deserialize(sink).ok())
 }
 
@@ -75,7 +75,7 @@ pub(super) fn confirm(
     print(&format!("The backfill of job {job} is confirmed, and will take over.\n"))
 }
 
-fn needs_confirmation_error(job: &str, backfill: &Value) -> Failure {
+pub(super) fn needs_confirmation_error(job: &str, backfill: &Value) -> Failure {
     let objections = array_field(backfill, "objections").filter_map(Value::as_str);
     let objections: String = objections.map(|objection| format!("  {objection}\n")).collect();
     Failure::job(format!(

@@ -94,12 +94,19 @@ pub(crate) struct Client {
     address_is_confirmed: Cell<bool>,
     /// Set when the user interrupts the wait.
     interrupted: Arc<AtomicBool>,
+    /// A query parameter for all requests but GET.
+    parameter: Option<String>,
 }
 
 impl Client {
     /// Disables retries while `interrupted` is set.
     pub(super) fn with_interrupt_flag(self, interrupted: Arc<AtomicBool>) -> Self {
         Self { interrupted, ..self }
+    }
+
+    /// Adds `NAME=VALUE` to the query of each request that can change the cluster. Its path must have no query.
+    pub(super) fn with_parameter(self, parameter: String) -> Self {
+        Self { parameter: Some(parameter), ..self }
     }
 
     /// Creates a client for the cluster that `target` and the configuration specify.
@@ -121,7 +128,14 @@ impl Client {
         let rest = RestClient::new(&config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
         let address = RefCell::new(address);
         let address_is_confirmed = Cell::new(false);
-        Ok(Self { rest, discovery, address, address_is_confirmed, interrupted: Arc::default() })
+        Ok(Self {
+            rest,
+            discovery,
+            address,
+            address_is_confirmed,
+            interrupted: Arc::default(),
+            parameter: None,
+        })
     }
 
     /// Fails unless the user has the role `operate`, before a command starts to work on other systems.
@@ -181,6 +195,16 @@ impl Client {
         self.parse_response(&self.send(Idempotence::Idempotent, Method::PUT, path, Some(body))?)
     }
 
+    /// Like [`Self::put`], but returns `None` after a conflict with another writer.
+    pub(super) fn put_unless_changed(&self, path: &str, body: &Value) -> Result<Option<Value>, Failure> {
+        let response = self.send(Idempotence::Idempotent, Method::PUT, path, Some(body))?;
+        if response.status == StatusCode::CONFLICT {
+            Ok(None)
+        } else {
+            self.parse_response(&response).map(Some)
+        }
+    }
+
     /// Sends a request, retrying until it gets a response, fails permanently or times out.
     pub(super) fn send(
         &self,
@@ -225,6 +249,8 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<BufferedResponse, RequestError> {
         let address = self.address.borrow();
+        let parameter = self.parameter.as_ref().filter(|_| !method.is_safe());
+        let path = &parameter.map_or_else(|| path.to_owned(), |parameter| format!("{path}?{parameter}"));
         match body {
             Some(body) => self.rest.ask_while_alive(&address, method, path, body, || self.is_interrupted()),
             None => self.rest.ask(&address, method, path, None),

@@ -14,13 +14,17 @@ use crate::Failure;
 
 const FILES_PATH: &str = "/v1/streamkeeper/files";
 
+/// The cluster's limit for the files of one job, unless it accepts none.
+pub(super) fn max_bytes(client: &Client) -> Result<Option<u64>, Failure> {
+    Ok(client.get(FILES_PATH)?["max_bytes"].as_u64().filter(|bytes| *bytes > 0))
+}
+
 /// Uploads the files of a job's UDFs, and lists them in its spec.
 pub(super) fn upload(client: &Client, spec: &mut JobSpec) -> Result<(), Failure> {
     if !uses_files(spec) {
         return Ok(());
     }
-    let limits = client.get(FILES_PATH)?;
-    let Some(max_bytes) = limits["max_bytes"].as_u64().filter(|bytes| *bytes > 0) else { return Ok(()) };
+    let Some(max_bytes) = max_bytes(client)? else { return Ok(()) };
 
     let files = collect(spec, max_bytes).map_err(Failure::usage)?;
     let chunks: BTreeMap<&str, &[u8]> = files.iter().flat_map(PackedFile::chunks).collect();

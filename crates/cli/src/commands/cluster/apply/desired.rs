@@ -1,0 +1,337 @@
+//! Plans the statements of a project in a local session, on top of the cluster's catalog.
+//!
+//! Invariant: this makes a fixed number of requests, and changes nothing unless external changes are allowed.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use streamkeeper_cluster::job_files::set_files;
+use streamkeeper_coordination::catalog::{Change, ObjectName};
+use streamkeeper_coordination::jobs::{JobFile, JobSpec};
+use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_node::sql::catalog::LoadedCatalog;
+use streamkeeper_node::sql::job_files::{collect, set_script_directory, uses_files};
+use streamkeeper_node::sql::job_spec;
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql_parser::parser::{Statement, parse_statement};
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, DEFAULT_CATALOG, Database, DatabasePath, ExternalChanges, ObjectPath, permanent_path,
+};
+
+use super::Apply;
+use super::record::{Owned, digest};
+use crate::Failure;
+use crate::commands::cluster::{catalog, job_files, settings};
+use crate::project::{Content, Kind, Object, SqlObject};
+
+/// The checkpoints of a cancelled job are retained, so that a later apply can resume it.
+pub(super) const RETENTION: (&str, &str) =
+    ("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION");
+
+/// What the project wants one object to be.
+pub(super) enum Desired {
+    /// A definition that only jobs carry, such as a function, with its digest.
+    Local(String),
+    /// An entry of the cluster's catalog. A database has an empty name.
+    Stored(ObjectName),
+    /// A database or table of an external catalog.
+    External { exists: bool },
+    /// An object that cannot be planned before this external one exists.
+    Deferred(String),
+    /// A job, with the digests of its sinks' addresses.
+    Job { spec: Box<JobSpec>, sinks: BTreeSet<String> },
+    /// A mirror or a configuration document, which is as its file says.
+    File,
+}
+
+/// A planned object.
+pub(super) struct Planned {
+    pub(super) desired: Desired,
+    pub(super) refusal: Option<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// A planned project.
+pub(super) struct PlannedProject {
+    /// One for each of the project's objects.
+    pub(super) objects: Vec<Planned>,
+    /// The entries of the catalog that may differ. A database has an empty name.
+    pub(super) changes: BTreeMap<ObjectName, Change>,
+    /// The session, which has the catalog as it would be.
+    pub(super) session: Session,
+    pub(super) loaded: LoadedCatalog,
+}
+
+impl Apply<'_> {
+    /// Plans the project, as if the `pruned` tables and views were gone.
+    pub(super) fn plan_objects(
+        &self,
+        pruned: &[&Owned],
+        external: ExternalChanges,
+    ) -> Result<PlannedProject, Failure> {
+        let mut session = self.project.session(self.config.clone());
+        session.inherit_settings(&settings::fetch(&self.client)?);
+        let loaded = catalog::load(&self.client, &mut session)?;
+        session.plan_provisionally();
+        session.set_external_changes(external);
+        for (database, name) in pruned.iter().filter_map(|object| object.path.as_ref()) {
+            session.forget_object(&permanent_path(database, name));
+        }
+
+        let files = FileDigests { max_bytes: job_files::max_bytes(&self.client)?, known: RefCell::default() };
+        let mut planner = ObjectPlanner { apply: self, session, files: &files, refusal: None };
+        let mut objects: Vec<Planned> = Vec::new();
+        for object in &self.project.objects {
+            let awaited = object.inputs.iter().find_map(|input| match &objects[*input].desired {
+                Desired::External { exists: false } => Some(self.project.objects[*input].name.clone()),
+                Desired::Deferred(name) => Some(name.clone()),
+                _ => None,
+            });
+            let desired = match (&object.content, awaited) {
+                (Content::Sql(_), Some(name)) => Desired::Deferred(name),
+                (Content::Sql(statement), None) => planner.plan(object, statement)?,
+                (Content::Mirror(_) | Content::Document(_), _) => Desired::File,
+            };
+            let warnings = [planner.session.take_warnings(), planner.session.take_notes()].concat();
+            objects.push(Planned { desired, refusal: planner.refusal.take(), warnings });
+        }
+
+        let session = planner.session;
+        let changes = loaded.prepared_changes_in(&session, |spec| files.complete(spec, &session))?;
+        let changes = changes.into_iter().map(|change| (name_of(&change), change)).collect();
+        Ok(PlannedProject { objects, changes, session, loaded })
+    }
+}
+
+pub(super) fn name_of(change: &Change) -> ObjectName {
+    match change {
+        Change::Database { database, .. } => (database.clone(), String::new()),
+        Change::Object { database, object, .. } => (database.clone(), object.clone()),
+    }
+}
+
+struct ObjectPlanner<'a> {
+    apply: &'a Apply<'a>,
+    session: Session,
+    files: &'a FileDigests,
+    /// Why the current object is refused.
+    refusal: Option<String>,
+}
+
+impl ObjectPlanner<'_> {
+    fn plan(&mut self, object: &Object, sql: &SqlObject) -> Result<Desired, Failure> {
+        sql.enter(&mut self.session)?;
+        let local = || Desired::Local(digest(&hidden(&sql.statement().to_string())));
+        match (object.kind, sql.path()) {
+            (Kind::Job, _) => self.plan_job(object, sql),
+            (Kind::Database, _) => Ok(self.plan_database(sql)?.unwrap_or_else(local)),
+            (_, Some(path)) if !is_temporary(sql.statement()) => {
+                Ok(self.plan_catalog_object(object, sql, path)?.unwrap_or_else(local))
+            }
+            _ => sql.execute(sql.statement(), &mut self.session).map(|_| local()),
+        }
+    }
+
+    fn plan_job(&mut self, object: &Object, sql: &SqlObject) -> Result<Desired, Failure> {
+        let job = match sql.execute(sql.statement(), &mut self.session)? {
+            StatementResult::Job(job) if job.write().is_none() && job.graph.is_unbounded() => job,
+            _ => {
+                return Err(object.error(format!(
+                    "{object} would end, but the jobs of a project run continuously: run it once with \
+                     `streamkeeper run`, or give it an unbounded source and a sink with a connector"
+                )));
+            }
+        };
+
+        let sinks = external_sinks(&job);
+        // The printed statement has neither comments nor formatting, so editing those is no change.
+        let statements = vec![sql.statement().to_string()];
+        let mut spec =
+            job_spec::insert(*job, statements, self.session.config(), &self.apply.project.directory);
+        spec.configuration.insert(RETENTION.0.to_owned(), RETENTION.1.to_owned());
+        self.files.complete(&mut spec, &self.session)?;
+        Ok(Desired::Job { spec: Box::new(spec), sinks })
+    }
+
+    /// Returns `None` for a database that only the session has.
+    fn plan_database(&mut self, sql: &SqlObject) -> Result<Option<Desired>, Failure> {
+        let Some(DatabasePath { catalog, database }) = sql.database() else { return Ok(None) };
+        if self.session.catalog().is_external(&catalog) {
+            return self.plan_external(sql).map(Some);
+        }
+        if catalog != DEFAULT_CATALOG {
+            return sql.execute(&repeatable(sql.statement(), true), &mut self.session).map(|_| None);
+        }
+
+        let mut content = Database::default();
+        if let Statement::CreateDatabase { comment, options, .. } = sql.statement() {
+            content.comment.clone_from(comment);
+            content.options.clone_from(options);
+            content.options.sort();
+        }
+        self.session.define_database(&database, content);
+        Ok(Some(Desired::Stored((database, String::new()))))
+    }
+
+    /// Returns `None` for an object that only the session has.
+    fn plan_catalog_object(
+        &mut self,
+        object: &Object,
+        sql: &SqlObject,
+        path: &ObjectPath,
+    ) -> Result<Option<Desired>, Failure> {
+        if self.session.catalog().is_external(&path.catalog) {
+            let desired = self.plan_external(sql)?;
+            self.refusal = self.external_difference(sql.statement());
+            return Ok(Some(desired));
+        }
+
+        let catalog = self.session.catalog();
+        let stored = catalog.definition(path);
+        let was_materialized = catalog.is_materialized(path);
+        let may_be_plain =
+            stored.as_ref().is_some_and(|stored| !stored.statement.contains("'connector' = '"));
+        let was_plain = !was_materialized
+            && may_be_plain
+            && matches!(catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
+        if !was_materialized || object.kind != Kind::MaterializedTable {
+            self.session.forget_object(path);
+        }
+        sql.execute(&repeatable(sql.statement(), false), &mut self.session)?;
+
+        let definition = self.session.catalog().definition(path);
+        if was_plain && definition != stored {
+            self.refusal = Some(
+                "it stores rows, which another definition would lose. Change it with ALTER TABLE so that it equals \
+                 its file, or drop it"
+                    .to_owned(),
+            );
+        } else if was_materialized && object.kind != Kind::MaterializedTable && !self.apply.args.prune {
+            self.refusal =
+                Some("it would replace a materialized table: pass --prune to drop that".to_owned());
+        }
+        let is_stored = path.catalog == DEFAULT_CATALOG && definition.is_some();
+        Ok(is_stored.then(|| Desired::Stored((path.database.clone(), path.object.clone()))))
+    }
+
+    /// Creates an object of an external catalog if that is allowed, and otherwise only validates it.
+    fn plan_external(&mut self, sql: &SqlObject) -> Result<Desired, Failure> {
+        let statement = repeatable(sql.statement(), true);
+        let mode = self.session.catalog().external_changes();
+        match sql.execute(&statement, &mut self.session) {
+            Err(_) if mode == ExternalChanges::Refused => {
+                // This fails too, unless the statement has failed only because it would have had an effect.
+                self.session.set_external_changes(ExternalChanges::Skipped);
+                let validated = sql.execute(&statement, &mut self.session);
+                self.session.set_external_changes(mode);
+                validated.map(|_| Desired::External { exists: false })
+            }
+            executed => executed.map(|_| Desired::External { exists: true }),
+        }
+    }
+
+    /// Why an existing table of an external catalog is not the one that `statement` declares.
+    fn external_difference(&self, statement: &Statement) -> Option<String> {
+        let Statement::CreateTable(create) = statement else { return None };
+        let catalog = self.session.catalog();
+        let declared = catalog.resolve_table(create).ok()?;
+        let (_, existing) = catalog.resolve(&create.name).ok()?;
+        let CatalogObject::Table(existing) = &*existing else { return None };
+
+        let [declared, existing] = [&declared, existing]
+            .map(|table| Vec::from_iter(table.columns.iter().map(|column| &*column.name)));
+        (declared != existing).then(|| {
+            format!(
+                "its catalog has it with the columns {}: change it with ALTER TABLE so that it equals its file",
+                existing.join(", ")
+            )
+        })
+    }
+}
+
+fn external_sinks(job: &PlannedJob) -> BTreeSet<String> {
+    let sinks = job.graph.plan_info().into_iter().flat_map(|info| &info.results);
+    sinks.filter(|sink| sink.is_external).map(|sink| digest(&sink.address)).collect()
+}
+
+fn is_temporary(statement: &Statement) -> bool {
+    match statement {
+        Statement::CreateTable(create) => create.temporary,
+        Statement::CreateView(create) => create.temporary,
+        Statement::CreateConnection(create) => create.temporary,
+        _ => false,
+    }
+}
+
+/// The statement for an object that may exist already. It skips that object if `if_not_exists`. Otherwise it alters
+/// a materialized table.
+fn repeatable(statement: &Statement, if_not_exists: bool) -> Cow<'_, Statement> {
+    if !if_not_exists && !matches!(statement, Statement::CreateMaterializedTable(_)) {
+        return Cow::Borrowed(statement);
+    }
+
+    let mut statement = statement.clone();
+    match &mut statement {
+        Statement::CreateMaterializedTable(create) => {
+            create.or_alter = true;
+            create.table.if_not_exists = false;
+        }
+        Statement::CreateTable(create) => create.if_not_exists = true,
+        Statement::CreateView(create) => create.if_not_exists = true,
+        Statement::CreateDatabase { if_not_exists, .. } => *if_not_exists = true,
+        _ => {}
+    }
+    Cow::Owned(statement)
+}
+
+/// The functions and the settings that decide which files a job carries.
+type FilesKey = (Vec<String>, BTreeMap<String, String>);
+
+/// Lists the files of jobs without uploading them. Jobs with the same functions read them once.
+struct FileDigests {
+    /// The cluster's limit, if it accepts files.
+    max_bytes: Option<u64>,
+    known: RefCell<BTreeMap<FilesKey, Vec<JobFile>>>,
+}
+
+impl FileDigests {
+    fn complete(&self, spec: &mut JobSpec, session: &Session) -> Result<(), Failure> {
+        remove_unused_functions(&mut spec.statements);
+        set_script_directory(spec, session.script_directory());
+        let Some(max_bytes) = self.max_bytes.filter(|_| uses_files(spec)) else { return Ok(()) };
+
+        let declarations =
+            spec.statements.iter().filter(|text| is_function(text) || text.starts_with("ADD JAR"));
+        let mut settings = spec.configuration.clone();
+        settings.retain(|key, _| key.starts_with("python.") || key == "pipeline.jars");
+        let key = (declarations.cloned().collect(), settings);
+
+        let mut known = self.known.borrow_mut();
+        if !known.contains_key(&key) {
+            let packed = collect(spec, max_bytes).map_err(Failure::usage)?;
+            known.insert(key.clone(), packed.iter().map(|packed| packed.file().clone()).collect());
+        }
+        set_files(spec, &known[&key]);
+        Ok(())
+    }
+}
+
+fn is_function(statement: &str) -> bool {
+    statement.starts_with("CREATE") && statement.split_whitespace().take(4).any(|word| word == "FUNCTION")
+}
+
+/// A session gives each job all functions that were called so far. A job must not change with those of others.
+fn remove_unused_functions(statements: &mut Vec<String>) {
+    if !statements.iter().any(|text| is_function(text)) {
+        return;
+    }
+    let others: String =
+        statements.iter().filter(|text| !is_function(text)).map(|text| text.to_lowercase()).collect();
+    statements.retain(|text| {
+        let parsed = is_function(text).then(|| parse_statement(text).ok()).flatten();
+        let Some(Statement::CreateFunction(create)) = parsed.map(|parsed| parsed.node) else { return true };
+        let name = create.name.0.last().and_then(|part| part.as_ident());
+        name.is_none_or(|name| others.contains(&name.value.to_lowercase()))
+    });
+}

@@ -1,0 +1,272 @@
+//! Decides on the jobs and mirrors of a project. The verdict on a job is that of a dry run of its submission or upgrade.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use streamkeeper_cluster::projects::{Comparison, NamedJob, NamedJobStatus};
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::config::FROM_NOW;
+use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
+use streamkeeper_sql::config::RESNAPSHOT;
+
+use super::Apply;
+use super::desired::{Desired, Planned};
+use super::plan::{Action, Entry, JobStep, Outcome, Plan};
+use crate::Failure;
+use crate::commands::cluster::{backfill, job_files};
+use crate::pipeline::Pipeline;
+use crate::project::{Content, Kind};
+
+const ALLOW_NON_RESTORED_STATE: &str = "execution.state-recovery.ignore-unclaimed-state";
+
+pub(super) fn is_live(job: &NamedJob) -> bool {
+    matches!(job.status, NamedJobStatus::Live | NamedJobStatus::Upgrading(_) | NamedJobStatus::Backfilling(_))
+}
+
+/// How a job gets to its desired version.
+enum Transition<'a> {
+    /// It has that version, or is refused.
+    None,
+    Step(JobStep<'static>),
+    /// It starts without state.
+    Start,
+    Upgrade(&'a NamedJob),
+}
+
+impl<'a> Apply<'a> {
+    /// Adds the steps of jobs and mirrors to the plan. Returns the ids of the live jobs that are upgraded.
+    pub(super) fn decide_jobs(
+        &self,
+        plan: &mut Plan<'a>,
+        planned: &[Planned],
+        comparisons: &[Option<Comparison>],
+    ) -> Result<Vec<String>, Failure> {
+        let abandoned_sinks = self.abandoned_sinks(planned);
+        let no_sinks = BTreeSet::new();
+        let mut upgraded_jobs = Vec::new();
+        for (position, object) in self.project.objects.iter().enumerate() {
+            let entry = &mut plan.entries[position];
+            let Some(comparison) = comparisons[position].as_ref() else { continue };
+            if object.kind.namespace() != Kind::Job || entry.action == Action::Refuse {
+                continue;
+            }
+
+            let desired = &planned[position].desired;
+            let sinks = if let Desired::Job { sinks, .. } = desired { sinks } else { &no_sinks };
+            plan.record.started_jobs.insert(object.name.clone(), sinks.clone());
+            let earlier_writer = sinks.iter().find_map(|sink| abandoned_sinks.get(sink.as_str())).copied();
+            let replaced = comparison.job.as_ref().filter(|job| is_live(job)).map(|job| job.id.clone());
+
+            let existing = match self.transition(entry, comparison, earlier_writer) {
+                Transition::None => continue,
+                Transition::Step(step) => {
+                    plan.jobs.push(step);
+                    continue;
+                }
+                Transition::Start => None,
+                Transition::Upgrade(job) => Some(job),
+            };
+            let step = match (desired, &object.content) {
+                (Desired::Job { spec, .. }, _) => match existing {
+                    Some(job) => self.decide_upgrade(entry, job, spec.clone()),
+                    None => self.decide_submission(entry, spec.clone(), replaced.is_some()),
+                },
+                (_, Content::Mirror(pipeline)) => {
+                    decide_mirror(&self.client, entry, existing, comparison.is_same, pipeline)
+                }
+                _ => continue,
+            };
+
+            match step {
+                // The cluster has rejected the request, as opposed to failing to process it.
+                Err(failure) if failure.code == 2 => {
+                    entry.decide(Action::Refuse, with_flag_hint(&failure, entry))
+                }
+                Err(failure) => return Err(failure),
+                Ok(step) if object.kind == Kind::Mirror => plan.mirrors.push(step),
+                Ok(step) => plan.jobs.push(step),
+            }
+            if existing.is_some() {
+                upgraded_jobs.extend(replaced)
+            } else {
+                plan.cancelled_jobs.extend(replaced)
+            }
+        }
+        Ok(upgraded_jobs)
+    }
+
+    /// The sinks that a job of the project has written, and no longer writes, each with that job's name.
+    fn abandoned_sinks(&self, planned: &[Planned]) -> BTreeMap<&str, &str> {
+        let written = BTreeMap::from_iter(planned.iter().filter_map(|object| match &object.desired {
+            Desired::Job { spec, sinks } => Some((&spec.name, sinks)),
+            _ => None,
+        }));
+        let mut abandoned = BTreeMap::new();
+        for (job, sinks) in &self.records.own.started_jobs {
+            let is_written = |sink: &String| written.get(job).is_some_and(|sinks| sinks.contains(sink));
+            abandoned.extend(
+                sinks.iter().filter(|sink| !is_written(sink)).map(|sink| (sink.as_str(), job.as_str())),
+            );
+        }
+        abandoned
+    }
+
+    /// Decides what needs no dry run. `earlier_writer` is another job of the project that has written one of the sinks.
+    fn transition<'c>(
+        &self,
+        entry: &mut Entry,
+        comparison: &'c Comparison,
+        earlier_writer: Option<&str>,
+    ) -> Transition<'c> {
+        let name = entry.name.clone();
+        if self.args.restart.contains(&name) {
+            entry.decide(Action::Create, "it starts without state");
+            return Transition::Start;
+        }
+
+        let mut refuse = |reason: String| {
+            entry.decide(
+                Action::Refuse,
+                format!("{reason}. To start it without state anyway, pass --restart {name}"),
+            );
+            Transition::None
+        };
+        let Some(job) = comparison.job.as_ref().filter(|job| job.status != NamedJobStatus::Lost) else {
+            if self.records.own.started_jobs.contains_key(&name) {
+                return refuse(
+                    "it has run before, and its state is gone, so it would repeat its output".to_owned(),
+                );
+            }
+            if let Some(writer) = earlier_writer {
+                return refuse(format!(
+                    "it would repeat the output of the job `{writer}`. Give it that name to continue that job"
+                ));
+            }
+            entry.decide(Action::Create, "");
+            return Transition::Start;
+        };
+
+        let id = job.id.clone();
+        match &job.status {
+            _ if job.is_mirror != (entry.kind == Kind::Mirror) => {
+                let reason = format!(
+                    "job {id} has its name, and is of another kind. To replace it, pass --restart {name}"
+                );
+                entry.decide(Action::Refuse, reason);
+                Transition::None
+            }
+            NamedJobStatus::Live if comparison.is_same => Transition::None,
+            NamedJobStatus::Upgrading(upgrade) => {
+                entry.decide(Action::Keep, "its upgrade is in progress");
+                Transition::Step(JobStep::Await(Outcome::Upgrade { job: id, id: upgrade.clone() }))
+            }
+            NamedJobStatus::Backfilling(upgrade) => {
+                entry.decide(Action::Backfill, "its backfill is in progress");
+                Transition::Step(JobStep::Await(Outcome::Backfill { job: id, id: upgrade.clone() }))
+            }
+            NamedJobStatus::Stopped if comparison.is_same => {
+                entry.decide(Action::Keep, "it was stopped, and resumes from its savepoint");
+                Transition::Step(JobStep::Rerun { job: id })
+            }
+            NamedJobStatus::Stopped => {
+                entry.decide(
+                    Action::Refuse,
+                    format!("it was stopped: resume it first, with `streamkeeper rerun {id}`"),
+                );
+                Transition::None
+            }
+            _ => Transition::Upgrade(job),
+        }
+    }
+
+    fn decide_submission(
+        &self,
+        entry: &Entry,
+        mut spec: Box<JobSpec>,
+        replaces_live_job: bool,
+    ) -> Result<JobStep<'a>, Failure> {
+        if self.args.from_now.contains(&entry.name) {
+            spec.configuration.insert(FROM_NOW.to_owned(), true.to_string());
+        } else if self.args.restart.contains(&entry.name)
+            && spec.statements.iter().any(|text| text.contains("-cdc'"))
+        {
+            spec.configuration.insert(RESNAPSHOT.to_owned(), true.to_string());
+        }
+        job_files::upload(&self.client, &mut spec)?;
+
+        // The job that is about to be cancelled still has the name.
+        if !replaces_live_job {
+            self.client.post("/v1/streamkeeper/jobs", &json!({ "spec": spec, "dry_run": true }))?;
+        }
+        Ok(JobStep::Submit(spec))
+    }
+
+    fn decide_upgrade(
+        &self,
+        entry: &mut Entry,
+        job: &NamedJob,
+        mut spec: Box<JobSpec>,
+    ) -> Result<JobStep<'a>, Failure> {
+        if self.args.allow_non_restored_state.contains(&entry.name) {
+            spec.configuration.insert(ALLOW_NON_RESTORED_STATE.to_owned(), true.to_string());
+        }
+        job_files::upload(&self.client, &mut spec)?;
+        let options = json!({
+            "parallelism": job.new_parallelism,
+            "from_now": self.args.from_now.contains(&entry.name),
+            "reread": self.args.reread.contains(&entry.name).then(Vec::<String>::new),
+        });
+
+        let mut body = options.clone();
+        body["spec"] = json!(spec);
+        body["dry_run"] = Value::Bool(true);
+        let response = self.client.post(&format!("/v1/streamkeeper/jobs/{}/upgrade", job.id), &body)?;
+        if let Some(refusal) = response["refusal"].as_str() {
+            return Err(Failure::usage(refusal));
+        }
+
+        let changed =
+            Vec::from_iter(backfill::sink_changes(&response).filter(|sink| sink.action != SinkAction::Keep));
+        let reason = Vec::from_iter(changed.iter().map(ToString::to_string)).join(". ");
+        if backfill::has_backfill(&response) {
+            entry.decide(Action::Backfill, reason);
+        } else if !changed.is_empty() {
+            entry.decide(Action::FromNow, reason);
+        } else if is_live(job) {
+            entry.decide(Action::Keep, "it is updated, and keeps its state");
+        } else {
+            entry.decide(Action::Keep, RESUMES);
+        }
+        Ok(JobStep::Upgrade { job: job.id.clone(), spec, options })
+    }
+}
+
+const RESUMES: &str = "it has ended, and resumes from its last checkpoint";
+
+fn decide_mirror<'a>(
+    client: &crate::commands::cluster::client::Client,
+    entry: &mut Entry,
+    existing: Option<&NamedJob>,
+    is_same: bool,
+    pipeline: &'a Pipeline,
+) -> Result<JobStep<'a>, Failure> {
+    // This reads the source's tables, and changes no target.
+    crate::commands::cluster::pipeline::script_of(pipeline, client)?;
+    let Some(job) = existing else { return Ok(JobStep::SubmitMirror(pipeline)) };
+    if is_same {
+        entry.decide(Action::Keep, RESUMES);
+    } else {
+        entry.decide(Action::Backfill, "it has changed, and copies the tables again whose rows can differ");
+    }
+    Ok(JobStep::EditMirror { job: job.id.clone(), pipeline })
+}
+
+/// The cluster's refusal of a job, which names the flags of `upgrade` and `run`.
+fn with_flag_hint(failure: &Failure, entry: &Entry) -> String {
+    let reason = failure.reason().trim_end_matches('.');
+    if entry.kind == Kind::Mirror {
+        reason.to_owned()
+    } else {
+        format!("{reason}. With apply, each flag takes the name {}", entry.name)
+    }
+}

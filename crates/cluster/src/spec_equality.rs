@@ -1,0 +1,130 @@
+//! Recognizes that a stored job or definition is already the one that a project asks for. Performs no I/O.
+//!
+//! A project may be applied from another directory each time, which matters only if it has a relative path.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use streamkeeper_coordination::catalog::CatalogObject;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::config::{
+    CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL, is_of_zookeeper_client,
+};
+use streamkeeper_dataflow::job::max_parallelism;
+
+use crate::plan_version;
+use crate::sealed::open_job;
+use crate::spec_details::duration_setting;
+use crate::tables::is_materialized;
+
+/// Whether the job that is `stored` runs the resolved spec `desired`.
+pub(crate) fn has_same_version(desired: &JobSpec, stored: &JobSpec) -> bool {
+    let (Ok(desired), Ok(stored)) = (open_job(desired), open_job(stored)) else { return false };
+    let statements = |spec: &JobSpec| {
+        Vec::from_iter(spec.statements.iter().map(|text| without_directory(text).into_owned()))
+    };
+    let files = |spec: &JobSpec| {
+        Vec::from_iter(spec.details.files.iter().flatten().map(|file| (file.kind, file.chunks.clone())))
+    };
+
+    let is_moved = desired.details.directory != stored.details.directory
+        && desired.statements.iter().any(|text| has_relative_path(text));
+    !is_moved
+        && statements(&desired) == statements(&stored)
+        && files(&desired) == files(&stored)
+        && has_same_settings(&desired, &stored)
+}
+
+/// Whether two catalog objects have the same definition. Their secrets must be encrypted alike.
+pub(crate) fn has_same_definition(desired: &CatalogObject, stored: &CatalogObject) -> bool {
+    desired.kind == stored.kind
+        && desired.details["database"] == stored.details["database"]
+        && match is_materialized(desired) {
+            true => without_directory(&desired.statement) == without_directory(&stored.statement),
+            false => desired.statement == stored.statement,
+        }
+}
+
+/// Whether a `stored` job has the settings of the resolved spec `desired`, apart from those that the cluster adds.
+fn has_same_settings(desired: &JobSpec, stored: &JobSpec) -> bool {
+    let default_interval =
+        format!("{} ms", duration_setting(desired, DEFAULT_CHECKPOINT_INTERVAL).as_millis());
+    let is_compared = |(key, value): &(&String, &String)| {
+        let is_default = [CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL].contains(&key.as_str())
+            && (**value == default_interval || key.as_str() == DEFAULT_CHECKPOINT_INTERVAL);
+        let is_added = is_derived_setting(key) && !desired.configuration.contains_key(*key);
+        !is_default && !is_added && !is_for_one_start(key) && !is_of_zookeeper_client(key)
+    };
+    let [desired, stored] =
+        [desired, stored].map(|spec| BTreeMap::from_iter(spec.configuration.iter().filter(is_compared)));
+    desired == stored
+}
+
+/// Whether the cluster derives this setting from a job's state.
+pub(crate) fn is_derived_setting(key: &str) -> bool {
+    [max_parallelism::KEY, plan_version::CONFIG_KEY].contains(&key)
+}
+
+fn is_for_one_start(key: &str) -> bool {
+    key.starts_with("execution.state-recovery.") || key == "execution.resnapshot"
+}
+
+/// The definition of a materialized table without the directory in which it was created.
+fn without_directory(statement: &str) -> Cow<'_, str> {
+    let option = statement
+        .strip_prefix("CREATE MATERIALIZED")
+        .and_then(|_| statement.split_once("\n  'directory' = '"));
+    match option.and_then(|(before, rest)| Some((before, &rest[rest.find('\n')?..]))) {
+        Some((before, after)) => format!("{before}{after}").into(),
+        None => statement.into(),
+    }
+}
+
+/// Whether a statement has an option for a path or a file, with a value that is neither absolute nor a URL.
+fn has_relative_path(statement: &str) -> bool {
+    statement.match_indices("' = '").any(|(at, separator)| {
+        let is_path =
+            ["path", "file", "warehouse", "location"].iter().any(|word| statement[..at].ends_with(word));
+        let value = statement[at + separator.len()..].split('\'').next().unwrap_or_default();
+        is_path && !value.starts_with('/') && !value.contains(":/")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(directory: &str, path: &str, settings: &[(&str, &str)]) -> JobSpec {
+        let mut spec = JobSpec::default();
+        spec.details.directory = Some(directory.into());
+        spec.statements = vec![
+            format!("CREATE TABLE t (n INT)\nWITH (\n  'path' = '{path}'\n)"),
+            format!(
+                "CREATE MATERIALIZED TABLE m (n INT)\nWITH (\n  'directory' = '{directory}'\n)\nAS SELECT 1"
+            ),
+        ];
+        spec.configuration.extend(settings.iter().map(|(key, value)| (key.to_string(), value.to_string())));
+        spec
+    }
+
+    #[test]
+    fn directory_matters_only_with_a_relative_path() {
+        for (path, is_same) in [("/data", true), ("s3://bucket/data", true), ("data", false)] {
+            assert_eq!(has_same_version(&spec("/a", path, &[]), &spec("/b", path, &[])), is_same, "{path}");
+        }
+    }
+
+    #[test]
+    fn removed_setting_is_a_change_unless_the_cluster_adds_it() {
+        let settings = [
+            ("table.exec.state.ttl", "1 d", false),
+            (CHECKPOINT_INTERVAL, "7 ms", false),
+            (max_parallelism::KEY, "256", true),
+            ("execution.state-recovery.path", "/savepoint", true),
+        ];
+        for (key, value, is_same) in settings {
+            let stored = spec("/a", "/data", &[(key, value)]);
+            assert_eq!(has_same_version(&spec("/a", "/data", &[]), &stored), is_same, "{key}");
+        }
+    }
+}
