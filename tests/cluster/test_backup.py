@@ -1,4 +1,4 @@
-"""The procedures of docs/operations/backup.md, on a job with incremental state and an exactly-once sink, and what must survive
+"""The disaster recovery of docs/operations/backup.md, on a job with incremental state and an exactly-once sink, and what must survive
 the replacement of a job's master. The loss of one ensemble member's disk is in tests/keeper."""
 
 import json

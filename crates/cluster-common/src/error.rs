@@ -54,6 +54,14 @@ pub enum Error {
         /// The cause and the remedy.
         reason: CodedError,
     },
+    /// A backup cannot be written or restored.
+    #[error("backup {}: {reason}", directory.display())]
+    Backup {
+        /// The backup's directory.
+        directory: PathBuf,
+        /// The cause and the remedy.
+        reason: String,
+    },
     /// The catalog has not been loaded from ZooKeeper.
     #[error("the catalog is not loaded yet: ZooKeeper has not responded; try again")]
     CatalogUnknown,

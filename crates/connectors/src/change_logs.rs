@@ -2,6 +2,7 @@
 //! transactions, and uses its own replication slot.
 
 use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::api::source::Split;
 
 #[cfg(feature = "db")]
 use crate::db::{self, postgres};
@@ -65,6 +66,19 @@ pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
     });
     #[cfg(not(feature = "db"))]
     None
+}
+
+/// Describes why a source with these options lacks the changes that follow its stored `splits`. Only a replication
+/// slot is examined.
+///
+/// # Errors
+/// When the database cannot be queried.
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn find_lost_changes(options: &OptionMap, splits: &[Split]) -> Result<Option<String>, String> {
+    #[cfg(feature = "db")]
+    return postgres::cdc::orphaned_slots::find_lost_changes(options, splits);
+    #[cfg(not(feature = "db"))]
+    Ok(None)
 }
 
 /// Drops the replication slot `name`, if it exists, through the connection of a source with these options.

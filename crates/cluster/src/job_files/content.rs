@@ -15,7 +15,7 @@ use streamkeeper_files::disk;
 /// Maximum size of a chunk. In Base64 it fits the body of a REST request.
 pub(super) const MAX_CHUNK_BYTES: usize = 2 << 20;
 
-pub(super) fn digest(chunk: &[u8]) -> String {
+pub(crate) fn digest(chunk: &[u8]) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, chunk))
 }
 

@@ -142,6 +142,11 @@ impl ChunkStore {
             .try_for_each(|(name, chunk)| self.write(&directory, name, chunk))
     }
 
+    /// Stores a chunk from a backup. The caller must block deletion until the chunk's job is in ZooKeeper.
+    pub(crate) fn restore(&self, chunk: &[u8]) -> Result<()> {
+        self.write(&self.directory()?, &digest(chunk), chunk)
+    }
+
     /// Writes a chunk even if it exists, which resets its age and repairs a corrupt copy.
     fn write(&self, directory: &Path, name: &str, chunk: &[u8]) -> Result<()> {
         *lock(&self.last_sweep) = None;

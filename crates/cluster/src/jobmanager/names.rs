@@ -14,7 +14,7 @@ use super::handle::JobManagerHandle;
 use crate::plan_version;
 use crate::sealed::{open_job, open_pipeline};
 
-const RESNAPSHOT_KEY: &str = "execution.resnapshot";
+pub(super) const RESNAPSHOT_KEY: &str = "execution.resnapshot";
 
 impl JobManagerHandle {
     /// The job that has this id or name. A name stands for its live job, or else for its latest one.

@@ -83,6 +83,7 @@ impl From<Error> for RestError {
             Error::InvalidJob { .. }
             | Error::InvalidObject { .. }
             | Error::Table { .. }
+            | Error::Backup { .. }
             | Error::Coordination(CoordinationError::InvalidName { .. })
             | Error::Coordination(CoordinationError::InvalidDocument { .. }) => StatusCode::BAD_REQUEST,
             Error::Coordination(CoordinationError::NoJob { .. } | CoordinationError::NotFound(_)) => {

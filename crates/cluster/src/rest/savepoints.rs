@@ -239,7 +239,7 @@ fn new_savepoint_path(
 }
 
 /// Requires an absolute path, because all processes of the cluster must resolve it.
-fn parse_absolute_path(text: &str, property: &str) -> Result<PathBuf, RestError> {
+pub(super) fn parse_absolute_path(text: &str, property: &str) -> Result<PathBuf, RestError> {
     let path =
         parse_directory(text).map_err(|e| RestError::bad_request(format!("{property} `{text}`: {e}")))?;
     if !is_absolute(&path) {

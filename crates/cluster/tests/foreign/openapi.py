@@ -26,6 +26,10 @@ def document(cluster, job):
             for parameter in operation.get("parameters", []):
                 if parameter.get("name") == "jobid":
                     parameter["schema"] = {"type": "string", "enum": [job, NOBODY]}
+    # A random directory could be anywhere on this machine.
+    for name in ["backup", "restore"]:
+        body = described["paths"][f"/v1/streamkeeper/{name}"]["post"]["requestBody"]["content"]["application/json"]["schema"]
+        body["properties"]["directory"] = {"type": "string", "enum": [f"{cluster.directory}/backup"]}
     path = f"{cluster.directory}/openapi.json"
     with open(path, "w") as file:
         json.dump(described, file)

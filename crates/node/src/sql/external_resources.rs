@@ -1,9 +1,10 @@
-//! Lists the resources in external systems that two jobs must not share.
+//! Lists the resources in external systems that two jobs must not share, and examines them before a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_cluster::ExternalResource;
-use streamkeeper_connectors::change_logs::source_slot;
+use streamkeeper_connectors::change_logs::{find_lost_changes, source_slot};
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_sql::session::PlannedJob;
 
 const SLOT_OPTION: &str = "slot.name";
@@ -14,6 +15,18 @@ pub(super) fn of_job(job: &PlannedJob) -> Vec<ExternalResource> {
     let slots = job.sources().iter().filter_map(|table| replication_slot(&table.options));
     let prefixes = job.outputs().iter().filter_map(|table| transactional_prefix(&table.options));
     slots.chain(prefixes).collect()
+}
+
+/// Describes the first slot of a job that cannot resume from the `progress` of its table.
+pub(super) fn lost_changes(job: &PlannedJob, progress: &[SourceProgress]) -> Result<Option<String>, String> {
+    for table in job.sources() {
+        for source in progress.iter().filter(|source| source.table.as_ref() == Some(&table.name)) {
+            if let Some(loss) = find_lost_changes(&table.options, &source.splits)? {
+                return Ok(Some(loss));
+            }
+        }
+    }
+    Ok(None)
 }
 
 fn replication_slot(options: &BTreeMap<String, String>) -> Option<ExternalResource> {

@@ -14,7 +14,7 @@ const SPEC_KEY: &str = "spec";
 /// Maximum compressed size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
-const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
+pub(crate) const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
 const DEPRECATED_CLAIM_MODE_KEY: &str = "execution.savepoint-restore-mode";
 
 /// Stores the spec in a result's details, if the job can be rerun. The savepoint of a stop must be stored first.

@@ -47,7 +47,8 @@ impl queryable::Shard for ShardHandle {
     fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
         let shard = &self.0;
         match shard.committer.clone() {
-            Some(committer) if *schema == shard.columns => {
+            // A session without columns only takes the lock.
+            Some(committer) if *schema == shard.columns || schema.columns.is_empty() => {
                 Ok(Box::new(ShardWriteSession::open(shard.clone(), committer, id)?))
             }
             _ => Err(ShardError::Unfit(

@@ -4,7 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use streamkeeper_dataflow::api::source::Split;
+
 use super::job_slot::{SUFFIX_OPTION, slot_name};
+use super::pgoutput::format_lsn;
+use super::progress::Progress;
 use super::temporary_slot::TEMPORARY_OPTION;
 use super::{CONNECTOR, address_of};
 use crate::db::postgres::client::{Connection, literal};
@@ -89,6 +93,36 @@ pub fn unread(table: &BTreeMap<String, String>) -> Result<Vec<OrphanedSlot>, Str
         Some(OrphanedSlot { slot, bytes })
     };
     Ok(rows.into_iter().filter_map(to_orphaned_slot).collect())
+}
+
+/// Describes why the slot of a table can no longer resume from the table's stored `splits`.
+///
+/// # Errors
+/// When the database cannot be queried.
+pub fn find_lost_changes(
+    table: &BTreeMap<String, String>,
+    splits: &[Split],
+) -> Result<Option<String>, String> {
+    let (Some(Slot { place, .. }), Some(base_name)) = (slot_of(table), table.get("slot.name")) else {
+        return Ok(None);
+    };
+    // The split of a suspended table has no position.
+    let stored = splits.iter().filter_map(|split| serde_json::from_slice::<Progress>(&split.payload).ok());
+    let Some(progress) = stored.filter(Progress::has_started).min_by_key(|progress| progress.next) else {
+        return Ok(None);
+    };
+
+    let mut address = address_of(table).map_err(|error| error.to_string())?;
+    address.connect_timeout = address.connect_timeout.min(QUERY_TIMEOUT);
+    let name = slot_name(base_name, &progress.slot_suffix);
+    let query = format!(
+        "SELECT 1 FROM pg_replication_slots WHERE slot_name = {} AND wal_status <> 'lost' AND confirmed_flush_lsn <= '{}'",
+        literal(&name),
+        format_lsn(progress.next)
+    );
+    let rows = Connection::open(&address).and_then(|mut connection| connection.query(&query));
+    let can_resume = !rows.map_err(|failure| format!("{place}: {}", failure.message))?.is_empty();
+    Ok((!can_resume).then(|| format!("the replication slot '{name}' at {place} has advanced, or is gone")))
 }
 
 #[cfg(test)]

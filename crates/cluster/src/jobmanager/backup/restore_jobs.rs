@@ -1,0 +1,259 @@
+//! Starts a job of a backup: from its savepoint, or from a new snapshot if its change log has moved on.
+//!
+//! Invariant: a job gives up its state only if its inputs reproduce its result, or the user has accepted the loss.
+
+use std::path::Path;
+
+use serde::Serialize;
+use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::time::now_ms;
+use streamkeeper_coordination::jobs::{JobRole, JobSpec};
+use streamkeeper_dataflow::api::source::SourceProgress;
+use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::checkpoint::backfill::source_progress;
+use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
+use streamkeeper_dataflow::job::open;
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
+use streamkeeper_files::disk;
+
+use super::manifest::{SavedJob, chunks_directory};
+use super::restore::RestoreRequest;
+use crate::job_files::files_of;
+use crate::jobmanager::documents::retained_spec::{CLAIM_MODE_KEY, for_rerun};
+use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::names::RESNAPSHOT_KEY;
+use crate::plan_version::clear_decisions;
+use crate::planner::{PlanError, ReplicationSlot};
+use crate::tables::{Staleness, TableMarker, generation, subscriptions};
+
+/// How a job was restored.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Outcome {
+    /// It continues from its savepoint.
+    Resumed,
+    /// It starts without state: it had none, or it takes a new snapshot.
+    Recomputed,
+    /// A table serves its saved rows, and reads no input.
+    Suspended,
+    /// An earlier attempt has restored it.
+    Earlier,
+    Failed,
+}
+
+/// The outcome of the restore of one job.
+#[derive(Serialize)]
+pub(super) struct RestoredJob {
+    /// The job's id in the backup.
+    saved_id: String,
+    jobid: Option<String>,
+    name: String,
+    outcome: Outcome,
+    /// Why the job does not continue from its savepoint.
+    reason: Option<String>,
+    warnings: Vec<String>,
+}
+
+impl RestoredJob {
+    fn new(saved: &SavedJob, job: Option<JobId>, outcome: Outcome, reason: Option<String>) -> Self {
+        let jobid = job.map(|job| job.to_string());
+        Self {
+            saved_id: saved.id.clone(),
+            jobid,
+            name: saved.spec.name.clone(),
+            outcome,
+            reason,
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(super) fn earlier(saved: &SavedJob, job: JobId) -> Self {
+        Self::new(saved, Some(job), Outcome::Earlier, None)
+    }
+
+    pub(super) fn failed(saved: &SavedJob, reason: String) -> Self {
+        Self::new(saved, None, Outcome::Failed, Some(reason))
+    }
+
+    pub(super) fn is_restored(&self) -> bool {
+        self.outcome != Outcome::Failed
+    }
+
+    /// The mark of a table that the restore has suspended.
+    pub(super) fn staleness(&self) -> Option<Staleness> {
+        let reason = self.reason.clone().filter(|_| self.outcome == Outcome::Suspended)?;
+        Some(Staleness { reason, frozen_ms: Some(now_ms().unsigned_abs()) })
+    }
+}
+
+/// What a job's sources and sinks allow.
+#[derive(Default)]
+struct Findings {
+    /// Why the job cannot resume from its savepoint.
+    lost_changes: Option<String>,
+    progress: Vec<SourceProgress>,
+    sinks: Vec<SinkResult>,
+}
+
+impl JobManagerHandle {
+    /// Submits a saved job under the id `job`.
+    pub(super) fn start_saved_job(
+        &self,
+        job: JobId,
+        saved: &SavedJob,
+        request: &RestoreRequest,
+    ) -> Result<RestoredJob> {
+        let invalid = |reason: String| Error::invalid_job(saved.spec.name.clone(), reason);
+        for name in files_of(&saved.spec).map_err(invalid)?.into_iter().flat_map(|file| file.chunks) {
+            let chunk = disk::read(&chunks_directory(&request.directory).join(name));
+            self.files()
+                .restore(&chunk.map_err(|error| invalid(format!("cannot read its files: {error}")))?)?;
+        }
+        let mut spec = self.planner().resolve(saved.spec.clone());
+        spec.details.plan_version = saved.spec.details.plan_version;
+        self.files().check(&mut spec)?;
+
+        let Some(savepoint) = saved.savepoint_path(&request.directory) else {
+            return self.recompute(job, saved, spec, "it had no state".to_owned());
+        };
+        spec.configuration.remove(RESNAPSHOT_KEY);
+        let findings =
+            self.examine(&spec, &savepoint).map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
+        let mut resumed = for_rerun(spec.clone(), Some(&savepoint.display().to_string()));
+        // Whatever the cluster's default is, no job may delete a part of the backup.
+        resumed.configuration.insert(CLAIM_MODE_KEY.to_owned(), "NO_CLAIM".to_owned());
+        let Some(loss) = findings.lost_changes.clone() else {
+            return match self.resume(job, saved, resumed, request) {
+                // A mirror equals its source, whatever has happened to its targets.
+                Err(Error::InvalidJob { reason, .. }) if spec.role().is_pipeline() => {
+                    self.recompute(job, saved, spec, reason.to_string())
+                }
+                outcome => outcome.map(|restored| warn_of_repeated_rows(restored, &findings.sinks)),
+            };
+        };
+
+        let harm = self.harm_of_new_snapshot(&spec, findings, request.reread);
+        let Some(harm) = harm.map_err(|error| Error::invalid_job(spec.name.clone(), error))? else {
+            return self.recompute(job, saved, spec, loss);
+        };
+        let JobRole::MaterializedTable { is_suspended, .. } = &mut resumed.details.role else {
+            return Err(invalid(format!("{loss}, and {harm}")));
+        };
+        *is_suspended = true;
+        let restored = self.resume(job, saved, resumed, request)?;
+        let reason = format!(
+            "{loss}, so it has the rows of the backup. ALTER MATERIALIZED TABLE … REFRESH recomputes them"
+        );
+        Ok(RestoredJob { outcome: Outcome::Suspended, reason: Some(reason), ..restored })
+    }
+
+    fn examine(&self, spec: &JobSpec, savepoint: &Path) -> std::result::Result<Findings, PlanError> {
+        // Such a job reads no input.
+        if matches!(spec.role(), JobRole::PlainTable(_))
+            || TableMarker::of(spec).is_some_and(|marker| marker.is_suspended)
+        {
+            return Ok(Findings::default());
+        }
+        let graph = self.planner().plan(spec)?.graph;
+        let progress = open(savepoint)
+            .and_then(|(storage, manifest)| source_progress(&graph, &storage, manifest.checkpoint))
+            .map_err(|error| error.to_string())?;
+        let sinks = graph.plan_info().map(|info| info.results.clone()).unwrap_or_default();
+        Ok(Findings { lost_changes: self.planner().lost_changes(spec, progress.clone())?, progress, sinks })
+    }
+
+    /// Describes what a start without state would lose or duplicate, and the remedy.
+    fn harm_of_new_snapshot(
+        &self,
+        spec: &JobSpec,
+        findings: Findings,
+        accepts_loss: bool,
+    ) -> std::result::Result<Option<String>, PlanError> {
+        if spec.role().is_pipeline() {
+            return Ok(None);
+        }
+        if !spec.role().is_table() {
+            let plan = self.planner().plan(&without_state(spec.clone()))?;
+            let mut sinks = plan.graph.plan_info().into_iter().flat_map(|info| &info.results);
+            if let Some(sink) = sinks.find(|sink| sink.is_external && !sink.replaces_contents) {
+                return Ok(Some(format!(
+                    "a new snapshot cannot replace the rows of {}: empty that table, and run the job's script again",
+                    sink.name
+                )));
+            }
+        }
+        if accepts_loss {
+            return Ok(None);
+        }
+
+        let gap = self.planner().input_gaps(spec, findings.progress)?.into_values().next();
+        let loss = findings.sinks.into_iter().find_map(|sink| sink.irreproducible).or(gap);
+        Ok(loss.map(|loss| {
+            format!("a new snapshot would lose rows: {loss}. To accept that, restore with --reread")
+        }))
+    }
+
+    /// Submits a job that has a restore path. The user's choice applies only if the job would be refused.
+    fn resume(
+        &self,
+        job: JobId,
+        saved: &SavedJob,
+        mut spec: JobSpec,
+        request: &RestoreRequest,
+    ) -> Result<RestoredJob> {
+        let submitted = match self.submit_or_find(job, spec.clone()) {
+            Err(Error::InvalidJob { .. })
+                if (request.reread || request.from_now) && !spec.role().is_pipeline() =>
+            {
+                let choice = if request.reread { REREAD } else { FROM_NOW };
+                spec.configuration.insert(choice.to_owned(), true.to_string());
+                self.submit_or_find(job, spec)?
+            }
+            submitted => submitted?,
+        };
+        let restored = RestoredJob::new(saved, Some(submitted.job), Outcome::Resumed, None);
+        Ok(RestoredJob { warnings: submitted.warnings, ..restored })
+    }
+
+    fn recompute(&self, job: JobId, saved: &SavedJob, spec: JobSpec, reason: String) -> Result<RestoredJob> {
+        // A recomputed table gets new slots.
+        let old_slots = if spec.role().is_table() { self.slots_of(&spec)? } else { Vec::new() };
+        let is_unstarted = saved.savepoint.is_none() && !spec.role().is_table() && !spec.role().is_pipeline();
+        let spec = if is_unstarted { for_rerun(spec, None) } else { without_state(spec) };
+
+        let mut submitted = self.submit_or_find(job, spec)?;
+        submitted.warnings.extend(self.drop_unused_slots(&old_slots));
+        let restored = RestoredJob::new(saved, Some(submitted.job), Outcome::Recomputed, Some(reason));
+        Ok(RestoredJob { warnings: submitted.warnings, ..restored })
+    }
+
+    /// Drops those slots whose names the lost cluster has derived. Returns a message for each one that remains.
+    pub(super) fn drop_unused_slots(&self, slots: &[ReplicationSlot]) -> Vec<String> {
+        let derived = slots.iter().filter(|slot| slot.is_exclusive);
+        derived.filter_map(|slot| self.planner().drop_slot(&slot.name, slot).err()).collect()
+    }
+}
+
+/// The spec of a job that computes its result again, and replaces its earlier one.
+fn without_state(spec: JobSpec) -> JobSpec {
+    let mut spec = for_rerun(spec, None);
+    spec.details.known_sinks.clear();
+    spec.details.start_positions.clear();
+    if spec.role().is_table() {
+        generation::renew(&mut spec);
+        subscriptions::renew(&mut spec);
+        clear_decisions(&mut spec);
+    } else {
+        spec.configuration.insert(RESNAPSHOT_KEY.to_owned(), true.to_string());
+    }
+    spec
+}
+
+fn warn_of_repeated_rows(mut restored: RestoredJob, sinks: &[SinkResult]) -> RestoredJob {
+    for sink in sinks.iter().filter(|sink| sink.is_external && !sink.is_upserted) {
+        restored
+            .warnings
+            .push(format!("{} gets the rows again that were written after the backup", sink.name));
+    }
+    restored
+}

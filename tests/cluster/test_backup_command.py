@@ -1,0 +1,240 @@
+"""`backup` saves a running cluster, and `restore` brings all of it back after the loss of its disk."""
+
+import json
+import os
+import shutil
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.postgres_cluster import PostgresCluster
+from harness.postgres_drivers import connect, outcome
+
+PLANTED = "planted-secret"
+PYTHON = f"python.executable={sys.executable}"
+FRESH = "FRESHNESS = INTERVAL '0.1' SECOND"
+
+
+@pytest.fixture
+def start(binary, directory, cleanup):
+    pytest.importorskip("psycopg")
+
+    def start_cluster(name, keys=(), **options):
+        keys = [PYTHON, *keys]
+        host = PostgresCluster(binary, f"{directory}/{name}", keys, job_managers=1, task_managers=1, slots=8, **options)
+        cleanup.callback(host.stop_all)
+        host.start_all()
+        return host
+
+    return start_cluster
+
+
+def attempt(host, *words, user="administer"):
+    return host.command("jm0", user, *map(str, words))
+
+
+def command(host, *words, user="administer"):
+    done = attempt(host, *words, user=user)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def refusal(host, *words):
+    done = attempt(host, *words)
+    assert done.returncode == 2, done.stdout + done.stderr
+    return done.stderr
+
+
+def lose_disk(host):
+    host.stop_all()
+    shutil.rmtree(host.directory)
+
+
+def restore(host, backup, *options, code=0):
+    done = attempt(host, "restore", backup, "--json", *options)
+    assert done.returncode == code, done.stdout + done.stderr
+    return {job["name"].split(".")[-1]: job["outcome"] for job in json.loads(done.stdout)["jobs"]}
+
+
+def await_rows(connection, table, rows):
+    until(f"{table} has {rows}", lambda: outcome(connection, f"SELECT * FROM {table} ORDER BY 1") == rows)
+
+
+def add_file(directory, name, text):
+    Path(directory, "in").mkdir(exist_ok=True)
+    Path(directory, "next").write_text(text)
+    os.rename(f"{directory}/next", f"{directory}/in/{name}")
+
+
+def cdc_table(postgres, name, slot):
+    return f"""CREATE TABLE {name} (id INT, n INT, PRIMARY KEY (id) NOT ENFORCED) WITH ('connector' = 'postgres-cdc',
+        'hostname' = '127.0.0.1', 'port' = '{postgres.port}', 'username' = 'postgres', 'password' = '{PLANTED}', 'database-name' = 'postgres',
+        'schema-name' = 'public', 'table-name' = 'orders', 'slot.name' = '{slot}')"""
+
+
+def test_tables_documents_users_and_job_state_survive_a_lost_disk(start, directory):
+    old = start("old", more=["ann"])
+    add_file(directory, "1", "1\n2\n")
+    Path(old.directory, "rates.py").write_text("def twice(n: int) -> int:\n    return 2 * n\n")
+    command(old, "config", "set", "rules", "least=0")
+    command(old, "config", "set", "rules", "least=2")
+    command(old, "config", "set", "login", f"password={PLANTED}")
+    command(old, "run", "--detached", "-p", "2", "--set", PYTHON, "-e", f"""SET 'pipeline.name' = 'firsts'; SET 'execution.checkpointing.interval' = '100 ms';
+        CREATE TEMPORARY FUNCTION twice AS 'rates.twice' LANGUAGE PYTHON;
+        CREATE TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'path' = '{directory}/in', 'format' = 'csv',
+          'source.monitor-interval' = '100 ms');
+        CREATE TABLE firsts (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '{directory}/out', 'format' = 'csv',
+          'sink.rolling-policy.rollover-interval' = '100 ms');
+        INSERT INTO firsts SELECT twice(n) FROM (SELECT n, ROW_NUMBER() OVER (PARTITION BY n ORDER BY PROCTIME()) AS place FROM numbers)
+          WHERE place = 1 AND n >= CAST(CONFIG('rules', 'least') AS INT)""")
+
+    def firsts():
+        return sorted(int(line) for path in Path(directory, "out").glob("part-*") for line in path.read_text().split())
+
+    with connect(old.url("jm0")) as db:
+        db.execute("CREATE DATABASE bank")
+        for table in ["bank.debits", "bank.credits"]:
+            db.execute(f"CREATE TABLE {table} (id int PRIMARY KEY)")
+            db.execute(f"INSERT INTO {table} VALUES (0)")
+        db.execute("CREATE VIEW debits AS SELECT * FROM bank.debits")
+        db.execute(f"CREATE MATERIALIZED TABLE debit_count {FRESH} AS SELECT COUNT(*) AS n FROM debits")
+        db.execute(f"CREATE MATERIALIZED TABLE total {FRESH} AS SELECT SUM(n) AS n FROM numbers")
+        db.execute(f"CREATE MATERIALIZED TABLE doubled {FRESH} AS SELECT 2 * n AS n FROM total")
+        await_rows(db, "doubled", [(6,)])
+        until("the job has written", lambda: firsts() == [4])
+        # Only the saved state has the rows of this file.
+        os.remove(f"{directory}/in/1")
+
+        is_saved = threading.Event()
+
+        def transfer():
+            number = 0
+            while not is_saved.is_set():
+                number += 1
+                with db.transaction():
+                    db.execute(f"INSERT INTO bank.debits VALUES ({number})")
+                    db.execute(f"INSERT INTO bank.credits VALUES ({number})")
+
+        writer = threading.Thread(target=transfer)
+        writer.start()
+        try:
+            assert "needs this cluster's key" in command(old, "backup", f"{directory}/taken")
+        finally:
+            is_saved.set()
+            writer.join()
+
+    assert "not empty: choose a new one" in refusal(old, "backup", f"{directory}/taken")
+    assert "the cluster is not empty" in refusal(old, "restore", f"{directory}/taken")
+    lose_disk(old)
+    backup = Path(shutil.move(f"{directory}/taken", f"{directory}/moved"))
+    assert not [path for path in backup.rglob("*") if path.is_file() and PLANTED.encode() in path.read_bytes()]
+
+    new = start("new")
+    state = next(path for path in backup.glob("jobs/table-*/*") if path.is_file() and not path.name.startswith("_"))
+    for part in [backup / "backup.json", state, next(backup.glob("files/*"))]:
+        part.rename(f"{directory}/hidden")
+        assert "it is incomplete" in refusal(new, "restore", backup)
+        os.rename(f"{directory}/hidden", part)
+    assert restore(new, backup) == dict.fromkeys(["debits", "credits", "debit_count", "total", "doubled", "firsts"], "resumed")
+
+    add_file(directory, "2", "1\n2\n3\n")
+    with connect(new.url("jm0")) as db:
+        await_rows(db, "doubled", [(18,)])
+        debits = db.execute("SELECT id FROM debits ORDER BY 1").fetchall()
+        assert debits[0] == (0,) and debits == db.execute("SELECT id FROM bank.credits ORDER BY 1").fetchall()
+        db.execute("INSERT INTO bank.debits VALUES (-1)")
+        await_rows(db, "debit_count", [(len(debits) + 1,)])
+    until("the job has only the new row", lambda: firsts() == [4, 6])
+    assert "password" in command(new, "config", "get", "login")
+    command(new, "config", "rollback", "rules", "1")
+    until("ann can log in", lambda: attempt(new, "info", "firsts", user="ann").returncode == 0)
+    assert not os.path.exists(old.directory), "no job uses the old checkpoint directory"
+
+
+def test_cdc_jobs_take_new_snapshots_after_their_slots_have_moved_on(start, directory, postgres, monkeypatch):
+    postgres.ask("""CREATE TABLE orders (id int PRIMARY KEY, n int); ALTER TABLE orders REPLICA IDENTITY FULL;
+        INSERT INTO orders VALUES (1, 10), (2, 20); CREATE TABLE copies (id int PRIMARY KEY, n int);
+        CREATE TABLE stamps (id int PRIMARY KEY, n int, seen timestamp)""")
+    postgres.ask("CREATE DATABASE replica")
+    old = start("old")
+
+    def job(name, columns, values):
+        return f"""SET 'pipeline.name' = '{name}'; SET 'execution.checkpointing.interval' = '100 ms'; {cdc_table(postgres, f"{name}_source", name)};
+            CREATE TABLE {name} ({columns}, PRIMARY KEY (id) NOT ENFORCED) WITH ('connector' = 'jdbc', 'url' = '{postgres.url}',
+              'username' = 'postgres', 'password' = '{PLANTED}', 'table-name' = '{name}');
+            INSERT INTO {name} SELECT {values} FROM {name}_source"""
+
+    command(old, "run", "--detached", "-e", job("copies", "id INT, n INT", "id, n"))
+    command(old, "run", "--detached", "-e", job("stamps", "id INT, n INT, seen TIMESTAMP(3)", "id, n, LOCALTIMESTAMP"))
+    urls = [f"postgres://postgres@127.0.0.1:{postgres.port}/{name}" for name in ["postgres", "replica"]]
+    command(old, "mirror", "--detached", "--name", "replica", *urls, "--tables", "public.orders", "--set", "execution.checkpointing.interval=100 ms")
+
+    def await_sinks(host, rows, total):
+        with connect(host.url("jm0")) as db, connect(urls[1]) as replica:
+            for table in ["shared_total", "own_total"]:
+                await_rows(db, table, [(total,)])
+            await_rows(replica, "orders", rows)
+        with connect(urls[0]) as source:
+            await_rows(source, "copies", rows)
+            await_rows(source, "(SELECT id, n FROM stamps) AS t", rows)
+
+    def slots():
+        return set(postgres.ask("SELECT slot_name FROM pg_replication_slots"))
+
+    with connect(old.url("jm0")) as db:
+        db.execute(cdc_table(postgres, "orders", "tables"))
+        db.execute(f"CREATE MATERIALIZED TABLE shared_total {FRESH} AS SELECT SUM(n) AS n FROM orders")
+        db.execute("SET 'materialized-table.shared-reader.enabled' = 'false'")
+        db.execute(f"CREATE MATERIALIZED TABLE own_total {FRESH} AS SELECT SUM(n) AS n FROM orders")
+    await_sinks(old, [(1, 10), (2, 20)], 30)
+    backup = Path(directory, "backup")
+    command(old, "backup", backup)
+    assert not [path for path in backup.rglob("*") if path.is_file() and PLANTED.encode() in path.read_bytes()]
+
+    [position] = postgres.ask("SELECT pg_current_wal_lsn()")
+    postgres.ask("INSERT INTO orders VALUES (3, 30); DELETE FROM orders WHERE id = 1")
+    await_sinks(old, [(2, 20), (3, 30)], 50)
+
+    def have_slots_moved():
+        # A table's job takes checkpoints only while it has changes.
+        postgres.ask("UPDATE orders SET n = n + 1 WHERE id = 3")
+        return not postgres.ask(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn <= '{position}'")
+
+    until("all slots move on", have_slots_moved)
+    old_slots = slots()
+    lose_disk(old)
+    postgres.ask("DELETE FROM orders WHERE id = 3; INSERT INTO orders VALUES (4, 40)")
+
+    with monkeypatch.context() as patch:
+        patch.setenv("STREAMKEEPER_SECRET_KEY", "cd" * 32)
+        keyless = start("keyless")
+    assert "another key has encrypted its secrets" in refusal(keyless, "restore", backup)
+    keyless.stop_all()
+
+    new = start("new")
+    recomputed = dict.fromkeys(["own_total", "copies", "replica"], "recomputed")
+    assert restore(new, backup, code=1) == {**recomputed, "shared_total": "resumed", "stamps": "failed"}
+    assert restore(new, backup, "--reread") == {**dict.fromkeys([*recomputed, "shared_total"], "earlier"), "stamps": "recomputed"}
+    await_sinks(new, [(2, 20), (4, 40)], 60)
+    postgres.ask("UPDATE orders SET n = 41 WHERE id = 4")
+    await_sinks(new, [(2, 20), (4, 41)], 61)
+    assert len(slots()) == len(old_slots) and not {slot for slot in old_slots & slots() if slot.startswith("tables_")}
+
+
+@pytest.mark.nightly
+def test_backup_in_an_object_store(start, s3):
+    keys = [f"{key}={value}" for key, value in s3.settings().items()]
+    old = start("old", keys=keys)
+    with connect(old.url("jm0")) as db:
+        db.execute("CREATE TABLE stock (id int PRIMARY KEY)")
+        db.execute("INSERT INTO stock VALUES (1), (2)")
+    command(old, "backup", "s3://data/backup")
+    lose_disk(old)
+
+    new = start("new", keys=keys)
+    assert restore(new, "s3://data/backup") == {"stock": "resumed"}
+    with connect(new.url("jm0")) as db:
+        await_rows(db, "stock", [(1,), (2,)])
