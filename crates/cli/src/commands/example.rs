@@ -32,13 +32,6 @@ const EXAMPLE_FILES: &[(&str, &[u8])] = &[
     ),
 ];
 
-/// Parses the options of `streamkeeper sql` on their own.
-#[derive(Parser)]
-struct SqlCommand {
-    #[command(flatten)]
-    args: SqlArgs,
-}
-
 /// Writes the missing example files under the current directory, runs the script, and suggests a next query.
 pub(crate) fn run() -> Result<(), Failure> {
     let mut written = 0;
@@ -53,7 +46,7 @@ pub(crate) fn run() -> Result<(), Failure> {
     }
 
     eprintln!("$ streamkeeper sql -f {SCRIPT_PATH}");
-    sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT_PATH]).args)?;
+    sql(&SqlArgs::parse_from(["sql", "-f", SCRIPT_PATH]))?;
 
     let query = format!(
         "SELECT origin, COUNT(*) AS flights, ROUND(AVG(CAST(delay AS DOUBLE)), 1) AS mean_delay \
@@ -64,7 +57,7 @@ pub(crate) fn run() -> Result<(), Failure> {
          other results are CSV files in target/delays.\n\n\
          A file with a header can be queried directly:\n$ streamkeeper sql -e \"{query}\""
     );
-    sql(&SqlCommand::parse_from(["sql", "--quiet", "--format", "table", "-e", &query]).args)?;
+    sql(&SqlArgs::parse_from(["sql", "--quiet", "--format", "table", "-e", &query]))?;
     eprintln!(
         "\nNext, try:\n  \
          streamkeeper sql                          # an interactive shell: SELECT * FROM '{SAMPLE_PATH}' LIMIT 5;\n  \

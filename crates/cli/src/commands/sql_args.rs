@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::Parser;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
 use streamkeeper_sql_parser::parser::{DIALECT_KEY, Dialect};
 
@@ -13,15 +13,20 @@ use crate::configuration::{load_configuration, set};
 use crate::output::results::Format;
 use crate::script::{Script, read_script};
 
-/// The arguments of `streamkeeper sql`.
-#[derive(Args, Debug)]
-#[command(after_help = format!("\
-Configuration keys are the same as in Flink. Common keys:
-{}Keys are read from streamkeeper.yaml (in the current directory, or at $STREAMKEEPER_CONF), then from \
---set, then from SET statements. Run `streamkeeper config keys` to list them all.
+/// The text that follows the options in `streamkeeper sql --help`.
+pub(crate) fn after_help() -> String {
+    format!(
+        "Configuration keys are the same as in Flink. Common keys:\n\
+         {}Keys are read from streamkeeper.yaml (in the current directory, or at $STREAMKEEPER_CONF), then from \
+         --set, then from SET statements. Run `streamkeeper config keys` to list them all.\n\n\
+         Each INSERT or statement set is a job, and runs to completion. After a crash, run the same script with \
+         --from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.",
+        super::config_keys::common_keys_help()
+    )
+}
 
-Each INSERT or statement set is a job, and runs to completion. After a crash, run the same script with \
---from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.", super::config_keys::common_keys_help()))]
+/// The arguments of `streamkeeper sql`.
+#[derive(Parser, Debug)]
 pub(crate) struct SqlArgs {
     /// Read SQL from a file, or from standard input with `-`. Without --file or --execute, an interactive
     /// shell starts.

@@ -8,7 +8,6 @@ use indicatif::{ProgressBar, ProgressStyle};
 use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::monitoring::resource_usage::Usage;
-use streamkeeper_net::backoff::Backoff;
 use streamkeeper_text::one_line;
 
 use super::messages::{self, Message};
@@ -17,6 +16,9 @@ use super::screen::print_message;
 
 /// Time between two progress lines when the output is not a terminal.
 const NON_TTY_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_micros(500);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn shows_spinner() -> bool {
     std::io::stderr().is_terminal() && !messages::is_json()
@@ -137,15 +139,14 @@ pub(crate) fn wait_with_progress(job: &JobHandle, quiet: bool, should_cancel: im
     let mut last_sample_at = Instant::now();
     let mut last_rows_in = 0;
     let mut rows_per_second = 0.0;
-    let mut backoff = Backoff::from_millis(1, 100);
     let mut is_cancelled = false;
     while !job.is_done() {
         if !is_cancelled && should_cancel() {
             is_cancelled = true;
             job.cancel();
         }
-        // Back off, so that polling neither delays a short job nor slows down a long one.
-        std::thread::sleep(backoff.next_delay());
+        // Polling delays the end of a short job by at most an eighth, and costs a long one little.
+        std::thread::sleep((started.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
 
         let totals = JobTotals::from_vertices(&job.vertices());
         let sample_seconds = last_sample_at.elapsed().as_secs_f64();
