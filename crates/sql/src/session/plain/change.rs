@@ -117,7 +117,7 @@ impl Change {
                 .first()
                 .map(|key| KeySet::of_columns(&self.target().shape, key))
                 .transpose()?;
-            for input in &batches {
+            for (index, input) in batches.iter().enumerate() {
                 transaction.heartbeat()?;
                 let mut new = self.generate(input, inserted.apply(input)?, transaction, host)?;
                 self.constraints.check_values(&new, transaction)?;
@@ -136,6 +136,7 @@ impl Change {
                 }
                 if (checks_keys || self.returning.is_some())
                     && !self.conflict_keys.contains(&self.target().shape.key)
+                    && !self.reinserts_deleted_keys(changed.old.get(index), &new)
                 {
                     transaction.check_keys_are_new(&new)?;
                 }
@@ -147,6 +148,14 @@ impl Change {
         self.constraints.check_parents(&changed.new, tables, host)?;
         self.constraints.update_children(&changed.old, self.removal(), tables, host)?;
         self.outcome(&changed, tables.open(self.target())?)
+    }
+
+    /// Whether an `UPDATE` leaves the keys of a batch unchanged. The statement has just deleted these keys, so
+    /// no lookup on a TaskManager is needed to know that the stored rows do not conflict.
+    fn reinserts_deleted_keys(&self, old: Option<&RecordBatch>, new: &RecordBatch) -> bool {
+        let key = &self.target().shape.key;
+        self.deleted.is_some()
+            && old.is_some_and(|old| key.iter().all(|&at| old.column(at) == new.column(at)))
     }
 
     fn removal(&self) -> Removal {
