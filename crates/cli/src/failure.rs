@@ -87,6 +87,11 @@ impl Failure {
         Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
     }
 
+    /// The SQLSTATE of a rejected statement.
+    pub(crate) fn sql_state(&self) -> Option<SqlState> {
+        self.sql.as_ref().and_then(|sql| sql.state)
+    }
+
     /// The message without its `error: ` prefix, for use inside another message.
     pub(crate) fn reason(&self) -> &str {
         self.message.strip_prefix(ERROR_PREFIX).unwrap_or(&self.message)
@@ -106,7 +111,7 @@ impl Failure {
             None if self.code == 2 => ("usage", rendered, None),
             None => ("job", rendered, None),
         };
-        let sqlstate = self.sql.as_ref().and_then(|sql| sql.state).map(SqlState::code);
+        let sqlstate = self.sql_state().map(SqlState::code);
         Message::Error { kind, sqlstate, message: &visible(message), rendered: &visible(rendered), position }
             .emit();
     }

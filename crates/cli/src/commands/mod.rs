@@ -15,5 +15,6 @@ mod recovery_args;
 pub(crate) mod session_file;
 pub(crate) mod sql;
 pub(crate) mod sql_args;
+pub(crate) mod test;
 pub(crate) mod user;
 pub(crate) mod zk;

@@ -29,7 +29,7 @@ pub fn hold() -> FrozenClock {
 }
 
 /// Sets this thread's clock to a given time until the guard is dropped.
-pub(crate) fn freeze_at(now_ms: i64) -> FrozenClock {
+pub fn freeze_at(now_ms: i64) -> FrozenClock {
     FrozenClock(FROZEN_MS.replace(Some(now_ms)))
 }
 

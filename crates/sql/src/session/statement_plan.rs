@@ -55,6 +55,7 @@ impl Session {
 
         let mut config =
             PlannerConfig { dead_letter_table: self.dead_letter_table(&inserts)?, ..self.planner_config() };
+        self.replace_by_fixtures(&mut inserts, &mut config.dead_letter_table)?;
         let previous_tables = TableNames::take_from(&mut config.plan_record);
         // A statement of a program cannot tell a renamed table from one that another statement reads.
         let tables = match purpose {
