@@ -151,12 +151,13 @@ def test_job_never_repeats_its_output(cluster, small):
         small.await_copies(list(range(1, number + 1)))
 
     assert small.apply(job("renamed"), "--prune", "--restart", "renamed") == {"renamed": "create", "once": "drop"}
+    assert small.apply(job("once"), "--prune", code=2)["once"] == "refuse"
 
 
 def test_edited_function_and_removed_setting_are_deployed(small):
     script = f"""SET 'python.executable' = '{sys.executable}'; SET 'python.client.executable' = '{sys.executable}';
         CREATE FUNCTION scale AS 'rules.scale' LANGUAGE PYTHON;
-        CREATE MATERIALIZED TABLE scaled AS SELECT scale(n) AS n FROM numbers;
+        CREATE VIEW calls AS SELECT scale(n) AS n FROM numbers; CREATE MATERIALIZED TABLE scaled AS SELECT n FROM calls;
         CREATE MATERIALIZED TABLE clock AS SELECT CAST(TO_TIMESTAMP_LTZ(n, 0) AS STRING) AS t FROM numbers;"""
     module = "from pyflink.table.udf import udf\n@udf(result_type='INT')\ndef scale(n):\n    return n * {}\n"
     small.apply("SET 'table.local-time-zone' = 'Asia/Tokyo';" + script, files={"rules.py": module.format(2)})
@@ -167,6 +168,38 @@ def test_edited_function_and_removed_setting_are_deployed(small):
     assert small.apply(script, files={"rules.py": module.format(3)}) == {"scaled": "backfill"}
     small.await_rows("scaled", ["3"])
     assert small.apply(script, files={"rules.py": module.format(3)}) == {}
+
+
+def test_external_table_is_created_only_by_a_real_apply(cluster, small):
+    def script(columns):
+        return f"""SET 'pipeline.name' = 'to-lake'; INSERT INTO lake.db.numbers (n) SELECT n FROM numbers;
+            CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{small.home}/lake');
+            CREATE DATABASE lake.db; CREATE TABLE lake.db.numbers ({columns});"""
+
+    planned = small.apply(script("n INT"), "--dry-run")
+    assert not (small.home / "lake" / "db").exists()
+    assert small.apply(script("n INT")) == planned and planned["lake.db.numbers"] == planned["to-lake"] == "create"
+    until("the job has written", lambda: list(small.home.glob("lake/db/numbers/data/*.parquet")))
+    assert small.apply(script("n INT")) == {}
+    assert small.apply(script("n INT, m INT"), code=2) == {"lake.db.numbers": "refuse"}
+
+
+def test_edited_mirror_copies_its_table_again(small, postgres):
+    postgres.ask("CREATE TABLE items (id INT PRIMARY KEY); INSERT INTO items VALUES (1), (2); CREATE SCHEMA copied")
+    server = f"type: postgres, hostname: 127.0.0.1, port: {postgres.port}, username: postgres, password: unchecked, database: postgres"
+
+    def apply(minimum):
+        return small.apply("", files={"items.yaml": f"""
+            source: {{{server}, tables: public.items}}
+            sink: {{{server}}}
+            route: [{{source-table: public.items, sink-table: copied.items}}]
+            transform: [{{source-table: public.items, filter: id >= {minimum}}}]"""})
+
+    for minimum, action, ids in [(2, "create", ["2"]), (1, "backfill", ["1", "2"])]:
+        assert apply(minimum)["items"] == action
+        until(f"the target has {ids}", lambda ids=ids: postgres.ask("SELECT id FROM copied.items ORDER BY id") == ids)
+        assert apply(minimum) == {}
+    assert small.apply("", "--prune") == {"items": "drop"}
 
 
 def test_later_apply_takes_over_from_one_in_progress(cluster, small):
@@ -196,8 +229,12 @@ def cpu_seconds(cluster):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("size", [500, 5000])
-def test_benchmark_of_an_unchanged_project(binary, directory, cleanup, size):
-    """Prints the CPU time. Of 50 objects, 14 are tables, 33 views, two materialized tables, and one is a job."""
+def test_benchmark_of_an_unchanged_project(binary, parameters, directory, cleanup, size):
+    """Prints the CPU time. A unit of 50 objects has 14 tables, 33 views, two materialized tables and a job.
+
+    For a small machine, `--param running_units=N` replaces the last three by views in all further units.
+    """
+    running_units = parameters(running_units=size // 50).running_units
     cluster = ProjectCluster(binary, f"{directory}/cluster", slots=size // 50 + 8)
     cleanup.callback(cluster.stop_all)
     cluster.start_all()
@@ -214,6 +251,8 @@ def test_benchmark_of_an_unchanged_project(binary, directory, cleanup, size):
                        for n in range(2)]
         statements += [f"CREATE TABLE s{unit} (k INT, total BIGINT) WITH ('connector' = 'blackhole')",
                        f"SET 'pipeline.name' = 'j{unit}'", f"INSERT INTO s{unit} SELECT k, amount FROM v{unit}_32"]
+        if unit >= running_units:
+            statements[46:] = [statements[48], *(f"CREATE VIEW w{unit}_{n} AS SELECT k FROM v{unit}_32" for n in range(3))]
         files[f"{unit}.sql"] = ";\n".join(statements)
     project = write_project(Path(directory) / "project", files)
     assert len(changes(cluster.apply(project, seconds=1200))) == size

@@ -141,6 +141,17 @@ def test_changed_connection_never_continues_state_on_another_database(cluster, s
     cluster.cli("cancel", "first")
 
 
+def test_view_of_all_columns_follows_the_database(cluster, new_shop):
+    shop = new_shop("altered")
+    script = connection(shop, "${env:SHOP_PASSWORD}").replace("WITH (", "WITH ('scan.startup.mode' = 'snapshot', ")
+    script += "CREATE VIEW everything AS SELECT * FROM altered.public.orders;"
+    sql(cluster, script)
+
+    shop.execute("ALTER TABLE orders DROP customer, ADD note text DEFAULT 'new'")
+    assert "10=new" in sql(cluster, script + "SELECT CONCAT(CAST(amount AS STRING), '=', note) FROM everything")
+    assert not shop.execute("SELECT 1 FROM pg_replication_slots WHERE database = 'altered' AND NOT temporary").fetchall()
+
+
 def test_mirror_uses_secrets_that_only_the_cluster_can_read(cluster, new_shop, tmp_path):
     source, target = new_shop("origin"), new_shop("replica")
     target.execute("DROP TABLE orders")

@@ -110,6 +110,7 @@ def test_stopped_job_is_resumed_once_with_its_parallelism(host):
 
     command(host, "stop", "resumed", "--drain", "-p", f"{host.directory}/savepoints")
     assert "it was drained" in refusal(host, "rerun", second)
+    assert f"it was resumed as job {second}" in refusal(host, "rerun", first)
 
 
 def test_second_job_cannot_take_a_slot_or_the_name_of_a_mirror(host, postgres):

@@ -292,6 +292,13 @@ def test_write_runs_once_although_each_first_response_is_lost(host):
         proxy.shutdown()
     assert (error, numbers_of(host, "once")) == (None, [1]) and seen >= {"POST", "PUT"}
 
+    # A write that is cancelled before its start changes nothing.
+    [step] = rest(host, "POST", "/v1/streamkeeper/sql", {"script": "INSERT INTO once VALUES (2)"})["steps"]
+    path = "/v1/streamkeeper/writes/" + rest(host, "POST", "/v1/streamkeeper/writes", {"spec": step["spec"], "deferred": True})["writeid"]
+    with pytest.raises(urllib.error.HTTPError, match="400"):
+        until("the write ends", lambda: rest(host, "DELETE", path)["result"])
+    assert numbers_of(host, "once") == [1]
+
 
 def test_script_continues_after_a_limited_query_but_not_after_a_cancelled_one(host):
     endless = "CREATE TEMPORARY TABLE endless (n INT) WITH ('connector' = 'datagen')"
@@ -328,3 +335,13 @@ def test_lineage_and_redaction_follow_the_planner(host):
     redacted = rest(host, "POST", "/v1/streamkeeper/redact", {"script": table})["script"]
     assert redacted == table.replace("hunter2", "******")
     assert "redacted secret" in run_as_page(host, [redacted], False)
+
+
+def test_document_is_rejected_instead_of_rounded(host):
+    path = "/v1/streamkeeper/config/digits"
+    data = {"largest": 2**64 - 1, "half": 0.5, "text": f'\\" {2**70} \\'}
+    rest(host, "PUT", path, {"data": data}, user="administer")
+    for method, body in ("PUT", {"data": {"n": [2**70]}}), ("PATCH", {"set": {"n": -2**63 - 1}}):
+        with pytest.raises(urllib.error.HTTPError, match="400"):
+            rest(host, method, path, body, user="administer")
+    assert json.loads(rest(host, "GET", path)["text"]) == data

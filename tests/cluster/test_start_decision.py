@@ -111,9 +111,9 @@ def test_ended_job_is_resumed_only_once(shop):
     shop.resume("rerun", ended)
     shop.follows(a=COPY)
 
-    assert f"job {shop.job} still writes it" in shop.command("rerun", ended, code=2).stderr
+    assert f"it was resumed as job {shop.job}" in shop.command("rerun", ended, code=2).stderr
     for flags in ["--dry-run"], []:
-        assert "still writes it" in shop.command("upgrade", ended, "-e", shop.script(a=COPY), *flags, code=2).stderr
+        assert f"it was resumed as job {shop.job}" in shop.command("upgrade", ended, "-e", shop.script(a=COPY), *flags, code=2).stderr
     shop.follows(a=COPY)
 
 

@@ -398,9 +398,11 @@ def test_retries_authentication_and_tls(runner, directory):
     certificate = f"{directory}/server.pem"
     subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=search", "-keyout", f"{certificate}.key", "-out", certificate,
                     "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=critical,CA:FALSE"], check=True, capture_output=True)
+    with open(f"{directory}/password", "w") as file:
+        file.write("p:w\n")
     with mock(lambda changes: [201] * len(changes), certificate) as (url, requests):
         runner.fails(table(url, "t", KEYED) + one, "ssl.certificate-authorities")
-        runner.succeeds(table(url, "t", KEYED, {"ssl.certificate-authorities": certificate, "username": "al", "password": "p:w", "connection.path-prefix": "/v1"}) + one)
+        runner.succeeds(table(url, "t", KEYED, {"ssl.certificate-authorities": certificate, "username": "al", "password": f"${{file:{directory}/password}}", "connection.path-prefix": "/v1"}) + one)
         runner.succeeds(table(url, "t", KEYED, {"allow-insecure": "true", "connector": "elasticsearch-6", "document-type": "row"}) + one)
         change = {"_index": "t", "_id": "1", "v": "a"}
         same(requests, [("/v1/_bulk", "Basic " + base64.b64encode(b"al:p:w").decode(), [change]), ("/_bulk", None, [change | {"_type": "row"}])])

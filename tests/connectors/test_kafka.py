@@ -712,7 +712,7 @@ class Tokens(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def test_oauth_tokens(runner):
+def test_oauth_tokens(runner, tmp_path):
     """Logins by tokens, which a long job renews."""
     endpoint = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Tokens)
     threading.Thread(target=endpoint.serve_forever, daemon=True).start()
@@ -723,7 +723,8 @@ def test_oauth_tokens(runner):
                      properties__sasl__mechanism="OAUTHBEARER", properties__sasl__jaas__config=module, properties__sasl__oauthbearer__token__endpoint__url=url,
                      properties__sasl__login__callback__handler__class=f"{OAUTH}.OAuthBearerLoginCallbackHandler", **options)
 
-    runner.rows(by_token("places", "pw") + "SELECT COUNT(*) FROM places;", ["6"])
+    (tmp_path / "secret").write_text("pw")
+    runner.rows(by_token("places", f"${{file:{tmp_path}/secret}}") + "SELECT COUNT(*) FROM places;", ["6"])
     check(set(Tokens.given) == {"grant_type=client_credentials&scope=kafka+all"}, f"{Tokens.given}")
     runner.fails(by_token("places", "no") + "SELECT COUNT(*) FROM places;", "cannot get an OAuth token", "status 401", "invalid_client")
     with tempfile.NamedTemporaryFile("w") as file:

@@ -760,12 +760,12 @@ def test_reread_outlasts_the_transaction_timeout_of_kafka(create, mirror, rows):
 
 
 @nightly
-def test_failed_jobs_of_the_same_name_are_each_resumed_once(create, mirror, cluster):
+def test_failed_jobs_are_each_resumed_once(create, mirror, cluster):
     address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
     pairs = [(create("postgres"), create("postgres")) for _ in range(2)]
-    for source, target in pairs:
+    for name, (source, target) in zip("ab", pairs, strict=True):
         source.run(table("t"))
-        mirror.define(source, target, pipeline={"schema.change.behavior": "evolve", "schema.check.interval": "2 h", "parallelism": 1})
+        mirror.define(source, target, pipeline={"name": name, "schema.change.behavior": "evolve", "schema.check.interval": "2 h", "parallelism": 1})
         mirror.run("run", "pipeline.yaml", "-d", "--set=restart-strategy.type=none", *address)
         mirror.await_copy(source, target, "t")
 

@@ -4,6 +4,7 @@ import json
 import random
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from harness.job import Job, wait_for
 from harness.manual import BLOCK, LOOPBACK_UP, OUTPUT_TIMEOUT_S, follow
 from harness.paths import ROOT
 from harness.runner import SqlRunner
+from server import free_port
 
 
 @pytest.mark.netns
@@ -109,3 +111,23 @@ def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, direct
 def test_high_availability(binary, directory):
     subprocess.run(LOOPBACK_UP, check=True)
     follow("tutorials/high-availability.md", binary, directory)
+
+
+def test_deploy_a_project(binary, directory, postgres, monkeypatch):
+    # The rotation proves something only if the server checks the password. Other tests do not use this role.
+    rules = Path(postgres.directory, "data/pg_hba.conf")
+    rules.write_text("host all shop 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
+    postgres.ask("SELECT pg_reload_conf()")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", f"{directory}/gitconfig")
+    Path(directory, "gitconfig").write_text("[user]\nname = Ada\nemail = ada@example.com\n")
+
+    port = free_port()
+    replacements = [
+        ("5432", str(postgres.port)),
+        ("localhost:8081", f"localhost:{port}"),
+        ("apply shop", f"apply shop --var port={postgres.port}"),
+        ("standalone", f"standalone --zookeeper-port 0 --set jobmanager.rpc.port=0 --set rest.port={port}"),
+        *[(f"streamkeeper {command}", f"streamkeeper {command} -m localhost:{port}") for command in ["list", "apply", "backup", "restore"]],
+        ("~/streamkeeper", str(ROOT)),
+    ]
+    follow("tutorials/deploy-a-project.md", binary, directory, replacements)

@@ -170,7 +170,7 @@ def test_forms_of_responses() -> None:
     check([request.get("max_completion_tokens") for request in Model.requests] == [None, 7], Model.requests)
 
 
-def test_retries_and_errors():
+def test_retries_and_errors(tmp_path):
     gives(model() + of("busy", "a"), ["busy, BUSY", "a, A"])
     check(Model.asked == {"busy": 4, "a": 1}, Model.asked)
     for text, told, times in [("down", "after 3 attempts", 3), ("wrong", "too long", 1), ("poor", "insufficient_quota", 1), ("empty", "no result", 1)]:
@@ -178,6 +178,10 @@ def test_retries_and_errors():
         check(Model.asked[text] == times, Model.asked)
     fails(model(error_handling_strategy="failover") + of("busy"), "429")
     fails(model(api_key=KEY + "x") + of("a"), "401", "Incorrect API key")
+    (tmp_path / "key").write_text(KEY)
+    gives(model(api_key=f"${{file:{tmp_path}/key}}") + of("a"), ["a, A"])
+    (tmp_path / "key").write_text(KEY + "x")
+    fails(model(api_key=f"${{file:{tmp_path}/key}}") + of("a"), "401", "Incorrect API key")
     fails(model() + of("silent", config=", MAP['timeout', '500 ms']"), "model `m`")
     fails(model(retry_num=1).replace(str(Model.port), str(free_port())) + of("a"), "cannot be reached")
     gives(model(retry_num=1, retry_fallback_strategy="IGNORE") + of("down", "a"), ["a, A"])

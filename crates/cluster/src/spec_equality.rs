@@ -17,9 +17,28 @@ use crate::sealed::open_job;
 use crate::spec_details::duration_setting;
 use crate::tables::is_materialized;
 
-/// Whether the job that is `stored` runs the resolved spec `desired`.
-pub(crate) fn has_same_version(desired: &JobSpec, stored: &JobSpec) -> bool {
-    let (Ok(desired), Ok(stored)) = (open_job(desired), open_job(stored)) else { return false };
+/// The keys whose removal from a project is a change. A job also gets the other keys of the JobManager that accepts
+/// it, such as ports and directories, which differ after a failover.
+const JOB_KEY_PREFIXES: &[&str] = &[
+    "execution.",
+    "job.",
+    "jobmanager.adaptive-scheduler.",
+    "jobmanager.scheduler",
+    "parallelism.",
+    "pipeline.",
+    "python.",
+    "restart-strategy",
+    "state.",
+    "table.",
+];
+
+/// The keys of the client, and those that apply to one start of a job.
+const IGNORED_KEY_PREFIXES: &[&str] =
+    &["client.", "execution.resnapshot", "execution.state-recovery.", "rest."];
+
+/// Whether the job that is `stored` runs the spec `requested`, which the planner has `resolved`.
+pub(crate) fn has_same_version(requested: &JobSpec, resolved: &JobSpec, stored: &JobSpec) -> bool {
+    let (Ok(desired), Ok(stored)) = (open_job(resolved), open_job(stored)) else { return false };
     let statements = |spec: &JobSpec| {
         Vec::from_iter(spec.statements.iter().map(|text| without_directory(text).into_owned()))
     };
@@ -32,7 +51,7 @@ pub(crate) fn has_same_version(desired: &JobSpec, stored: &JobSpec) -> bool {
     !is_moved
         && statements(&desired) == statements(&stored)
         && files(&desired) == files(&stored)
-        && has_same_settings(&desired, &stored)
+        && has_same_settings(requested, &desired, &stored)
 }
 
 /// Whether two catalog objects have the same definition. Their secrets must be encrypted alike.
@@ -45,28 +64,26 @@ pub(crate) fn has_same_definition(desired: &CatalogObject, stored: &CatalogObjec
         }
 }
 
-/// Whether a `stored` job has the settings of the resolved spec `desired`, apart from those that the cluster adds.
-fn has_same_settings(desired: &JobSpec, stored: &JobSpec) -> bool {
+/// Whether a `stored` job has the settings of the spec `resolved`, apart from those that the cluster adds.
+fn has_same_settings(requested: &JobSpec, resolved: &JobSpec, stored: &JobSpec) -> bool {
     let default_interval =
-        format!("{} ms", duration_setting(desired, DEFAULT_CHECKPOINT_INTERVAL).as_millis());
+        format!("{} ms", duration_setting(resolved, DEFAULT_CHECKPOINT_INTERVAL).as_millis());
     let is_compared = |(key, value): &(&String, &String)| {
-        let is_default = [CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL].contains(&key.as_str())
-            && (**value == default_interval || key.as_str() == DEFAULT_CHECKPOINT_INTERVAL);
-        let is_added = is_derived_setting(key) && !desired.configuration.contains_key(*key);
-        !is_default && !is_added && !is_for_one_start(key) && !is_of_zookeeper_client(key)
+        let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        let is_default = key.as_str() == DEFAULT_CHECKPOINT_INTERVAL
+            || key.as_str() == CHECKPOINT_INTERVAL && **value == default_interval;
+        let is_added = !requested.configuration.contains_key(*key)
+            && (is_derived_setting(key) || !has_prefix(JOB_KEY_PREFIXES));
+        !is_default && !is_added && !has_prefix(IGNORED_KEY_PREFIXES) && !is_of_zookeeper_client(key)
     };
-    let [desired, stored] =
-        [desired, stored].map(|spec| BTreeMap::from_iter(spec.configuration.iter().filter(is_compared)));
-    desired == stored
+    let [resolved, stored] =
+        [resolved, stored].map(|spec| BTreeMap::from_iter(spec.configuration.iter().filter(is_compared)));
+    resolved == stored
 }
 
 /// Whether the cluster derives this setting from a job's state.
 pub(crate) fn is_derived_setting(key: &str) -> bool {
     [max_parallelism::KEY, plan_version::CONFIG_KEY].contains(&key)
-}
-
-fn is_for_one_start(key: &str) -> bool {
-    key.starts_with("execution.state-recovery.") || key == "execution.resnapshot"
 }
 
 /// The definition of a materialized table without the directory in which it was created.
@@ -107,10 +124,14 @@ mod tests {
         spec
     }
 
+    fn runs(stored: &JobSpec, requested: &JobSpec) -> bool {
+        has_same_version(requested, requested, stored)
+    }
+
     #[test]
     fn directory_matters_only_with_a_relative_path() {
         for (path, is_same) in [("/data", true), ("s3://bucket/data", true), ("data", false)] {
-            assert_eq!(has_same_version(&spec("/a", path, &[]), &spec("/b", path, &[])), is_same, "{path}");
+            assert_eq!(runs(&spec("/a", path, &[]), &spec("/b", path, &[])), is_same, "{path}");
         }
     }
 
@@ -118,13 +139,14 @@ mod tests {
     fn removed_setting_is_a_change_unless_the_cluster_adds_it() {
         let settings = [
             ("table.exec.state.ttl", "1 d", false),
+            ("jobmanager.rpc.port", "6124", true),
             (CHECKPOINT_INTERVAL, "7 ms", false),
             (max_parallelism::KEY, "256", true),
             ("execution.state-recovery.path", "/savepoint", true),
         ];
         for (key, value, is_same) in settings {
             let stored = spec("/a", "/data", &[(key, value)]);
-            assert_eq!(has_same_version(&spec("/a", "/data", &[]), &stored), is_same, "{key}");
+            assert_eq!(runs(&stored, &spec("/a", "/data", &[])), is_same, "{key}");
         }
     }
 }

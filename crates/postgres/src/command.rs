@@ -160,6 +160,7 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
 fn is_flink_show_target(name: &str) -> bool {
     [
         "catalogs",
+        "connections",
         "databases",
         "functions",
         "jars",

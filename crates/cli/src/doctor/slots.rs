@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster::{is_sealed, opened};
+use streamkeeper_connectors::connections::{SlotOwner, assign_slot, table_options};
 use streamkeeper_connectors::db::postgres::cdc::orphaned_slots::{Slot, slot_of, unread};
 use streamkeeper_coordination::config::secret::KEY_FILE_ENV;
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
@@ -14,14 +15,25 @@ use super::finding::{Finding, count_with_noun};
 /// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;
 
-/// Returns the replication slot and the connector options of each CDC table that a script creates.
+/// Returns the replication slot and the connector options of each CDC table or connection that a script creates.
 pub(crate) fn replication_slots_in_script(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
     let tables = parse_script(script).unwrap_or_default().into_iter().filter_map(|statement| {
-        let Statement::CreateTable(table) = statement.node else { return None };
-        let options: BTreeMap<String, String> = table.options.into_iter().collect();
+        let options = match statement.node {
+            Statement::CreateTable(table) => table.options.into_iter().collect(),
+            Statement::CreateConnection(connection) => cdc_table_options(connection.options)?,
+            _ => return None,
+        };
         Some((slot_of(&options)?, options))
     });
     tables.collect()
+}
+
+/// The options of a CDC table that uses a connection with these options, if it is one to PostgreSQL.
+fn cdc_table_options(connection: Vec<(String, String)>) -> Option<BTreeMap<String, String>> {
+    let mut options = table_options(&connection.into_iter().collect(), "postgres-cdc").ok()?;
+    options.insert("connector".to_owned(), "postgres-cdc".to_owned());
+    assign_slot(&mut options, &SlotOwner::MaterializedTable);
+    Some(options)
 }
 
 /// Queries the replication slots in the databases of the tables that these statements create.

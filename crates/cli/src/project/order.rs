@@ -58,11 +58,16 @@ fn find_inputs(objects: &[Object]) -> Vec<Vec<usize>> {
     let inputs_of = |object: &Object| {
         let Content::Sql(statement) = &object.content else { return Vec::new() };
         let mut inputs = Vec::new();
-        if !matches!(object.kind, Kind::Catalog | Kind::Database) {
-            for database in statement.databases() {
-                inputs.extend(positions.get(&(Kind::Database, database_name(&database))));
-                inputs.extend(positions.get(&(Kind::Catalog, database.catalog)));
+        for database in statement.databases() {
+            // The databases of a catalog come after it, even if its file has used one of them.
+            if object.kind == Kind::Catalog && object.name == database.catalog {
+                continue;
             }
+            let name = database_name(&database);
+            if object.kind != Kind::Database || object.name != name {
+                inputs.extend(positions.get(&(Kind::Database, name)));
+            }
+            inputs.extend(positions.get(&(Kind::Catalog, database.catalog)));
         }
         for InputName { name, ignores_case, is_qualifier } in statement.input_names(object.kind) {
             let similar = lower_case_tables.get(&name.to_lowercase()).filter(|_| ignores_case);

@@ -298,13 +298,29 @@ impl SqlObject {
             session.execute(&set).map_err(|error| error_at(file, *line, error.message))?;
         }
 
-        // A database may follow the USE of its own name.
-        let is_container = database_parts(self.statement()).is_some();
-        let uses = self.context.uses.iter().take(if is_container { 1 } else { 2 }).flatten();
+        // A catalog or database may follow the USE of its own name.
+        let current = &self.context.database;
+        let is_current_catalog = matches!(self.statement(), Statement::CreateCatalog { name, .. } if name.value == current.catalog);
+        let is_current_database = self.database().as_ref() == Some(current);
+        let uses = self.context.uses.iter().flatten().filter(|position| {
+            let selects_database = matches!(self.script.statements[**position].node, Statement::Use(_));
+            !(is_current_catalog || is_current_database && selects_database)
+        });
         for position in self.context.settings.values().chain(&self.name_position).chain(uses) {
             self.execute_at(*position, &self.script.statements[*position].node, session)?;
         }
         Ok(())
+    }
+
+    /// Whether a session that has [entered](Self::enter) `other` needs no change for this statement.
+    pub(crate) fn has_context_of(&self, other: &Self) -> bool {
+        // A job sets its name, and a catalog or database may skip a USE.
+        let is_usual = |object: &Self| object.path.is_some();
+        let is_empty = |context: &Context| context.settings.is_empty() && context.uses == [None; 2];
+        is_usual(self)
+            && is_usual(other)
+            && (Rc::ptr_eq(&self.context, &other.context)
+                || is_empty(&self.context) && is_empty(&other.context))
     }
 
     /// Executes the object's statement, or a variant of it. An error has the statement's file and line.
@@ -331,7 +347,8 @@ impl SqlObject {
 
     /// The databases that must exist before the statement.
     pub(super) fn databases(&self) -> Vec<DatabasePath> {
-        self.path.iter().map(ObjectPath::parent).chain([self.context.database.clone()]).collect()
+        let own = self.path.iter().map(ObjectPath::parent).chain(self.database());
+        own.chain([self.context.database.clone()]).collect()
     }
 
     /// The tables, views and connections that the statement uses, including its dead-letter table.

@@ -62,6 +62,19 @@ fn common_table_expression_hides_a_view_only_after_its_own_query() {
 }
 
 #[test]
+fn catalog_follows_the_database_that_its_file_uses() {
+    let script = "USE db; CREATE CATALOG c WITH ('type' = 'generic_in_memory'); CREATE DATABASE db;
+        USE c.inner_db; CREATE DATABASE c.inner_db";
+    let project = load(&[("a.sql", script)], &[]).unwrap();
+    let mut session = project.session(streamkeeper_sql::config::new());
+    for object in project.objects.iter().map(statement) {
+        object.enter(&mut session).unwrap();
+        object.execute(object.statement(), &mut session).unwrap();
+    }
+    assert_eq!(names(&[("a.sql", script)]), ["database db", "catalog c", "database c.inner_db"]);
+}
+
+#[test]
 fn long_chain_does_not_overflow_the_stack() {
     let views: String =
         (0..5_000).map(|n| format!("CREATE VIEW v{n} AS SELECT * FROM v{};\n", n + 1)).collect();

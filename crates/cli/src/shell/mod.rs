@@ -400,6 +400,9 @@ impl Shell {
                 Some(cluster) => {
                     // A failed statement leaves its changes unstored.
                     cluster.discard_changes();
+                    if !matches!(statement, Statement::Set(_) | Statement::Reset(_)) {
+                        cluster.load_catalog(&mut session)?;
+                    }
                     cluster.execute(statement, source, &mut session, &reject)
                 }
                 None => session.execute(statement).map_err(|error| reject(error, &session)),

@@ -211,7 +211,7 @@ impl JobManagerHandle {
         }
     }
 
-    /// Whether a later job may have taken a failed job's place. Unrelated pipelines often have the same name.
+    /// Whether a later job may have taken a failed job's place. An unrelated one may reuse its name.
     fn is_superseded(&self, job: JobId, spec: &JobSpec, controller: &dyn PipelineController) -> Result<bool> {
         let view = self.view()?;
         let is_later = |other: &&JobView| other.name == spec.name && other.submitted_ms > spec.submitted_ms;

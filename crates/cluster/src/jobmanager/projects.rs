@@ -121,9 +121,11 @@ impl Comparer<'_> {
         match object {
             DesiredObject::Definition(change) => Ok(self.compare_definition(change)),
             DesiredObject::Job(spec) => {
-                let spec = self.handle.planner().resolve(*spec);
-                let parallelism = spec.configuration.get(PARALLELISM_KEY);
-                self.compare_job(&spec.name, parallelism, &|current| has_same_version(&spec, current))
+                let resolved = self.handle.planner().resolve((*spec).clone());
+                let parallelism = resolved.configuration.get(PARALLELISM_KEY);
+                self.compare_job(&spec.name, parallelism, &|current| {
+                    has_same_version(&spec, &resolved, current)
+                })
             }
             DesiredObject::Mirror { name, definition } => {
                 self.compare_job(&name, None, &|current| sealed::open_pipeline(current) == definition)
@@ -164,10 +166,10 @@ impl Comparer<'_> {
         let Some(request) = RefreshRequest::of(desired) else { return true };
         let running =
             self.jobs.job(&details.job).filter(|job| job.result.is_none()).and_then(|job| job.spec.as_ref());
-        let spec = self.handle.planner().resolve(request.spec);
+        let resolved = self.handle.planner().resolve(request.spec.clone());
         details.next.is_none()
             && details.stale.is_none()
-            && running.is_some_and(|running| has_same_version(&spec, &running.value))
+            && running.is_some_and(|running| has_same_version(&request.spec, &resolved, &running.value))
     }
 
     fn compare_job(

@@ -66,8 +66,12 @@ impl JobManagerHandle {
             return Err(Error::invalid_job(result.name.clone(), reason));
         };
 
-        if let Some(successor) = self.successor_of(job)?.filter(|successor| *successor != id.to_string()) {
-            let reason = format!("it was resumed as job {successor}: upgrade or stop that job");
+        // Even a successor that has ended has written rows that follow the savepoint of a stop.
+        let later = if stop.is_some() { self.direct_successor_of(&job.to_string())? } else { None };
+        if let Some(successor) =
+            self.successor_of(job)?.or(later).filter(|successor| *successor != id.to_string())
+        {
+            let reason = format!("it was resumed as job {successor}: continue with that job");
             return Err(Error::invalid_job(result.name.clone(), reason));
         }
         spec.details.reruns = Some(job.to_string());

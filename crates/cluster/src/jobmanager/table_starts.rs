@@ -410,7 +410,11 @@ impl Decider<'_> {
         let is_outdated = request.is_exact
             && (has_failed
                 || !table.is_live()
-                || !has_same_version(&self.handle.planner.resolve(draft.spec.clone()), &current));
+                || !has_same_version(
+                    &draft.spec,
+                    &self.handle.planner.resolve(draft.spec.clone()),
+                    &current,
+                ));
         if draft.spec.statements != current.statements || self.consent.is_from_now || is_outdated {
             let request = RefreshRequest { spec: draft.spec, ..in_place };
             return Ok(Some(Decision::continues(request, false, &draft.definition)));

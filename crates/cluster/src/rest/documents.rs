@@ -18,6 +18,9 @@ use crate::documents::{self, DocumentPatch, DocumentUpdate};
 /// Maximum number of revisions in a response, which is as many as ZooKeeper stores.
 const MAX_HISTORY: usize = 100;
 
+/// The significant digits that identify any double.
+const MAX_DOUBLE_DIGITS: usize = 17;
+
 pub(super) fn store(api: &ApiState) -> ConfigStore {
     let cluster = api.handle.cluster();
     ConfigStore::new(cluster.zookeeper().clone(), cluster.layout().clone())
@@ -117,6 +120,7 @@ pub(super) fn put(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
     let change: DocumentUpdate = serde_json::from_slice(&request.body).map_err(|e| {
         RestError::bad_request(format!("invalid request body for a configuration document: {e}"))
     })?;
+    reject_rounded_numbers(&request.body)?;
     if change == DocumentUpdate::default() {
         return Err(RestError::bad_request(
             "invalid request body for a configuration document: `data` is missing",
@@ -132,6 +136,7 @@ pub(super) fn put(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
 pub(super) fn patch(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(request)?;
     let patch = patch_body(request)?;
+    reject_rounded_numbers(&request.body)?;
     if patch.set.is_empty() && patch.unset.is_empty() {
         return Err(RestError::bad_request("the request must have `set` or `unset`"));
     }
@@ -156,6 +161,27 @@ pub(super) fn delete(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         documents::delete(&store(api), &scope, &patch, &author)
             .map_err(streamkeeper_cluster_common::error::Error::from)?,
     ))
+}
+
+/// Rejects valid JSON with a number that neither a 64-bit integer nor a double can hold.
+fn reject_rounded_numbers(json: &[u8]) -> Result<(), RestError> {
+    // Without its escapes, every second part between quotes is a string.
+    let text = String::from_utf8_lossy(json).replace("\\\\", "").replace("\\\"", "");
+    let is_separator = |c: char| c.is_whitespace() || "[]{}:,".contains(c);
+    let mut values = text.split('"').step_by(2).flat_map(|part| part.split(is_separator));
+
+    let is_rounded = |value: &&str| {
+        let mantissa = value.split(['e', 'E']).next().unwrap_or_default();
+        let digits: String = mantissa.chars().filter(char::is_ascii_digit).collect();
+        let is_integer = value.parse::<i64>().is_ok() || value.parse::<u64>().is_ok();
+        !is_integer && digits.trim_matches('0').len() > MAX_DOUBLE_DIGITS
+    };
+    match values.find(is_rounded) {
+        None => Ok(()),
+        Some(number) => Err(RestError::bad_request(format!(
+            "the number {number} has more digits than a document can store: write it as the string \"{number}\""
+        ))),
+    }
 }
 
 fn patch_body(request: &RestRequest) -> Result<DocumentPatch, RestError> {

@@ -37,7 +37,7 @@ pub(super) type Write = Execution<WriteSummary>;
 pub(super) struct Execution<T, S = ()> {
     /// The state that the work shares with its client's requests.
     pub(super) shared: S,
-    /// The work, until it is started or cancelled.
+    /// The work, until it is started.
     work: Mutex<Option<Work<T, S>>>,
     outcome: Mutex<Option<Result<T, CodedError>>>,
     end_signal: Condvar,
@@ -46,7 +46,7 @@ pub(super) struct Execution<T, S = ()> {
 }
 
 impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
-    /// Starts the work on a thread of its own, unless it has been started or cancelled.
+    /// Starts the work on a thread of its own, unless it has been started.
     pub(super) fn start(self: &Arc<Self>) {
         let Some(work) = lock(&self.work).take() else { return };
         let execution = self.clone();
@@ -76,19 +76,17 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
     }
 
     /// Requests cancellation. The work may have taken effect already.
-    pub(super) fn cancel(&self) {
+    pub(super) fn cancel(self: &Arc<Self>) {
         self.is_cancelled.store(true, Ordering::Relaxed);
-        if lock(&self.work).take().is_some() {
-            self.end(Err(cancelled()));
-        }
+        // Let unstarted work clean up: a cancelled CREATE TABLE … AS drops its empty table.
+        self.start();
     }
 
     pub(super) fn check_cancelled(&self) -> Result<(), CodedError> {
         if self.is_cancelled.load(Ordering::Relaxed) || self.is_abandoned() {
-            Err(cancelled())
-        } else {
-            Ok(())
+            return Err(SqlState::QueryCanceled.error("the statement was cancelled"));
         }
+        Ok(())
     }
 
     fn is_abandoned(&self) -> bool {
@@ -99,10 +97,6 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
         let is_started = lock(&self.work).is_none();
         is_started && lock(&self.outcome).is_none()
     }
-}
-
-fn cancelled() -> CodedError {
-    SqlState::QueryCanceled.error("the statement was cancelled")
 }
 
 /// The executions of one kind, by id.

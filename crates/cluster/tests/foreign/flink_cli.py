@@ -117,7 +117,7 @@ def main():
         flink = Flink(cluster)
         short = cluster.submit(SHORT)
         cluster.until("the short job's end", lambda: cluster.state(short) == "FINISHED")
-        jobs = [cluster.running(cluster.submit(ENDLESS)) for _ in range(4)]
+        jobs = [cluster.running(cluster.submit(ENDLESS.replace("'endless'", f"'endless{suffix}'"))) for suffix in ["", "1", "2", "3"]]
         lists(flink, jobs[0], short)
         savepoints(flink, jobs[0])
         ends(flink, jobs, short)

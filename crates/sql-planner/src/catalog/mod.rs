@@ -127,6 +127,9 @@ pub struct CatalogView {
     /// Whether the view depends on a catalog other than `default_catalog`. Other sessions lack that catalog,
     /// so a cluster does not persist the view.
     pub needs_session: bool,
+    /// Whether the view reads the catalog of a connection, whose tables can get other columns at any time. Its
+    /// definition then omits the derived column names, which would be matched by position.
+    pub follows_database: bool,
     /// The resolved columns, once the binder has set them.
     pub schema: Option<Vec<Field>>,
 }

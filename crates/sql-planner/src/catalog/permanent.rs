@@ -56,6 +56,7 @@ impl CatalogView {
             comment: create.comment.clone(),
             database: database.clone(),
             needs_session: database.catalog != DEFAULT_CATALOG,
+            follows_database: false,
             schema,
         }
     }

@@ -250,7 +250,8 @@ impl CatalogView {
         let temporary = if temporary { "TEMPORARY " } else { "" };
         let mut out = format!("CREATE {temporary}VIEW {}", path.quoted());
 
-        let resolved = self.schema.iter().flatten().map(|f| quoted_name(&f.name));
+        let resolved =
+            self.schema.iter().flatten().filter(|_| !self.follows_database).map(|f| quoted_name(&f.name));
         let columns: Vec<String> = if self.columns.is_empty() {
             resolved.collect()
         } else {

@@ -41,6 +41,7 @@ impl Catalog {
             comment: None,
             database: self.current.clone(),
             needs_session: true,
+            follows_database: false,
             schema: Some(schema),
         };
         self.add(&name, true, false, CatalogObject::View(view)).map(drop)

@@ -110,7 +110,11 @@ impl Session {
         let fields = view_fields(create, &names, &ctx)?;
         self.check_stored_view(create, &names)?;
         let view = CatalogView::new(create, self.catalog.current(), Some(fields));
-        let view = CatalogView { needs_session: self.depends_on_session_catalog(), ..view };
+        let view = CatalogView {
+            needs_session: self.depends_on_session_catalog(),
+            follows_database: self.reads_connection(),
+            ..view
+        };
         let created = self.catalog.add_view(create, view)?;
         self.report_outcome(&created);
         Ok(())
@@ -122,14 +126,21 @@ impl Session {
             AlterView::RenameTo(_) => None,
         };
         let needs_session = if schema.is_some() { Some(self.depends_on_session_catalog()) } else { None };
+        let follows_database = self.reads_connection();
         self.catalog.alter_view(name, operation, schema)?;
         let path = self.catalog.path(name)?;
         if let Some(needs_session) = needs_session
             && let Some(CatalogObject::View(view)) = self.catalog.object_mut(&path)
         {
             view.needs_session = needs_session;
+            view.follows_database = follows_database;
         }
         Ok(())
+    }
+
+    /// Whether the statement has used the catalog of a connection.
+    fn reads_connection(&self) -> bool {
+        super::lock_lookups(&self.lookups).object_paths.iter().any(|path| self.catalog.is_connection(path))
     }
 
     /// Whether the statement has used a catalog that other sessions do not have.

@@ -298,8 +298,12 @@ impl DefinitionReader {
             Ok(fields) => (Some(fields), None),
             Err(reason) => (None, Some(reason)),
         };
-        let object = CatalogObject::View(CatalogView::new(create, &base_database, schema));
         let uses = std::mem::take(&mut super::lock_lookups(&lookups).object_paths);
+        let follows_database = uses.iter().any(|path| catalog.is_connection(path));
+        let object = CatalogObject::View(CatalogView {
+            follows_database,
+            ..CatalogView::new(create, &base_database, schema)
+        });
         let needs_database =
             catalog.is_offline() && uses.last().is_some_and(|path| catalog.is_connection(path));
         ParsedDefinition { object, unbound: unbound.filter(|_| !needs_database), uses }

@@ -1,7 +1,6 @@
 //! A SQL session's connection to a cluster, for `sql -m` and `run`: the catalog, the jobs, and their submission.
 //!
-//! Invariant: a statement starts with the cluster's current catalog, unless the session has unstored changes.
-//! A job and the catalog changes of its statement take effect together, or not at all.
+//! Invariant: a job and the catalog changes of its statement take effect together, or not at all.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -65,14 +64,15 @@ impl RemoteCluster {
     }
 
     /// Loads the cluster's catalog into the session, unless the session may have unstored changes.
-    pub(super) fn load_catalog(&self, session: &mut Session) -> Result<(), Failure> {
+    pub(crate) fn load_catalog(&self, session: &mut Session) -> Result<(), Failure> {
         if self.loaded_catalog.borrow().is_none() {
             self.loaded_catalog.replace(Some(catalog::load(&self.client, session)?));
         }
         Ok(())
     }
 
-    /// Executes a statement with the text `source` in the session. Its catalog changes remain unstored.
+    /// Executes a statement with the text `source` in the session. Its catalog changes remain unstored, and
+    /// require [`Self::load_catalog`] first.
     pub(crate) fn execute(
         &self,
         statement: &Statement,
@@ -80,10 +80,6 @@ impl RemoteCluster {
         session: &mut Session,
         reject: &dyn Fn(SqlError, &Session) -> Failure,
     ) -> Result<StatementResult, Failure> {
-        if !matches!(statement, Statement::Set(_) | Statement::Reset(_)) {
-            self.load_catalog(session)?;
-        }
-
         let result = session.execute(statement).map_err(|error| reject(error, session));
         match (statement, &result) {
             (Statement::BeginStatementSet | Statement::Insert(_), Ok(StatementResult::Ok(_))) => {
@@ -123,11 +119,12 @@ impl RemoteCluster {
         statements.push(source.to_owned());
 
         let submission = Submission::new(job, statements, session, &self.directory);
-        if !quiet {
-            submission.print_notices(session.config().job().recovery_path.is_none());
-        }
         let (id, response) =
             submit::submit(&self.client, id, &submission.spec).inspect_err(|_| self.discard_changes())?;
+        // The existing output of a job that already runs is its own.
+        if !quiet && response["already"] != true {
+            submission.print_notices(session.config().job().recovery_path.is_none());
+        }
         if let Err(failure) = self.store_changes(session) {
             if response["already"] != true {
                 self.cancel(&id)?;

@@ -76,7 +76,7 @@ pub(super) fn run_script(
         options,
         interrupted: &interrupted,
         job_count: 0,
-        has_unstored_definitions: false,
+        previous: StatementKind::Insert,
     };
     let result = init.iter().chain([&script]).try_for_each(|part| {
         target.script = part;
@@ -100,7 +100,17 @@ struct ClusterScript<'a> {
     options: &'a ScriptOptions,
     interrupted: &'a AtomicBool,
     job_count: usize,
-    has_unstored_definitions: bool,
+    /// The kind of the last statement that has used the catalog.
+    previous: StatementKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StatementKind {
+    /// Its catalog changes stay unstored while more definitions follow.
+    Definition,
+    /// An INSERT or a statement set, which does not change the catalog.
+    Insert,
+    Other,
 }
 
 impl ClusterScript<'_> {
@@ -115,6 +125,39 @@ impl ClusterScript<'_> {
             ))?;
         }
         Ok(())
+    }
+
+    /// Stores and loads the catalog as far as `statement` needs it. Returns the statement's kind.
+    fn prepare_catalog(&mut self, statement: &Spanned<Statement>) -> Result<StatementKind, Failure> {
+        let starts_job = !self.session.job_statements(std::slice::from_ref(statement)).is_empty();
+        let is_insert = match statement.node {
+            Statement::Set(_) | Statement::Reset(_) => return Ok(StatementKind::Definition),
+            Statement::CreateTable(_) => false,
+            Statement::BeginStatementSet => true,
+            _ => starts_job,
+        };
+        // An INSERT keeps the script's own definitions, because the cluster returns their secrets encrypted.
+        let keeps_catalog = is_insert && self.previous != StatementKind::Other;
+        if !keeps_catalog {
+            self.cluster.load_catalog(&mut self.session)?;
+        }
+
+        let kind = if keeps_catalog {
+            StatementKind::Insert
+        } else if self.session.only_defines(&statement.node) {
+            StatementKind::Definition
+        } else {
+            StatementKind::Other
+        };
+        if std::mem::replace(&mut self.previous, kind) == StatementKind::Definition
+            && kind != StatementKind::Definition
+        {
+            self.store_changes()?;
+        }
+        if kind == StatementKind::Other {
+            self.cluster.load_catalog(&mut self.session)?;
+        }
+        Ok(kind)
     }
 
     fn submit(
@@ -140,12 +183,7 @@ impl Target for ClusterScript<'_> {
     type Error = Failure;
 
     fn execute(&mut self, _: usize, statement: &Spanned<Statement>) -> Result<Option<RunningJob>, Failure> {
-        self.cluster.load_catalog(&mut self.session)?;
-        let only_defines = self.session.only_defines(&statement.node);
-        if std::mem::replace(&mut self.has_unstored_definitions, only_defines) && !only_defines {
-            self.store_changes()?;
-        }
-
+        let only_defines = self.prepare_catalog(statement)? == StatementKind::Definition;
         let source = self.script.source(statement);
         let reject = |error, session: &Session| self.script.rejection(error, statement, session);
         let result = self.cluster.execute(&statement.node, &source, &mut self.session, &reject);

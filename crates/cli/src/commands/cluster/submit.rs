@@ -54,12 +54,7 @@ impl Submission {
         Self { spec, implied_defaults, existing_output }
     }
 
-    /// Whether this is a write to a plain table, whose rows come from statements, rather than a job.
-    pub(super) fn is_write(&self) -> bool {
-        self.spec.role().is_write()
-    }
-
-    /// Prints notices for the user before submission.
+    /// Prints the notices about a new job.
     pub(super) fn print_notices(&self, starts_without_state: bool) {
         if starts_without_state {
             self.existing_output.iter().for_each(|line| crate::output::screen::print_message(line));

@@ -144,7 +144,7 @@ impl JobManagerHandle {
         let reason = format!(
             "{loss}, so it has the rows of the backup. ALTER MATERIALIZED TABLE … REFRESH recomputes them"
         );
-        Ok(RestoredJob { outcome: Outcome::Suspended, reason: Some(reason), ..restored })
+        Ok(RestoredJob { reason: Some(reason), ..restored })
     }
 
     fn examine(&self, spec: &JobSpec, savepoint: &Path) -> std::result::Result<Findings, PlanError> {
@@ -201,6 +201,7 @@ impl JobManagerHandle {
         mut spec: JobSpec,
         request: &RestoreRequest,
     ) -> Result<RestoredJob> {
+        let is_suspended = TableMarker::of(&spec).is_some_and(|marker| marker.is_suspended);
         let submitted = match self.submit_or_find(job, spec.clone()) {
             Err(Error::InvalidJob { .. })
                 if (request.reread || request.from_now) && !spec.role().is_pipeline() =>
@@ -211,7 +212,8 @@ impl JobManagerHandle {
             }
             submitted => submitted?,
         };
-        let restored = RestoredJob::new(saved, Some(submitted.job), Outcome::Resumed, None);
+        let outcome = if is_suspended { Outcome::Suspended } else { Outcome::Resumed };
+        let restored = RestoredJob::new(saved, Some(submitted.job), outcome, None);
         Ok(RestoredJob { warnings: submitted.warnings, ..restored })
     }
 

@@ -21,6 +21,7 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
     hasResult = true;
     output.append(...elements);
   };
+  const showProgress = (...parts) => patch(progress, [el("span", {}, ...parts)]);
   const startProblems = () => output.append((problems = el("div", { role: "status" })));
   const endQuery = (status) => {
     query?.show(query.rows, status);
@@ -29,9 +30,9 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
   };
 
   const handlers = {
-    statement: (event) => (statement = { label: `Statement ${event.number} of ${event.count}, line ${event.line}`, startedAt: performance.now() }),
+    statement: (event) => (statement = { ...event, startedAt: performance.now() }),
     waiting: ({ jobid }) => {
-      statement = { label: link("jobs/" + jobid, "Waiting for the job"), startedAt: performance.now() };
+      statement = { ...statement, jobid, startedAt: performance.now() };
       startProblems();
     },
     note: ({ text }) => output.append(el("p", { class: "warn" }, withCode(text))),
@@ -58,10 +59,14 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
       script.cancel();
     },
     "query-end": ({ truncated_at: limit }) => endQuery(limit ? `stopped at the limit of ${limit} rows` : "complete"),
-    disconnected: ({ text }) => patch(progress, [`${text} Retrying…`]),
+    disconnected: ({ text }) => showProgress(`${text} Retrying…`),
     polled: () => {
       const now = performance.now();
-      if (statement) patch(progress, [statement.label, ` · ${Math.floor((now - statement.startedAt) / 1000)} s`]);
+      if (statement) {
+        const { number, count, line, jobid, startedAt } = statement;
+        const job = jobid && [" · ", link("jobs/" + jobid, "waiting for its job")];
+        showProgress(`Statement ${number} of ${count}, line ${line}`, job, ` · ${Math.floor((now - startedAt) / 1000)} s`);
+      }
       if (!query || now - query.shownAt < RENDER_INTERVAL_MS) return;
       query.show(query.rows, "running");
       query.shownAt = now;

@@ -78,7 +78,7 @@ impl Session {
         }
 
         // As in PostgreSQL, ALTER TABLE renames a relation of any kind.
-        if alter.kind != DropKind::Table {
+        if alter.kind != DropKind::Table || self.catalog.is_connection(&path) {
             self.check_kind(&path, alter.kind, "ALTER")?;
         }
         match &alter.change {

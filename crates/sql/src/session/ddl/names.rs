@@ -24,6 +24,7 @@ pub(super) fn kind_name(kind: DropKind) -> &'static str {
         DropKind::View => "view",
         DropKind::MaterializedTable => "materialized view",
         DropKind::Database => "schema",
+        DropKind::Connection => "connection",
         _ => "table",
     }
 }

@@ -14,7 +14,7 @@ use streamkeeper_node::sql::catalog::LoadedCatalog;
 use streamkeeper_node::sql::job_files::{collect, set_script_directory, uses_files};
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
-use streamkeeper_sql_parser::parser::{Statement, parse_statement};
+use streamkeeper_sql_parser::parser::{CreateView, Statement, parse_statement};
 use streamkeeper_sql_planner::catalog::{
     CatalogObject, DEFAULT_CATALOG, Database, DatabasePath, ExternalChanges, ObjectPath, permanent_path,
 };
@@ -80,8 +80,10 @@ impl Apply<'_> {
         }
 
         let files = FileDigests { max_bytes: job_files::max_bytes(&self.client)?, known: RefCell::default() };
-        let mut planner = ObjectPlanner { apply: self, session, files: &files, refusal: None };
+        let mut planner =
+            ObjectPlanner { apply: self, session, files: &files, functions: BTreeSet::new(), refusal: None };
         let mut objects: Vec<Planned> = Vec::new();
+        let mut entered: Option<&SqlObject> = None;
         for object in &self.project.objects {
             let awaited = object.inputs.iter().find_map(|input| match &objects[*input].desired {
                 Desired::External { exists: false } => Some(self.project.objects[*input].name.clone()),
@@ -90,7 +92,17 @@ impl Apply<'_> {
             });
             let desired = match (&object.content, awaited) {
                 (Content::Sql(_), Some(name)) => Desired::Deferred(name),
-                (Content::Sql(statement), None) => planner.plan(object, statement)?,
+                (Content::Sql(statement), None) => {
+                    if !entered.replace(statement).is_some_and(|previous| statement.has_context_of(previous))
+                    {
+                        statement.enter(&mut planner.session)?;
+                    }
+                    let is_local = |input: &usize| {
+                        self.project.objects[*input].kind.namespace() == Kind::Table
+                            && matches!(objects[*input].desired, Desired::Local(_))
+                    };
+                    planner.plan(object, statement, object.inputs.iter().any(is_local))?
+                }
                 (Content::Mirror(_) | Content::Document(_), _) => Desired::File,
             };
             let warnings = [planner.session.take_warnings(), planner.session.take_notes()].concat();
@@ -115,14 +127,26 @@ struct ObjectPlanner<'a> {
     apply: &'a Apply<'a>,
     session: Session,
     files: &'a FileDigests,
+    /// The names of the project's functions and models, in lower case.
+    functions: BTreeSet<String>,
     /// Why the current object is refused.
     refusal: Option<String>,
 }
 
 impl ObjectPlanner<'_> {
-    fn plan(&mut self, object: &Object, sql: &SqlObject) -> Result<Desired, Failure> {
-        sql.enter(&mut self.session)?;
+    fn plan(&mut self, object: &Object, sql: &SqlObject, has_local_input: bool) -> Result<Desired, Failure> {
+        if matches!(object.kind, Kind::Function | Kind::Model) {
+            self.functions.insert(object.name.to_lowercase());
+        }
+
         let local = || Desired::Local(digest(&hidden(&sql.statement().to_string())));
+        if let (Statement::CreateView(create), Some(path)) = (sql.statement(), sql.path())
+            && !create.temporary
+            && (has_local_input || self.calls_function(sql.statement()))
+        {
+            return self.plan_local_view(sql, create, path).map(|()| local());
+        }
+
         match (object.kind, sql.path()) {
             (Kind::Job, _) => self.plan_job(object, sql),
             (Kind::Database, _) => Ok(self.plan_database(sql)?.unwrap_or_else(local)),
@@ -131,6 +155,35 @@ impl ObjectPlanner<'_> {
             }
             _ => sql.execute(sql.statement(), &mut self.session).map(|_| local()),
         }
+    }
+
+    /// Whether a statement calls a function of the project, or names one of its models.
+    fn calls_function(&self, statement: &Statement) -> bool {
+        if self.functions.is_empty() {
+            return false;
+        }
+        let text = statement.to_string().to_lowercase().replace(['`', '"'], "");
+        let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+        let called =
+            text.rsplit('(').skip(1).filter_map(|before| before.trim_end().rsplit(is_separator).next());
+        let models = text.split("model ").skip(1).filter_map(|after| after.split(is_separator).next());
+        called.chain(models).any(|name| self.functions.contains(name))
+    }
+
+    /// Plans a view that the cluster cannot store, because it has neither functions nor temporary objects.
+    fn plan_local_view(
+        &mut self,
+        sql: &SqlObject,
+        create: &CreateView,
+        path: &ObjectPath,
+    ) -> Result<(), Failure> {
+        let stored = self.session.catalog().definition(path);
+        if stored.is_some_and(|stored| !stored.is_view) {
+            self.refusal = Some("a table has its name: drop that first".to_owned());
+        }
+        self.session.forget_object(path);
+        let temporary = CreateView { temporary: true, ..create.clone() };
+        sql.execute(&Statement::CreateView(Box::new(temporary)), &mut self.session).map(drop)
     }
 
     fn plan_job(&mut self, object: &Object, sql: &SqlObject) -> Result<Desired, Failure> {
@@ -190,8 +243,10 @@ impl ObjectPlanner<'_> {
         let catalog = self.session.catalog();
         let stored = catalog.definition(path);
         let was_materialized = catalog.is_materialized(path);
-        let may_be_plain =
-            stored.as_ref().is_some_and(|stored| !stored.statement.contains("'connector' = '"));
+        // The text rules out most definitions without parsing them.
+        let may_be_plain = stored
+            .as_ref()
+            .is_some_and(|stored| !stored.is_view && !stored.statement.contains("'connector' = '"));
         let was_plain = !was_materialized
             && may_be_plain
             && matches!(catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());

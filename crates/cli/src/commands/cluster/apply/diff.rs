@@ -33,7 +33,7 @@ impl<'a> Apply<'a> {
         let removed_comparisons = comparisons.split_off(planned.objects.len());
 
         let mut plan = Plan::default();
-        plan.record.started_jobs.clone_from(&self.records.own.started_jobs);
+        plan.record.jobs.clone_from(&self.records.own.jobs);
         for ((object, planned), comparison) in
             self.project.objects.iter().zip(&planned.objects).zip(&comparisons)
         {
@@ -190,6 +190,10 @@ impl<'a> Apply<'a> {
     ) -> Result<(), Failure> {
         let mut entry = Entry::unchanged(object.kind, object.name.clone());
         let comparison = comparison.unwrap_or_default();
+        if comparison.job.is_some() {
+            plan.record.jobs.entry(object.name.clone()).or_default().has_started = true;
+        }
+
         if object.digest.is_some() {
             // The cluster has no copy of it.
             entry.decide(Action::Drop, "it is no longer a part of the project");

@@ -12,6 +12,7 @@ use streamkeeper_sql::config::RESNAPSHOT;
 use super::Apply;
 use super::desired::{Desired, Planned};
 use super::plan::{Action, Entry, JobStep, Outcome, Plan};
+use super::record::{JobHistory, Record};
 use crate::Failure;
 use crate::commands::cluster::{backfill, job_files};
 use crate::pipeline::Pipeline;
@@ -53,8 +54,7 @@ impl<'a> Apply<'a> {
 
             let desired = &planned[position].desired;
             let sinks = if let Desired::Job { sinks, .. } = desired { sinks } else { &no_sinks };
-            plan.record.started_jobs.insert(object.name.clone(), sinks.clone());
-            let earlier_writer = sinks.iter().find_map(|sink| abandoned_sinks.get(sink.as_str())).copied();
+            let earlier_writer = self.record_sinks(&mut plan.record, &object.name, sinks, &abandoned_sinks);
             let replaced = comparison.job.as_ref().filter(|job| is_live(job)).map(|job| job.id.clone());
 
             let existing = match self.transition(entry, comparison, earlier_writer) {
@@ -80,7 +80,7 @@ impl<'a> Apply<'a> {
             match step {
                 // The cluster has rejected the request, as opposed to failing to process it.
                 Err(failure) if failure.code == 2 => {
-                    entry.decide(Action::Refuse, with_flag_hint(&failure, entry))
+                    entry.decide(Action::Refuse, with_flag_hint(&failure, entry));
                 }
                 Err(failure) => return Err(failure),
                 Ok(step) if object.kind == Kind::Mirror => plan.mirrors.push(step),
@@ -102,13 +102,34 @@ impl<'a> Apply<'a> {
             _ => None,
         }));
         let mut abandoned = BTreeMap::new();
-        for (job, sinks) in &self.records.own.started_jobs {
+        for (job, JobHistory { sinks, .. }) in &self.records.own.jobs {
             let is_written = |sink: &String| written.get(job).is_some_and(|sinks| sinks.contains(sink));
             abandoned.extend(
                 sinks.iter().filter(|sink| !is_written(sink)).map(|sink| (sink.as_str(), job.as_str())),
             );
         }
         abandoned
+    }
+
+    /// Records that the job `name` writes `sinks`. Returns another job that has written one that is new to it.
+    fn record_sinks<'s>(
+        &self,
+        record: &mut Record,
+        name: &str,
+        sinks: &BTreeSet<String>,
+        abandoned_sinks: &BTreeMap<&str, &'s str>,
+    ) -> Option<&'s str> {
+        let history = self.records.own.jobs.get(name);
+        let mut earlier_writer = None;
+        for sink in sinks {
+            let Some(writer) = abandoned_sinks.get(sink.as_str()) else { continue };
+            record.jobs.entry((*writer).to_owned()).or_default().sinks.remove(sink);
+            if history.is_none_or(|history| !history.sinks.contains(sink)) {
+                earlier_writer = Some(*writer);
+            }
+        }
+        record.jobs.insert(name.to_owned(), JobHistory { has_started: true, sinks: sinks.clone() });
+        earlier_writer
     }
 
     /// Decides what needs no dry run. `earlier_writer` is another job of the project that has written one of the sinks.
@@ -132,7 +153,7 @@ impl<'a> Apply<'a> {
             Transition::None
         };
         let Some(job) = comparison.job.as_ref().filter(|job| job.status != NamedJobStatus::Lost) else {
-            if self.records.own.started_jobs.contains_key(&name) {
+            if self.records.own.jobs.get(&name).is_some_and(|job| job.has_started) {
                 return refuse(
                     "it has run before, and its state is gone, so it would repeat its output".to_owned(),
                 );
@@ -145,6 +166,15 @@ impl<'a> Apply<'a> {
             entry.decide(Action::Create, "");
             return Transition::Start;
         };
+
+        let has_choice = self.args.from_now.contains(&name) || self.args.reread.contains(&name);
+        if let Some(writer) = earlier_writer.filter(|_| !has_choice) {
+            let reason = format!(
+                "it could repeat the output of the job `{writer}`. To continue it anyway, pass --from-now {name}"
+            );
+            entry.decide(Action::Refuse, reason);
+            return Transition::None;
+        }
 
         let id = job.id.clone();
         match &job.status {

@@ -24,8 +24,18 @@ pub(super) struct Record {
     pub(super) apply: Option<String>,
     /// The project's objects, by [`key`].
     pub(super) objects: BTreeMap<String, Owned>,
-    /// Each job that the project has ever run, with the digests of its sinks' addresses.
-    pub(super) started_jobs: BTreeMap<String, BTreeSet<String>>,
+    /// Each job that the project has ever defined, by name.
+    pub(super) jobs: BTreeMap<String, JobHistory>,
+}
+
+/// What keeps a project from writing a job's output twice, also once the cluster has forgotten that job.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct JobHistory {
+    /// Whether the job is known to have started. An interrupted apply may have started it all the same.
+    pub(super) has_started: bool,
+    /// The digests of the addresses of its sinks, except those that another job has taken over.
+    pub(super) sinks: BTreeSet<String>,
 }
 
 /// An object that belongs to a project.
@@ -102,6 +112,9 @@ impl Records {
             let digest = record.objects.get(key).and_then(|old| old.digest.clone());
             let digest = object.digest.as_ref().map(|_| digest.unwrap_or_default());
             record.objects.insert(key.clone(), Owned { digest, ..object.clone() });
+        }
+        for (name, job) in &planned.jobs {
+            record.jobs.entry(name.clone()).or_default().sinks.extend(job.sinks.iter().cloned());
         }
         self.write(client, &record, self.version)
     }
