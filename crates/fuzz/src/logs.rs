@@ -17,7 +17,7 @@ pub(crate) fn kafka_records(data: &[u8]) {
         repaired.extend(&header[..8]);
         repaired.extend((batch.len() as u32 - 12).to_be_bytes());
         repaired.extend(&header[12..17]);
-        repaired.extend(crc32c::crc32c(checksummed).to_be_bytes());
+        repaired.extend(crc_fast::crc32_iscsi(checksummed).to_be_bytes());
         repaired.extend(checksummed);
     }
 

@@ -32,7 +32,7 @@ pub(crate) fn encode(header: PacketHeader, data: &[u8]) -> Vec<u8> {
     packet.extend((header.len() as u16).to_be_bytes());
     packet.extend(header);
     for chunk in data.chunks(CHUNK_BYTES) {
-        packet.extend(crc32c::crc32c(chunk).to_be_bytes());
+        packet.extend(crc_fast::crc32_iscsi(chunk).to_be_bytes());
     }
     packet.extend_from_slice(data);
     packet
@@ -56,7 +56,7 @@ fn verify(checksum: &Checksum, expected: &[u8], data: &[u8]) -> io::Result<()> {
     let hash = match checksum.algorithm {
         NO_CHECKSUM => return Ok(()),
         CRC32 => crc32fast::hash,
-        CRC32C => crc32c::crc32c,
+        CRC32C => crc_fast::crc32_iscsi,
         _ => return Err(malformed("checksum type")),
     };
     let chunks = data.chunks(checksum.chunk_bytes.max(1) as usize);

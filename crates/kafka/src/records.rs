@@ -151,7 +151,7 @@ impl<'a> Batch<'a> {
         }
 
         let expected = reader.i32()? as u32;
-        if crc32c::crc32c(&bytes[CHECKSUMMED_START..]) != expected {
+        if crc_fast::crc32_iscsi(&bytes[CHECKSUMMED_START..]) != expected {
             return Err(Error::Malformed(format!(
                 "the records from offset {base_offset} on have a wrong checksum"
             )));
@@ -338,7 +338,7 @@ pub(crate) fn close_sequence_gap(bytes: &mut [u8]) -> Result<(), Error> {
     let sequence = advance_sequence(batch.sequence, -1);
     bytes[position..position + 4].copy_from_slice(&sequence.to_be_bytes());
 
-    let checksum = crc32c::crc32c(&bytes[CHECKSUMMED_START..]);
+    let checksum = crc_fast::crc32_iscsi(&bytes[CHECKSUMMED_START..]);
     bytes[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
     Ok(())
 }
@@ -495,7 +495,7 @@ mod tests {
             builder.push(0, Some(&[0, 0, 0, kind]), None, &[]);
             let mut bytes = builder.finish(Compression::None, PRODUCER, -1, true).unwrap();
             bytes[CHECKSUMMED_START + 1] |= CONTROL as u8;
-            let checksum = crc32c::crc32c(&bytes[CHECKSUMMED_START..]);
+            let checksum = crc_fast::crc32_iscsi(&bytes[CHECKSUMMED_START..]);
             bytes[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
             bytes
         };
@@ -544,7 +544,7 @@ mod tests {
             let mut whole = batch(&["some", "rows"], Compression::None, true);
             for (slot, byte) in whole.iter_mut().skip(CHECKSUMMED_START + at).zip(&bytes) { *slot = *byte; }
             if whole.len() > CHECKSUMMED_START {
-                let checksum = crc32c::crc32c(&whole[CHECKSUMMED_START..]);
+                let checksum = crc_fast::crc32_iscsi(&whole[CHECKSUMMED_START..]);
                 whole[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
             }
             for batch in batches(&whole).flatten() {

@@ -270,7 +270,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads bytes with a varint length prefix. A negative length means `None`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn var_bytes(&mut self) -> Result<Option<&'a [u8]>, Error> {
         match usize::try_from(self.varint()?) {
             Ok(length) => self.take(length).map(Some),

@@ -149,7 +149,7 @@ impl Builder {
             .i32(count);
         batch[..HEADER_BYTES].copy_from_slice(&header.0);
 
-        let checksum = crc32c::crc32c(&batch[CHECKSUMMED_START..]);
+        let checksum = crc_fast::crc32_iscsi(&batch[CHECKSUMMED_START..]);
         batch[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(batch)
     }
