@@ -251,6 +251,12 @@ pub trait WatermarkStrategy<B>: Send + Sync {
         true
     }
 
+    /// The smallest watermark after `emitted` on which a result can depend. The source emits it at once, and
+    /// smaller ones only at intervals.
+    fn next_significant_watermark(&self, emitted: Timestamp) -> Timestamp {
+        emitted.saturating_add(1)
+    }
+
     /// The watermark alignment settings, or `None` if the source is not aligned.
     fn alignment(&self) -> Option<WatermarkAlignment> {
         None

@@ -52,7 +52,7 @@ struct SourceTask<S, B> {
     backlog: BacklogGauges,
     /// The watermarks within the current batch. The buffer is reused across batches.
     cuts: Vec<WatermarkCut>,
-    /// The earliest time for a watermark between two batches. `None` if every advance is emitted.
+    /// The earliest time for a watermark on which no result depends. `None` if every advance is emitted.
     next_watermark_at: Option<Instant>,
     /// When to check next whether a quiet split holds back the watermark. `None` disables the check.
     quiet_check_at: Option<Instant>,
@@ -123,8 +123,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         uid: source.uid.clone(),
         name: source.name.clone(),
         reader,
-        next_watermark_at: (watermarks.is_some() && !is_waited_for && alignment.is_none())
-            .then(monotonic::now),
+        next_watermark_at: (watermarks.is_some() && alignment.is_none()).then(monotonic::now),
         watermark_alignment: alignment.map(|alignment| SourceAlignment::new(&alignment, monotonic::now())),
         watermarks,
         generators: Vec::new(),

@@ -164,18 +164,20 @@ impl SplitWatermarks {
         self.watermark..=limit.max(self.watermark)
     }
 
-    /// Advances the reader's watermark. Returns it if it has advanced.
-    pub(super) fn advance(&mut self) -> Option<Timestamp> {
+    /// The watermark to which the reader can advance, if it is higher than the current one.
+    pub(super) fn pending(&self) -> Option<Timestamp> {
         let active = self.splits.iter().filter(|split| !split.idle);
         let watermark = match active.map(|split| split.watermark).min() {
             Some(minimum) => minimum,
             None if self.idle => self.highest,
             None => return None,
         };
-        if watermark <= self.watermark {
-            return None;
-        }
+        (watermark > self.watermark).then_some(watermark)
+    }
 
+    /// Advances the reader's watermark. Returns it if it has advanced.
+    pub(super) fn advance(&mut self) -> Option<Timestamp> {
+        let watermark = self.pending()?;
         debug_assert!(watermark <= self.highest, "no split has reached the watermark {watermark}");
         self.watermark = watermark;
         Some(watermark)

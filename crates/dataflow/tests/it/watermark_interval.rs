@@ -66,6 +66,8 @@ impl SourceReader<Times> for Counter {
 #[derive(Clone)]
 struct LatestTime {
     is_waited_for: bool,
+    /// Only the multiples of this step are significant.
+    step: Timestamp,
 }
 
 impl WatermarkStrategy<Times> for LatestTime {
@@ -75,6 +77,10 @@ impl WatermarkStrategy<Times> for LatestTime {
 
     fn is_waited_for(&self) -> bool {
         self.is_waited_for
+    }
+
+    fn next_significant_watermark(&self, emitted: Timestamp) -> Timestamp {
+        (emitted.max(-1).div_euclid(self.step) + 1) * self.step
     }
 }
 
@@ -98,16 +104,31 @@ fn watermarks(strategy: LatestTime) -> Vec<Timestamp> {
 
 #[test]
 fn awaited_watermark_follows_each_batch() {
-    assert_eq!(watermarks(LatestTime { is_waited_for: true }), Vec::from_iter(0..LAST_TIME));
+    assert_eq!(watermarks(LatestTime { is_waited_for: true, step: 1 }), Vec::from_iter(0..LAST_TIME));
 }
 
 #[test]
 fn unused_watermark_advances_only_at_intervals() {
     let started = Instant::now();
-    let watermarks = watermarks(LatestTime { is_waited_for: false });
+    let watermarks = watermarks(LatestTime { is_waited_for: false, step: 1 });
     let interval_count = started.elapsed().as_millis() as usize / 200;
 
     assert_eq!(watermarks.last(), Some(&(LAST_TIME - 1)));
     let distinct = BTreeSet::from_iter(watermarks);
     assert!(distinct.len() <= interval_count + 2, "{distinct:?}");
+}
+
+#[test]
+fn watermark_within_a_window_advances_only_at_intervals() {
+    let step = 300;
+    let started = Instant::now();
+    let watermarks = watermarks(LatestTime { is_waited_for: true, step });
+    let interval_count = started.elapsed().as_millis() as usize / 200;
+
+    for (previous_time, watermark) in (0..).zip(&watermarks) {
+        assert_eq!(watermark / step, previous_time / step, "a window's end is never delayed");
+    }
+    assert_eq!(watermarks.last(), Some(&(LAST_TIME - 1)));
+    let distinct = BTreeSet::from_iter(watermarks);
+    assert!(distinct.len() <= (LAST_TIME / step) as usize + interval_count + 2, "{distinct:?}");
 }

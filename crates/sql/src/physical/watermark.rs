@@ -95,6 +95,16 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
         self.is_waited_for
     }
 
+    fn next_significant_watermark(&self, emitted: Timestamp) -> Timestamp {
+        match self.event_time_use {
+            // The watermark column shows every advance.
+            EventTimeUse::Late { rows: LateRows::UpToWatermark, .. } if self.column.is_none() => {
+                self.event_time_use.next_significant_watermark(emitted)
+            }
+            _ => emitted.saturating_add(1),
+        }
+    }
+
     fn alignment(&self) -> Option<WatermarkAlignment> {
         self.alignment.clone()
     }

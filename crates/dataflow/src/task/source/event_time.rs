@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::SourceTask;
 use crate::api::source::WatermarkCut;
 use crate::base::error::OperatorResult;
-use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK};
+use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use crate::base::{monotonic, notice};
 use crate::data::batch::Batch;
 use crate::snapshot::sink_progress::InputTime;
@@ -75,15 +75,21 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Like [`Self::advance_watermark`], but delays a watermark on which no result depends.
     pub(super) fn advance_watermark_if_due(&mut self) -> OperatorResult<()> {
-        let Some(due) = &mut self.next_watermark_at else { return self.advance_watermark() };
-        let now = monotonic::now();
-        if now < *due {
-            return Ok(());
+        let Some(due) = self.next_watermark_at else { return self.advance_watermark() };
+        let Some(watermark) = self.splits.pending() else { return Ok(()) };
+        if !self.is_significant(watermark) {
+            let now = monotonic::now();
+            if now < due {
+                return Ok(());
+            }
+            self.next_watermark_at = Some(now + UNUSED_WATERMARK_INTERVAL);
         }
+        self.advance_watermark()
+    }
 
-        let Some(watermark) = self.splits.advance() else { return Ok(()) };
-        *due = now + UNUSED_WATERMARK_INTERVAL;
-        self.shared.on_watermark(watermark)
+    fn is_significant(&self, watermark: Timestamp) -> bool {
+        let Some(strategy) = &self.watermarks else { return false };
+        strategy.is_waited_for() && watermark >= strategy.next_significant_watermark(self.splits.watermark())
     }
 
     pub(super) fn check_idle(&mut self, now: Instant) -> OperatorResult<()> {
