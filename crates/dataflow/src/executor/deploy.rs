@@ -10,6 +10,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::warn;
@@ -31,10 +32,12 @@ use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
+use crate::task::bursts::BURST_DURATION;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::mailbox::{Mail, Mailbox};
 use crate::task::progress::FedSinks;
 use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};
+use crate::transport::channel::Signal;
 use crate::transport::exchange::{EdgeSetup, Peer};
 use crate::transport::network::EdgeId;
 
@@ -228,6 +231,7 @@ impl ExecutorLoop {
                 is_fresh_start: deployment.restore.is_none(),
                 expects_checkpoints: graph.expects_checkpoints(),
                 latency_budget: vertex.source_delay(),
+                awaits_bursts: graph.is_unbounded() && !self.setup.buffer_timeout.is_zero(),
                 awaits_resnapshot,
                 fresh_operators: fresh_operators.clone(),
                 records_backlog,
@@ -396,6 +400,7 @@ impl ExecutorLoop {
                     match driver.step()? {
                         Schedule::Now => {}
                         Schedule::OnSignal(deadline) => driver.control.signal().wait(deadline),
+                        Schedule::AfterBurst(deadline) => await_burst(driver.control.signal(), deadline),
                         Schedule::Never => return Ok(()),
                     }
                     if driver.id != task {
@@ -449,4 +454,14 @@ impl LogContext {
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|s| (*s).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".into())
+}
+
+/// Waits for a notification, and then for the rest of a burst, but not beyond `deadline`.
+fn await_burst(signal: &Signal, deadline: Option<Instant>) {
+    signal.wait(deadline);
+    let left = deadline.map_or(BURST_DURATION, |deadline| deadline.saturating_duration_since(Instant::now()));
+    // Nothing waits for the signal meanwhile, so the producers need no system call to notify it.
+    std::thread::sleep(left.min(BURST_DURATION));
+    // The next step reads what has arrived.
+    signal.take();
 }

@@ -63,7 +63,7 @@ impl SteppedTask {
     /// Whether the task's thread would be runnable. A waiting task runs only after a notification or at its
     /// deadline. A lost wake-up therefore hangs the task in a simulation, as it would in production.
     pub fn is_runnable(&mut self) -> bool {
-        if let Schedule::OnSignal(deadline) = self.schedule
+        if let Schedule::OnSignal(deadline) | Schedule::AfterBurst(deadline) = self.schedule
             && (self.driver.control.signal().take()
                 || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
         {
@@ -75,7 +75,7 @@ impl SteppedTask {
     /// When the task wakes without a notification.
     pub fn deadline(&self) -> Option<Instant> {
         match self.schedule {
-            Schedule::OnSignal(deadline) => deadline,
+            Schedule::OnSignal(deadline) | Schedule::AfterBurst(deadline) => deadline,
             Schedule::Now | Schedule::Never => None,
         }
     }

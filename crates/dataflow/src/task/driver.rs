@@ -19,6 +19,8 @@ pub(crate) enum Schedule {
     Now,
     /// Run when the task's signal is notified, or at the deadline.
     OnSignal(Option<Instant>),
+    /// Like `OnSignal`, but preferably a [burst's duration](super::bursts) after the notification.
+    AfterBurst(Option<Instant>),
     /// The task has exited.
     Never,
 }
@@ -71,6 +73,7 @@ impl TaskDriver {
                 let schedule = match body.step()? {
                     Step::Continue => Schedule::Now,
                     Step::Wait(deadline) => Schedule::OnSignal(deadline),
+                    Step::AwaitBurst(deadline) => Schedule::AfterBurst(deadline),
                     Step::Exit => return Ok(Schedule::Never),
                     Step::Reassign(reassignment) => {
                         let Reassignment { factory, setup } = *reassignment;

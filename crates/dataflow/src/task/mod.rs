@@ -7,6 +7,7 @@
 
 mod aligned;
 mod backlog;
+pub(crate) mod bursts;
 mod catch_up;
 pub(crate) mod driver;
 mod idle_position;
@@ -155,6 +156,8 @@ pub(crate) struct TaskSetup {
     pub(crate) expects_checkpoints: bool,
     /// How long a source may delay its rows.
     pub(crate) latency_budget: Duration,
+    /// Whether the task may delay its input to complete a [burst](bursts).
+    pub(crate) awaits_bursts: bool,
     /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
     pub(crate) awaits_resnapshot: bool,
     /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
@@ -274,6 +277,8 @@ pub(crate) enum Step {
     Continue,
     /// There is nothing to do until the task's signal is notified, or until the deadline.
     Wait(Option<Instant>),
+    /// Like `Wait`, and a notification is followed by a pause for the rest of a [burst](bursts).
+    AwaitBurst(Option<Instant>),
     Exit,
     /// The task continues as another subtask, reusing its operators.
     Reassign(Box<Reassignment>),

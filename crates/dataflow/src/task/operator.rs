@@ -2,13 +2,14 @@
 
 use std::any::Any;
 
+use super::bursts::Bursts;
 use super::inputs::AnyInput;
 use super::mailbox::Mail;
 use crate::api::node::OperatorNode;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::fault;
 use crate::base::ids::Subtask;
+use crate::base::{fault, monotonic};
 use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
 use crate::data::transaction_marker::TransactionMarker;
@@ -22,6 +23,8 @@ use crate::transport::channel::Receiver;
 struct OperatorTask<I, O> {
     shared: TaskCore<I, O>,
     gate: Gate<I>,
+    /// `None` if the task never waits for the rest of a burst.
+    bursts: Option<Bursts>,
     /// The producer of each of the gate's channels.
     producers: Vec<Subtask>,
     /// Whether the task has sent its first element to its consumers.
@@ -75,6 +78,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     Ok(Box::new(OperatorTask {
         shared,
         gate,
+        bursts: setup.awaits_bursts.then(Bursts::default),
         producers,
         has_begun: false,
         draining: false,
@@ -96,6 +100,20 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
         self.begin()?;
         self.shared.wait(reason, None)
+    }
+
+    fn wait_for_input(&mut self) -> OperatorResult<Step> {
+        let step = self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
+            let (reason, channels) = self.gate.awaited_channels();
+            Wait::new(reason, channels.map(|channel| self.producers[channel]))
+        })?;
+        let expects_burst = self.bursts.as_ref().is_some_and(Bursts::are_frequent);
+        Ok(match step {
+            Step::Wait(deadline) if expects_burst && !self.gate.expects_barrier() => {
+                Step::AwaitBurst(deadline)
+            }
+            other => other,
+        })
     }
 
     /// Handles pending mail. Returns early with a step if the task must exit or is reassigned.
@@ -175,6 +193,13 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn read(&mut self) -> OperatorResult<bool> {
         self.shared.note_reading();
         let event = self.next_event()?;
+        let small_batch_count = self.gate.take_small_batch_count();
+        if let Some(bursts) = &mut self.bursts
+            && small_batch_count > 0
+        {
+            bursts.on_batches(small_batch_count, monotonic::now());
+        }
+
         // If the event is a watermark, forward it before calling `begin`. Otherwise consumers would start
         // reading without it, and accept rows that are late.
         if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
@@ -254,10 +279,7 @@ impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
         if self.read()? {
             return Ok(Step::Continue);
         }
-        self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
-            let (reason, channels) = self.gate.awaited_channels();
-            Wait::new(reason, channels.map(|channel| self.producers[channel]))
-        })
+        self.wait_for_input()
     }
 
     fn into_operators(self: Box<Self>) -> Box<dyn Any> {
