@@ -59,6 +59,17 @@ impl Lowering<'_> {
                 of_input.read_columns =
                     Some(projection.iter().chain(filter).flat_map(ScalarExpr::columns).collect());
             }
+            (Node::Unnest { .. }, _) => {
+                // A dead letter shows the whole input row, and the key of a changelog identifies failed rows.
+                let has_dead_letters = self.config.dead_letter_table.is_some()
+                    && !suspect_columns(projection.iter().chain(filter)).is_empty();
+                let reads_key = changelog::is_changelog(input)
+                    && (update_key(input).is_some() || row_key(input).is_some());
+                if !has_dead_letters && !reads_key {
+                    of_input.read_columns =
+                        Some(projection.iter().chain(filter).flat_map(ScalarExpr::columns).collect());
+                }
+            }
             (Node::Scan { columns, .. }, Some(filter)) => {
                 of_input.filters = pushdown::filters(filter, columns);
                 of_input.in_lists = pushdown::in_lists(filter, columns);

@@ -238,7 +238,7 @@ struct Request {
     /// The number of rows that suffices.
     limit: Option<u64>,
     rank_limit: Option<RankLimit>,
-    /// The columns of a join that the consumer reads. `None` stands for all.
+    /// The columns of a join or an UNNEST that the consumer reads. `None` stands for all.
     read_columns: Option<BTreeSet<usize>>,
     /// The columns that suffice for the consumer to apply a retraction. `None` stands for all.
     delete_key: Option<Vec<usize>>,

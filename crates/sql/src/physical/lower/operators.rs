@@ -150,7 +150,7 @@ impl Lowering<'_> {
             }
             Node::Unnest { input, collection, outer, with_ordinality } => match ClockSeries::of(collection) {
                 Some(series) => self.clock_series(plan, &series),
-                None => self.unnest(plan, input, collection, *outer, *with_ordinality, need_before),
+                None => self.unnest(plan, input, collection, *outer, *with_ordinality, &request),
             },
             Node::Predict { input, text, how } => self.predict(plan, input, *text, how),
             Node::Sort { input, order, offset, fetch } => self.sort(plan, input, order, *offset, *fetch),

@@ -8,8 +8,8 @@ use streamkeeper_sql_planner::plan::keys::Keys;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::{Plan, changelog, fields};
 
-use super::Lowering;
 use super::stream::Stream;
+use super::{Lowering, Request};
 use crate::analysis::demand::is_repeatable;
 use crate::analysis::source_rows::suspect_columns;
 use crate::physical::kind::OperatorKind;
@@ -22,9 +22,9 @@ impl Lowering<'_> {
         collection: &ScalarExpr,
         outer: bool,
         with_ordinality: bool,
-        need_before: bool,
+        request: &Request,
     ) -> Result<Stream, SqlError> {
-        let need_before = need_before || (self.can_fail(collection) && self.withholds_changes(plan));
+        let need_before = request.needs_before || (self.can_fail(collection) && self.withholds_changes(plan));
         let stream = self.build(input, need_before)?;
         let spec = UnnestSpec {
             input: fields(&input.schema),
@@ -47,9 +47,11 @@ impl Lowering<'_> {
             || self.config.features.includes(PlanChange::UpsertKeys) && !Keys::of(input).upsert().is_empty();
         let can_withhold = !spec.changelog || (need_before && (!is_unrepeatable || has_key()));
         let failed_row_columns = can_withhold.then(|| collection.columns());
+        let read_columns = request.read_columns.clone();
         let node = self.operator_node(plan, OperatorKind::Correlate, move |_| {
             Box::new(
                 Unnest::new(spec.clone())
+                    .with_read_columns(read_columns.as_ref())
                     .with_function(function.clone())
                     .skipping_null_rows(skips_null_rows)
                     .with_failed_row_columns(failed_row_columns.clone())
