@@ -31,6 +31,8 @@ use crate::data::key_group::{KeySelector, key_group, subtask_of};
 
 /// A channel is flushed once it has this many pending rows.
 const COALESCE_ROWS: usize = 1024;
+/// A batch of this size is sent as it is, however few rows it has. Coalescing would copy it.
+const MIN_UNCOALESCED_BYTES: usize = 64 << 10;
 /// Partitioning has a fixed cost per channel, so batches are first coalesced to this many rows per channel,
 /// up to [`MAX_PARTITION_ROWS`] in all.
 const PARTITION_ROWS_PER_CHANNEL: usize = 128;
@@ -307,7 +309,8 @@ impl<B: Batch> PendingChannel<B> {
         // Send the pending watermark first, because it determines which of these rows are late.
         self.flush_watermark()?;
         let rows = batch.num_rows();
-        if self.pending.is_empty() && rows >= COALESCE_ROWS {
+        if rows >= COALESCE_ROWS || batch.num_bytes() >= MIN_UNCOALESCED_BYTES {
+            self.flush()?;
             return self.send(Element::Batch(batch));
         }
         self.rows += rows;

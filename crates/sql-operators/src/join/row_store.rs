@@ -28,10 +28,10 @@ use streamkeeper_sql_expr::gather::{WIDE_ROWS, take};
 
 use crate::write_times::{WriteTimes, timed_schema};
 
-/// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
-/// so batches of a few wide rows are left alone.
+/// Batches below both this row count and the byte limit are merged. Merging doubles their memory until they are
+/// [written through](crate::keyed::write_through), so the usual batches of an exchange are left alone.
 const SMALL_BATCH_ROW_LIMIT: usize = 4096;
-const SMALL_BATCH_BYTE_LIMIT: usize = 256 << 10;
+const SMALL_BATCH_BYTE_LIMIT: usize = 64 << 10;
 /// How many small batches are merged at once.
 const SMALL_BATCHES_PER_MERGE: usize = 64;
 /// Maximum number of rows in a rewritten batch.
