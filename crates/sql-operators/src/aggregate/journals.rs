@@ -55,6 +55,12 @@ pub(super) struct AppliedRows<'a> {
     pub(super) steps: Option<&'a [i8]>,
 }
 
+impl AppliedRows<'_> {
+    fn is_new(&self, row: usize) -> bool {
+        self.steps.is_some_and(|steps| steps[row] == 1)
+    }
+}
+
 impl ValueJournals {
     /// Whether any group has a journal.
     pub(super) fn is_active(&self) -> bool {
@@ -88,7 +94,26 @@ impl ValueJournals {
         self.record(call, &AppliedRows { groups: &selection.groups, args: &args, counts, steps })
     }
 
+    /// The rows that change a journal. The loop has no branch, because the CPU could not predict it.
+    fn rows_to_record(&self, call: &Call, rows: &AppliedRows<'_>) -> Vec<usize> {
+        let records_repeats = self.records_repeats(call);
+        let mut recorded_rows = vec![0; rows.groups.len()];
+        let mut count = 0;
+        for (row, group) in rows.groups.iter().enumerate() {
+            let has_journal = self.by_group.get(*group as usize).is_some_and(Option::is_some);
+            recorded_rows[count] = row;
+            count += usize::from(has_journal & (records_repeats | rows.is_new(row)));
+        }
+        recorded_rows.truncate(count);
+        recorded_rows
+    }
+
     pub(super) fn record(&mut self, call: &Call, rows: &AppliedRows<'_>) -> OperatorResult<()> {
+        let recorded_rows = self.rows_to_record(call, rows);
+        if recorded_rows.is_empty() {
+            return Ok(());
+        }
+
         let counts = match rows.counts {
             Some(counts) => Int64Array::from_iter_values(counts.iter().map(|count| i64::from(*count))),
             None => Int64Array::from_value(1, rows.groups.len()),
@@ -103,12 +128,9 @@ impl ValueJournals {
 
         let encoder = RowEncoder::new(&columns)?;
         let change_bytes = columns.len() * ELEMENT_BYTES;
-        let records_repeats = self.records_repeats(call);
-        for (row, &group) in rows.groups.iter().enumerate() {
-            let is_new = rows.steps.is_some_and(|steps| steps[row] == 1);
-            if !is_new && !records_repeats {
-                continue;
-            }
+        for row in recorded_rows {
+            let group = rows.groups[row];
+            let is_new = rows.is_new(row);
             let Some(Some(journal)) = self.by_group.get_mut(group as usize) else { continue };
 
             self.journal_bytes -= journal.memory_bytes();
