@@ -13,6 +13,10 @@ use crate::base::sync::lock;
 const ROWS_PER_SAMPLE: usize = 16;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Once the counts have this many samples, a subtask takes only a fraction (1/n) of the samples that are due.
+const SETTLED_SAMPLES: u32 = DECAY_SAMPLES / 2;
+const SETTLED_SAMPLING_DIVISOR: u32 = 5;
+
 /// Maximum number of keys that are counted at a time.
 const MAX_TRACKED_KEYS: usize = 8;
 
@@ -20,7 +24,7 @@ const MAX_TRACKED_KEYS: usize = 8;
 const MIN_SAMPLES: u32 = 32;
 
 /// Number of samples after which the older counts are halved.
-const DECAY_SAMPLES: u32 = 1_024;
+const DECAY_SAMPLES: u32 = 256;
 
 /// Minimum share of the samples for a key to be reported, in percent.
 const MIN_HOT_KEY_PERCENT: u32 = 20;
@@ -60,6 +64,8 @@ impl HotKeys {
         }
         let now = Instant::now();
         let waited = counts.sampled_at.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
+        let waited =
+            if counts.sample_count >= SETTLED_SAMPLES { waited / SETTLED_SAMPLING_DIVISOR } else { waited };
         if waited < SAMPLE_INTERVAL {
             return None;
         }
