@@ -222,6 +222,7 @@ impl OperatorContext {
             segments: Arc::default(),
             ..self.clone()
         }
+        .with_latency_budget(self.latency_budget())
     }
 
     /// The key groups to retain when an operator that owned `owned` is reassigned. `None` means all of them,
