@@ -2,7 +2,7 @@
 
 use arrow::array::RecordBatch;
 use arrow::compute::{SortOptions, interleave_record_batch};
-use arrow::row::{RowConverter, Rows, SortField};
+use arrow::row::{Row, RowConverter, Rows, SortField};
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::equality::in_order;
@@ -12,6 +12,51 @@ use streamkeeper_sql_expr::spec::SortKey;
 pub(super) const MAX_BATCH_ROWS: usize = 8192;
 /// The approximate maximum size of a sorted batch.
 pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
+
+/// The number of key bytes in a [`SortEntry`].
+const ENTRY_KEY_BYTES: usize = 12;
+/// Rows whose keys are equal up to this length are sorted by comparing their whole keys.
+const MAX_PREFIX_BYTES: usize = 8 * ENTRY_KEY_BYTES;
+
+/// A part of a row's key in the high bytes, and the row's index in the low 32 bits. Comparing these integers
+/// avoids the cache miss and the call to `memcmp` that comparing two keys costs.
+type SortEntry = u128;
+
+fn row_of(entry: SortEntry) -> usize {
+    entry as u32 as usize
+}
+
+/// The key of an entry's row, and its index, which breaks ties.
+fn whole_key(keys: &Rows, entry: SortEntry) -> (Row<'_>, usize) {
+    (keys.row(row_of(entry)), row_of(entry))
+}
+
+/// Sorts entries by key and index, given that their keys are equal before byte `offset`. Short keys are
+/// padded with zeros, which is safe because no encoded key is a prefix of another.
+fn sort_from(entries: &mut [SortEntry], keys: &Rows, offset: usize) {
+    if offset >= MAX_PREFIX_BYTES {
+        entries.sort_unstable_by_key(|entry| whole_key(keys, *entry));
+        return;
+    }
+
+    for entry in entries.iter_mut() {
+        let rest = keys.row(row_of(*entry)).data().get(offset..).unwrap_or_default();
+        let mut bytes = [0; size_of::<SortEntry>()];
+        match rest.first_chunk::<ENTRY_KEY_BYTES>() {
+            Some(part) => bytes[..ENTRY_KEY_BYTES].copy_from_slice(part),
+            None => bytes[..rest.len()].copy_from_slice(rest),
+        }
+        *entry = SortEntry::from_be_bytes(bytes) | SortEntry::from(*entry as u32);
+    }
+    entries.sort_unstable();
+
+    let next_offset = offset + ENTRY_KEY_BYTES;
+    for ties in entries.chunk_by_mut(|a, b| *a >> u32::BITS == *b >> u32::BITS) {
+        if ties.len() > 1 && keys.row(row_of(ties[0])).data().len() > next_offset {
+            sort_from(ties, keys, next_offset);
+        }
+    }
+}
 
 /// An order by these columns, for a caller that only needs equal rows to be adjacent.
 pub(crate) fn grouping_order(columns: impl IntoIterator<Item = usize>) -> Vec<SortKey> {
@@ -65,14 +110,14 @@ impl SortedBatches {
                      that they spill",
                 )
             })?;
-            let mut rows: Vec<u32> = (0..count).collect();
-            let compare = |a: &u32, b: &u32| keys.row(*a as usize).cmp(&keys.row(*b as usize)).then(a.cmp(b));
-            if limit < rows.len() {
-                rows.select_nth_unstable_by(limit, compare);
-                rows.truncate(limit);
+            let mut entries: Vec<SortEntry> = (0..count).map(SortEntry::from).collect();
+            if limit < entries.len() {
+                entries.select_nth_unstable_by_key(limit, |entry| whole_key(&keys, *entry));
+                entries.truncate(limit);
             }
-            rows.sort_unstable_by(compare);
-            positions = rows.into_iter().map(|row| positions[row as usize]).collect();
+            sort_from(&mut entries, &keys, 0);
+            drop(keys);
+            positions = entries.iter().map(|entry| positions[row_of(*entry)]).collect();
         }
         positions.truncate(limit);
         Ok(Self { batches, positions, next: 0, batch_rows })
