@@ -79,6 +79,16 @@ pub(super) fn resize<T: Clone>(values: &mut Vec<T>, len: usize, filler: T) -> Op
     Ok(())
 }
 
+/// Makes room for `additional` more of a group's values.
+pub(super) fn reserve_exact<T>(values: &mut Vec<T>, additional: usize) -> OperatorResult<()> {
+    let bytes = additional * size_of::<T>();
+    if additional > values.capacity() - values.len() && bytes >= MIN_CHECKED_BUFFER_BYTES {
+        return double_capacity(bytes, || values.try_reserve_exact(additional));
+    }
+    values.reserve_exact(additional);
+    Ok(())
+}
+
 /// Appends one of a group's values.
 #[inline]
 pub(crate) fn push_value<T>(values: &mut VecDeque<T>, value: T) -> OperatorResult<()> {

@@ -12,7 +12,7 @@
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
 //!   that pass a call's FILTER
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
-//! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
+//! - [`rows`], [`values`], [`counted_values`], [`count_buffer`]: encode and store values of any type
 //! - [`deferred_state`]: builds the state of DISTINCT calls on a checkpoint's thread
 //! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
 //! - [`growth`]: reserves memory before state grows or is copied
@@ -27,6 +27,7 @@
 mod accumulator;
 mod bitmap;
 mod bits;
+mod count_buffer;
 mod counted_values;
 mod deferred_state;
 mod distinct;

@@ -1,12 +1,13 @@
 //! The accumulator for `percentile_disc` and `mode`, which return one of a group's values, of any type.
 //!
-//! A group stores its distinct values in order, with their counts, and its current result. One row moves a
-//! percentile by at most one value, and `mode` also orders the values by count, so a row takes logarithmic
-//! time.
+//! A group starts as a [`CountBuffer`]. A large group that is evaluated repeatedly becomes a tree of its
+//! distinct values, with their counts and its current result. One row moves a percentile by at most one
+//! value, and `mode` also orders the values by count, so a row takes logarithmic time.
 //!
 //! Invariant: a negative count records a retraction that arrived before its insert, and does not affect the
 //! result.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -14,11 +15,12 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use streamkeeper_dataflow::base::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::count_buffer::{CountBuffer, HeapBytes, MeasuredGroups};
 use super::rows::{RowCodec, flatten_lists, list_column, list_type};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growth};
+use crate::keys::EncodedSortKey;
 
 /// A value as order-preserving bytes.
 type Value = Arc<[u8]>;
@@ -32,6 +34,113 @@ pub(super) enum OrderedSetFunction {
     Mode,
 }
 
+/// The 1-based position of a discrete percentile among `total` values in ascending order.
+fn position_of(fraction: f64, total: i64, is_descending: bool) -> i64 {
+    let position = ((fraction * total as f64).ceil() as i64).max(1);
+    if is_descending { total + 1 - position } else { position }
+}
+
+/// The result for distinct, ascending values with their counts.
+fn scan_for_result(
+    entries: &[(EncodedSortKey, i64)],
+    function: OrderedSetFunction,
+    is_descending: bool,
+) -> Option<Value> {
+    let mut present = entries.iter().filter(|(_, count)| *count > 0);
+    let found = match function {
+        OrderedSetFunction::Percentile(fraction) => {
+            let total: i64 = present.clone().map(|(_, count)| *count).sum();
+            let mut remaining = position_of(fraction, total, is_descending);
+            present.find(|(_, count)| {
+                remaining -= *count;
+                remaining <= 0
+            })
+        }
+        // `max_by_key` returns the last of several maxima.
+        OrderedSetFunction::Mode if is_descending => present.max_by_key(|(_, count)| *count),
+        OrderedSetFunction::Mode => present.rev().max_by_key(|(_, count)| *count),
+    };
+    found.map(|(value, _)| Value::from(&value[..]))
+}
+
+/// The values of a group.
+#[derive(Default)]
+struct GroupValues {
+    /// Empty once there is a tree.
+    buffer: CountBuffer<EncodedSortKey>,
+    buffered_result: Option<Value>,
+    /// Whether the buffer has changed since `buffered_result` was computed.
+    is_stale: bool,
+    tree: Option<Box<OrderedSet>>,
+}
+
+impl GroupValues {
+    fn add(
+        &mut self,
+        bytes: &[u8],
+        step: i64,
+        function: OrderedSetFunction,
+        is_descending: bool,
+    ) -> OperatorResult<()> {
+        if let Some(tree) = &mut self.tree {
+            tree.add(bytes, step, function, is_descending);
+            return Ok(());
+        }
+        self.is_stale = true;
+        self.buffer.add(EncodedSortKey::from(bytes), step)
+    }
+
+    /// The number of [`entries`](Self::entries).
+    fn len(&self) -> usize {
+        self.buffer.entries().len() + self.tree.as_ref().map_or(0, |tree| tree.counts.len())
+    }
+
+    /// The values with their counts, in ascending order if the buffer is sorted.
+    fn entries(&self) -> impl Iterator<Item = (&[u8], i64)> {
+        let buffered = self.buffer.entries().iter().map(|(value, count)| (&value[..], *count));
+        let in_tree = self.tree.iter().flat_map(|tree| &tree.counts);
+        buffered.chain(in_tree.map(|(value, count)| (&value[..], *count)))
+    }
+
+    fn result(&mut self, function: OrderedSetFunction, is_descending: bool) -> OperatorResult<Option<Value>> {
+        if self.is_stale && self.buffer.sort_for_result()? {
+            let tree_bytes = self.len() * 2 * TREE_ENTRY_BYTES + self.buffer.heap_bytes();
+            let _reservation = growth::reserve_copy(self.len(), tree_bytes)?;
+            let mut tree = OrderedSet::default();
+            for (value, count) in self.buffer.take() {
+                tree.add(&value, count, function, is_descending);
+            }
+            *self = Self { tree: Some(Box::new(tree)), ..Self::default() };
+        } else if self.is_stale {
+            self.buffered_result = scan_for_result(self.buffer.entries(), function, is_descending);
+            self.is_stale = false;
+        }
+        Ok(self.last_result().cloned())
+    }
+
+    /// The result, unless the group is stale.
+    fn last_result(&self) -> Option<&Value> {
+        self.tree.as_ref().map_or(self.buffered_result.as_ref(), |tree| tree.result.as_ref())
+    }
+
+    /// An upper bound of the result's size.
+    fn result_bytes(&self) -> usize {
+        if self.is_stale {
+            return self.entries().map(|(value, _)| value.len()).max().unwrap_or(0);
+        }
+        self.last_result().map_or(0, |result| result.len())
+    }
+}
+
+impl HeapBytes for GroupValues {
+    fn heap_bytes(&self) -> usize {
+        self.buffer.heap_bytes()
+            + self.buffered_result.as_ref().map_or(0, |result| result.len() + 2 * BOX_OVERHEAD_BYTES)
+            + self.tree.as_ref().map_or(0, |tree| tree.heap_bytes)
+    }
+}
+
+/// The values of a large group that is evaluated repeatedly.
 #[derive(Default)]
 struct OrderedSet {
     counts: BTreeMap<Value, i64>,
@@ -70,8 +179,7 @@ impl OrderedSet {
                 if self.result.as_ref().is_some_and(|result| value < *result) {
                     self.count_below_result += weight;
                 }
-                let position = ((fraction * self.total as f64).ceil() as i64).max(1);
-                self.seek(if is_descending { self.total + 1 - position } else { position });
+                self.seek(position_of(fraction, self.total, is_descending));
             }
             OrderedSetFunction::Mode => {
                 self.by_count.remove(&(old, value.clone()));
@@ -125,8 +233,8 @@ pub(super) struct OrderedSetAccumulator {
     codec: RowCodec,
     function: OrderedSetFunction,
     is_descending: bool,
-    groups: Vec<OrderedSet>,
-    heap_bytes: usize,
+    /// In a cell, because reading a group sorts it.
+    groups: RefCell<MeasuredGroups<GroupValues>>,
 }
 
 impl OrderedSetAccumulator {
@@ -135,7 +243,7 @@ impl OrderedSetAccumulator {
         function: OrderedSetFunction,
         is_descending: bool,
     ) -> OperatorResult<Self> {
-        Ok(Self { codec: RowCodec::new(values)?, function, is_descending, groups: Vec::new(), heap_bytes: 0 })
+        Ok(Self { codec: RowCodec::new(values)?, function, is_descending, groups: RefCell::default() })
     }
 
     /// Adds each value `step` times, and calls `after_row` with its group.
@@ -144,36 +252,39 @@ impl OrderedSetAccumulator {
         groups: &[u32],
         values: &ArrayRef,
         step: impl Fn(usize) -> i64,
-        mut after_row: impl FnMut(&OrderedSet),
+        mut after_row: impl FnMut(&Self, u32) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let encoded = self.codec.encode(values)?;
         let nulls = values.logical_nulls();
         for (row, group) in groups.iter().enumerate() {
-            let set = &mut self.groups[*group as usize];
             if step(row) != 0 && nulls.as_ref().is_none_or(|nulls| nulls.is_valid(row)) {
-                self.heap_bytes -= set.heap_bytes;
-                set.add(encoded.row(row).data(), step(row), self.function, self.is_descending);
-                self.heap_bytes += set.heap_bytes;
+                let (function, is_descending) = (self.function, self.is_descending);
+                let bytes = encoded.row(row).data();
+                self.groups
+                    .get_mut()
+                    .modify(*group, |stored| stored.add(bytes, step(row), function, is_descending))?;
             }
-            after_row(set);
+            after_row(self, *group)?;
         }
         Ok(())
+    }
+
+    fn result(&self, group: u32) -> OperatorResult<Option<Value>> {
+        self.groups.borrow_mut().modify(group, |stored| stored.result(self.function, self.is_descending))
     }
 }
 
 impl Accumulator for OrderedSetAccumulator {
     fn grow(&mut self, groups: usize) {
-        if groups > self.groups.len() {
-            self.groups.resize_with(groups, OrderedSet::default);
-        }
+        self.groups.get_mut().grow(groups);
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.apply(groups, &args[0], |_| 1, |_| {})
+        self.apply(groups, &args[0], |_| 1, |_, _| Ok(()))
     }
 
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.apply(groups, &args[0], |_| -1, |_| {})
+        self.apply(groups, &args[0], |_| -1, |_, _| Ok(()))
     }
 
     fn running_results(
@@ -184,26 +295,29 @@ impl Accumulator for OrderedSetAccumulator {
     ) -> OperatorResult<ArrayRef> {
         let mut results = Vec::with_capacity(groups.len());
         let step = |row: usize| steps.map_or(1, |steps| steps[row].into());
-        self.apply(groups, &args[0], step, |set| results.push(set.result.clone()))?;
+        self.apply(groups, &args[0], step, |this, group| {
+            results.push(this.result(group)?);
+            Ok(())
+        })?;
         self.codec.decode(results.iter().map(Option::as_deref))
     }
 
     fn reset(&mut self, group: u32) {
-        self.heap_bytes -= std::mem::take(&mut self.groups[group as usize]).heap_bytes;
+        self.groups.get_mut().reset(group);
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
-        groups.apply(&mut self.groups);
-        self.heap_bytes = self.groups.iter().map(|set| set.heap_bytes).sum();
+        self.groups.get_mut().renumber(groups);
         Ok(())
     }
 
     fn memory_bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.groups, groups) + self.heap_bytes
+        self.groups.borrow().memory_bytes(groups)
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        self.codec.decode(groups.iter().map(|group| self.groups[*group as usize].result.as_deref()))
+        let results = groups.iter().map(|group| self.result(*group)).collect::<OperatorResult<Vec<_>>>()?;
+        self.codec.decode(results.iter().map(Option::as_deref))
     }
 
     fn result_size(&self) -> ResultSize {
@@ -212,7 +326,7 @@ impl Accumulator for OrderedSetAccumulator {
 
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
         for (group, bytes) in groups.iter().zip(bytes) {
-            *bytes += self.groups[*group as usize].result.as_ref().map_or(0, |result| result.len());
+            *bytes += self.groups.borrow().get(*group).result_bytes();
         }
     }
 
@@ -221,11 +335,17 @@ impl Accumulator for OrderedSetAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let lengths = || groups.iter().map(|group| self.groups[*group as usize].counts.len());
+        for group in groups {
+            self.groups.borrow_mut().modify(*group, |stored| stored.buffer.sort())?;
+        }
+
+        let borrowed = self.groups.borrow();
+        let stored = &*borrowed;
+        let lengths = || groups.iter().map(move |group| stored.get(*group).len());
         let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
-        let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize].counts);
-        let values = self.codec.decode(entries().map(|(value, _)| Some(&**value)))?;
-        let counts = Int64Array::from_iter_values(entries().map(|(_, count)| *count));
+        let entries = || groups.iter().flat_map(move |group| stored.get(*group).entries());
+        let values = self.codec.decode(entries().map(|(value, _)| Some(value)))?;
+        let counts = Int64Array::from_iter_values(entries().map(|(_, count)| count));
         Ok(vec![list_column(values, lengths())?, list_column(Arc::new(counts), lengths())?])
     }
 
@@ -237,6 +357,6 @@ impl Accumulator for OrderedSetAccumulator {
         else {
             return Err(OperatorError::fatal("corrupt aggregate state: values and counts do not match"));
         };
-        self.apply(&value_groups, &values, |row| counts.value(row), |_| {})
+        self.apply(&value_groups, &values, |row| counts.value(row), |_, _| Ok(()))
     }
 }

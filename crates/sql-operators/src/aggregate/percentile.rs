@@ -1,8 +1,10 @@
 //! The accumulator for PERCENTILE, which stores sorted values with their counts.
 //!
-//! A large group stores cursors at the positions of its last results. One row moves a percentile by at most
-//! one value, so a running result takes logarithmic time.
+//! A group starts as a [`CountBuffer`]. A large group that is evaluated repeatedly becomes a tree, with
+//! cursors at the positions of its last results. One row moves a percentile by at most one value, so a
+//! running result takes logarithmic time.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,24 +13,79 @@ use arrow::array::{Array, ArrayRef, AsArray, Float64Array, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Float64Type, Int64Type};
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::processing::interrupt;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::count_buffer::{CountBuffer, HeapBytes, MeasuredGroups};
 use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::{Accumulator, GrowthGuard, TREE_ENTRY_BYTES, growth};
 
-/// Groups with more values than this use cursors instead of a scan from the start.
-const MAX_SCANNED_VALUES: usize = 16;
-
-/// The values of a group, encoded as order-preserving integers.
+/// The values of a group, encoded as order-preserving integers. A negative count records a retraction that
+/// arrived before its insert.
 #[derive(Default)]
-struct SortedValues {
-    /// The count of each value. A negative count records a retraction that arrived before its insert.
+struct GroupValues {
+    /// Empty once there is a tree.
+    buffer: CountBuffer<i64>,
+    tree: Option<Box<ValueTree>>,
+}
+
+impl GroupValues {
+    #[inline]
+    fn add(&mut self, value: f64, count: i64) -> OperatorResult<()> {
+        let value = total_order_bits(value.to_bits().cast_signed());
+        match &mut self.tree {
+            Some(tree) => tree.add(value, count),
+            None => self.buffer.add(value, count)?,
+        }
+        Ok(())
+    }
+
+    /// The number of [`entries`](Self::entries).
+    fn len(&self) -> usize {
+        self.buffer.entries().len() + self.tree.as_ref().map_or(0, |tree| tree.counts.len())
+    }
+
+    /// The values with their counts, in ascending order if the buffer is sorted.
+    fn entries(&self) -> impl Iterator<Item = (i64, i64)> {
+        let in_tree = self.tree.iter().flat_map(|tree| &tree.counts).map(|(value, count)| (*value, *count));
+        self.buffer.entries().iter().copied().chain(in_tree)
+    }
+
+    fn append_results(&mut self, percentages: &[f64], results: &mut Results) -> OperatorResult<()> {
+        if self.buffer.sort_for_result()? {
+            let _reservation = growth::reserve_copy(self.len(), 0)?;
+            self.tree = Some(Box::new(ValueTree::new(self.buffer.take(), percentages.len())));
+        }
+
+        let buffered = self.buffer.entries();
+        let buffered_total: i64 = buffered.iter().map(|(_, count)| count).sum();
+        let start = results.values.len();
+        for (index, percentage) in percentages.iter().enumerate() {
+            let result = match &mut self.tree {
+                Some(tree) => tree.percentile(index, *percentage),
+                None => position_of(*percentage, buffered_total)
+                    .and_then(|position| interpolate(position, 0, buffered.iter().copied()))
+                    .map(|(value, _)| value),
+            };
+            results.values.extend(result);
+        }
+        results.lengths.push(results.values.len() - start);
+        Ok(())
+    }
+}
+
+impl HeapBytes for GroupValues {
+    #[inline]
+    fn heap_bytes(&self) -> usize {
+        self.buffer.heap_bytes() + self.tree.as_ref().map_or(0, |tree| tree.counts.len() * TREE_ENTRY_BYTES)
+    }
+}
+
+/// The values of a large group that is evaluated repeatedly.
+struct ValueTree {
     counts: BTreeMap<i64, i64>,
     total: i64,
     negative_counts: usize,
-    /// The position at which the search for each percentage starts. Empty until a running result needs the
-    /// cursors.
+    /// The position at which the search for each percentage starts.
     cursors: Box<[Cursor]>,
 }
 
@@ -45,7 +102,17 @@ impl Cursor {
     const START: Self = Self { value: i64::MIN, count_below: 0 };
 }
 
-impl SortedValues {
+impl ValueTree {
+    /// Creates a tree of distinct values with their counts.
+    fn new(entries: Vec<(i64, i64)>, percentage_count: usize) -> Self {
+        Self {
+            total: entries.iter().map(|(_, count)| count).sum(),
+            negative_counts: entries.iter().filter(|(_, count)| *count < 0).count(),
+            counts: entries.into_iter().collect(),
+            cursors: vec![Cursor::START; percentage_count].into(),
+        }
+    }
+
     fn add(&mut self, value: i64, count: i64) {
         let total = self.counts.entry(value).or_default();
         self.negative_counts =
@@ -61,15 +128,9 @@ impl SortedValues {
             .for_each(|cursor| cursor.count_below += count);
     }
 
-    /// Returns the linearly interpolated percentile and its position. The search starts at cursor `index`.
-    fn percentile(&self, index: usize, percentage: f64) -> Option<(f64, Cursor)> {
-        if self.total <= 0 {
-            return None;
-        }
-
-        let position = percentage * (self.total - 1) as f64 + 1.0;
-        let lower = position.floor();
-        let higher = position.ceil();
+    /// Returns the percentile. The search starts at cursor `index`, which is then moved to the result.
+    fn percentile(&mut self, index: usize, percentage: f64) -> Option<f64> {
+        let position = position_of(percentage, self.total)?;
         // Scan from the start if there are negative counts: several values can then reach the position, and
         // the first one must be used.
         let mut start = Cursor::START;
@@ -78,36 +139,57 @@ impl SortedValues {
         {
             start = *cursor;
             let mut smaller = self.counts.range(..start.value);
-            while start.count_below as f64 >= lower {
+            while start.count_below as f64 >= position.floor() {
                 let (value, count) = smaller.next_back()?;
                 streamkeeper_sql_expr::work::count(1);
                 start = Cursor { value: *value, count_below: start.count_below - count };
             }
         }
 
-        let mut cumulative_count = start.count_below;
         let larger = self.counts.range((Bound::Included(start.value), Bound::Unbounded));
-        let mut values = larger.map(|(value, count)| {
-            streamkeeper_sql_expr::work::count(1);
-            let cursor = Cursor { value: *value, count_below: cumulative_count };
-            cumulative_count += count;
-            (f64::from_bits(total_order_bits(*value).cast_unsigned()), cumulative_count as f64, cursor)
-        });
-
-        let (value, count_through_value, cursor) =
-            values.find(|(_, count_through_value, _)| *count_through_value >= lower)?;
-        if count_through_value >= higher {
-            return Some((value, cursor));
+        let larger = larger.map(|(value, count)| (*value, *count));
+        let (result, cursor) = interpolate(position, start.count_below, larger)?;
+        if let Some(stored) = self.cursors.get_mut(index) {
+            *stored = cursor;
         }
-        let (next, ..) = values.next()?;
-        Some(((higher - position) * value + (position - lower) * next, cursor))
+        Some(result)
     }
 }
 
+/// The 1-based position of a percentile among `total` values, if there are any.
+fn position_of(percentage: f64, total: i64) -> Option<f64> {
+    (total > 0).then(|| percentage * (total - 1) as f64 + 1.0)
+}
+
+/// Returns the linearly interpolated value at `position`, and a cursor at the lower of its neighbors.
+/// `entries` are ascending, and `count_below` is the total count of the values before them.
+fn interpolate(
+    position: f64,
+    count_below: i64,
+    entries: impl Iterator<Item = (i64, i64)>,
+) -> Option<(f64, Cursor)> {
+    let lower = position.floor();
+    let higher = position.ceil();
+    let mut cumulative_count = count_below;
+    let mut values = entries.map(|(value, count)| {
+        streamkeeper_sql_expr::work::count(1);
+        let cursor = Cursor { value, count_below: cumulative_count };
+        cumulative_count += count;
+        (f64::from_bits(total_order_bits(value).cast_unsigned()), cumulative_count as f64, cursor)
+    });
+
+    let (value, count_through_value, cursor) =
+        values.find(|(_, count_through_value, _)| *count_through_value >= lower)?;
+    if count_through_value >= higher {
+        return Some((value, cursor));
+    }
+    let (next, ..) = values.next()?;
+    Some(((higher - position) * value + (position - lower) * next, cursor))
+}
+
 pub(super) struct Percentile {
-    groups: Vec<SortedValues>,
-    /// The total number of entries in all groups.
-    entry_count: usize,
+    /// In a cell, because reading a group sorts it.
+    groups: RefCell<MeasuredGroups<GroupValues>>,
     /// The percentage literals. They are part of the state, because restored groups may be evaluated before
     /// any input row supplies them.
     percentages: Vec<f64>,
@@ -122,7 +204,7 @@ fn total_order_bits(bits: i64) -> i64 {
 impl Percentile {
     pub(super) fn new(result: &ArrowType) -> OperatorResult<Self> {
         let returns_list = matches!(result, ArrowType::List(_));
-        Ok(Self { groups: Vec::new(), entry_count: 0, percentages: Vec::new(), returns_list })
+        Ok(Self { groups: RefCell::default(), percentages: Vec::new(), returns_list })
     }
 
     fn init_percentages(&mut self, percentages: &ArrayRef) -> OperatorResult<()> {
@@ -159,18 +241,11 @@ impl Percentile {
                 frequencies.map_or(1, |column| if column.is_valid(row) { column.value(row) } else { 0 });
             if values.is_valid(row) && frequency > 0 && step(row) != 0 {
                 let count = i64::from(step(row)) * frequency;
-                self.add_count(*group, total_order_bits(values.value(row).to_bits().cast_signed()), count);
+                self.groups.get_mut().modify(*group, |stored| stored.add(values.value(row), count))?;
             }
             after_row(self, *group)?;
         }
         Ok(())
-    }
-
-    fn add_count(&mut self, group: u32, value: i64, count: i64) {
-        let sorted = &mut self.groups[group as usize];
-        self.entry_count -= sorted.counts.len();
-        sorted.add(value, count);
-        self.entry_count += sorted.counts.len();
     }
 
     /// The percentages to evaluate. There is exactly one unless the function returns a list.
@@ -178,24 +253,10 @@ impl Percentile {
         if self.percentages.is_empty() && !self.returns_list { &[0.0] } else { &self.percentages }
     }
 
-    /// Appends the results of a group, and moves its cursors to them.
-    fn append_results(&mut self, group: u32, results: &mut Results) {
-        let percentage_count = self.result_percentages().len();
-        let sorted = &mut self.groups[group as usize];
-        if sorted.cursors.is_empty() && sorted.counts.len() > MAX_SCANNED_VALUES {
-            sorted.cursors = vec![Cursor::START; percentage_count].into();
-        }
-
-        let start = results.values.len();
-        for index in 0..percentage_count {
-            let percentage = self.result_percentages()[index];
-            let sorted = &mut self.groups[group as usize];
-            if let Some((value, cursor)) = sorted.percentile(index, percentage) {
-                results.values.push(value);
-                sorted.cursors.get_mut(index).into_iter().for_each(|stored| *stored = cursor);
-            }
-        }
-        results.lengths.push(results.values.len() - start);
+    fn append_results(&self, group: u32, results: &mut Results) -> OperatorResult<()> {
+        self.groups
+            .borrow_mut()
+            .modify(group, |stored| stored.append_results(self.result_percentages(), results))
     }
 
     fn finish(&self, Results { values, lengths }: Results) -> OperatorResult<ArrayRef> {
@@ -217,9 +278,7 @@ struct Results {
 
 impl Accumulator for Percentile {
     fn grow(&mut self, groups: usize) {
-        if groups > self.groups.len() {
-            self.groups.resize_with(groups, SortedValues::default);
-        }
+        self.groups.get_mut().grow(groups);
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
@@ -244,7 +303,7 @@ impl Accumulator for Percentile {
             |row| steps.map_or(1, |steps| steps[row]),
             |this, group| {
                 interrupt::check()?;
-                this.append_results(group, &mut results);
+                this.append_results(group, &mut results)?;
                 growth.add(size_of_val(this.result_percentages()))
             },
         )?;
@@ -252,31 +311,22 @@ impl Accumulator for Percentile {
     }
 
     fn reset(&mut self, group: u32) {
-        self.entry_count -= std::mem::take(&mut self.groups[group as usize]).counts.len();
+        self.groups.get_mut().reset(group);
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
-        groups.apply(&mut self.groups);
-        self.entry_count = self.groups.iter().map(|group| group.counts.len()).sum();
+        self.groups.get_mut().renumber(groups);
         Ok(())
     }
 
     fn memory_bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.groups, groups) + self.entry_count * TREE_ENTRY_BYTES
+        self.groups.borrow().memory_bytes(groups)
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
         let mut results = Results::default();
         for group in groups {
-            let sorted = &self.groups[*group as usize];
-            let start = results.values.len();
-            let found = self
-                .result_percentages()
-                .iter()
-                .enumerate()
-                .filter_map(|(index, percentage)| sorted.percentile(index, *percentage));
-            results.values.extend(found.map(|(value, _)| value));
-            results.lengths.push(results.values.len() - start);
+            self.append_results(*group, &mut results)?;
         }
         self.finish(results)
     }
@@ -286,11 +336,17 @@ impl Accumulator for Percentile {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let lengths = || groups.iter().map(|group| self.groups[*group as usize].counts.len());
+        for group in groups {
+            self.groups.borrow_mut().modify(*group, |stored| stored.buffer.sort())?;
+        }
+
+        let borrowed = self.groups.borrow();
+        let stored = &*borrowed;
+        let lengths = || groups.iter().map(move |group| stored.get(*group).len());
         let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
-        let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize].counts);
-        let values = entries().map(|entry| f64::from_bits(total_order_bits(*entry.0).cast_unsigned()));
-        let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
+        let entries = || groups.iter().flat_map(move |group| stored.get(*group).entries());
+        let values = entries().map(|(value, _)| f64::from_bits(total_order_bits(value).cast_unsigned()));
+        let counts = Int64Array::from_iter_values(entries().map(|(_, count)| count));
         let percentages = groups.iter().flat_map(|_| self.percentages.iter().copied());
         Ok(vec![
             list_column(Arc::new(Float64Array::from_iter_values(values)), lengths())?,
@@ -314,7 +370,7 @@ impl Accumulator for Percentile {
         let values = values.as_primitive::<Float64Type>();
         let counts = counts.as_primitive::<Int64Type>();
         for ((group, value), count) in value_groups.iter().zip(values.values()).zip(counts.values()) {
-            self.add_count(*group, total_order_bits(value.to_bits().cast_signed()), *count);
+            self.groups.get_mut().modify(*group, |stored| stored.add(*value, *count))?;
         }
         Ok(())
     }
