@@ -102,7 +102,7 @@ pub(crate) fn utf16_order(a: &str, b: &str) -> Ordering {
 }
 
 /// Whether [`format_number`] returns this valid JSON number unchanged. False negatives are rare.
-pub(super) fn is_canonical_number(text: &str) -> bool {
+pub(crate) fn is_canonical_number(text: &str) -> bool {
     let is_plain = match text.strip_prefix('-').unwrap_or(text).as_bytes() {
         // A number below 0.000001 gets an exponent.
         [b'0', b'.', fraction @ ..] => fraction.iter().take(6).any(|digit| *digit != b'0'),

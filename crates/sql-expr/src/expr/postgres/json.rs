@@ -15,8 +15,8 @@ use super::kernel::{Column, Output, Result};
 use super::table::{Overload, ResultTypeRule, TEXT, call, overload};
 use super::types::{PgType, Target, kind_of};
 use crate::expr::eval::Args;
-use crate::expr::functions::json_index::{Miss, select_in_document};
-use crate::expr::functions::json_text::{Json, members};
+use crate::expr::functions::json_index::{Miss, Node, select_in_document, with_document};
+use crate::expr::functions::json_text::{Json, is_canonical_number, members};
 use crate::expr::{EvalContext, EvalError, ScalarExpr, budget};
 
 /// The largest exponent of a `jsonb` number, which is written out in full. It covers all floats.
@@ -108,9 +108,81 @@ fn unquoted(json: &str) -> Result<Option<String>> {
     }
 }
 
-/// Appends a value as PostgreSQL prints `jsonb`: shorter names come first, and the last duplicate wins.
-pub(super) fn write_canonical(value: &Json, out: &mut String) -> Result<()> {
-    let separator = |position: usize| if position == 0 { "" } else { ", " };
+/// Whether a text is one JSON value.
+pub(super) fn is_valid(text: &str) -> bool {
+    with_document(text, |_| ()).is_some() || Json::parse_complete(text).is_some()
+}
+
+/// A document as PostgreSQL prints `jsonb`: shorter names come first, and the last duplicate wins.
+pub(super) fn canonical(text: &str) -> Result<String> {
+    // Leave room for a space after each comma and colon of a typical compact document.
+    let mut out = String::with_capacity(text.len() + text.len() / 4);
+    match with_document(text, |root| write_indexed(root, &mut Vec::new(), &mut out)) {
+        Some(written) => written?,
+        None => write_parsed(text, &mut out)?,
+    }
+    Ok(out)
+}
+
+fn separator(position: usize) -> &'static str {
+    if position == 0 { "" } else { ", " }
+}
+
+/// Like [`write_canonical`], without a tree. `fields` has the sorted fields of the enclosing objects.
+fn write_indexed<'a>(node: Node<'a>, fields: &mut Vec<(&'a str, Node<'a>)>, out: &mut String) -> Result<()> {
+    let source = node.source();
+    match source.as_bytes() {
+        [b'[', ..] => {
+            out.push('[');
+            for (position, item) in node.children().enumerate() {
+                out.push_str(separator(position));
+                write_indexed(item, fields, out)?;
+            }
+            out.push(']');
+        }
+        [b'{', ..] => write_indexed_object(node, fields, out)?,
+        [b'"', rest @ ..] if !rest.contains(&b'\\') => out.push_str(source),
+        [b't' | b'f' | b'n', ..] => out.push_str(source),
+        _ if is_canonical_number(source) => out.push_str(source),
+        _ => write_parsed(source, out)?,
+    }
+    Ok(())
+}
+
+fn write_indexed_object<'a>(
+    object: Node<'a>,
+    fields: &mut Vec<(&'a str, Node<'a>)>,
+    out: &mut String,
+) -> Result<()> {
+    let first = fields.len();
+    fields.extend(object.children().map(|value| (value.name(), value)));
+    fields[first..].sort_by_key(|(name, _)| (name.len(), *name));
+
+    out.push('{');
+    let mut written_count = 0;
+    for position in first..fields.len() {
+        let (name, value) = fields[position];
+        if fields.get(position + 1).is_some_and(|(next, _)| *next == name) {
+            continue;
+        }
+        out.push_str(separator(written_count));
+        written_count += 1;
+        out.push('"');
+        out.push_str(name);
+        out.push_str("\": ");
+        write_indexed(value, fields, out)?;
+    }
+    out.push('}');
+    fields.truncate(first);
+    Ok(())
+}
+
+fn write_parsed(text: &str, out: &mut String) -> Result<()> {
+    write_canonical(&Json::parse_complete(text).ok_or_else(invalid_json)?, out)
+}
+
+/// Appends a value in its [`canonical`] form.
+fn write_canonical(value: &Json, out: &mut String) -> Result<()> {
     match value {
         Json::Null | Json::Bool(_) => value.write(out),
         Json::Number(number) => write_without_exponent(number, out)?,

@@ -8,11 +8,10 @@ use streamkeeper_sql_parser::parser::TextType;
 
 use super::Bound;
 use super::casts::{cast_to, fold_constant};
-use super::json::{invalid_json, write_canonical};
+use super::json::{canonical, invalid_json, is_valid};
 use super::kernel::Result;
 use super::table::{Overload, ResultTypeRule, call, overload};
 use super::types::{PgType, Target, kind_of, literal_text};
-use crate::expr::functions::json_text::Json;
 use crate::expr::{EvalContext, EvalError, ScalarExpr};
 
 pub(super) const TABLE: &[Overload] = &[
@@ -65,13 +64,10 @@ pub fn normalized(text_type: TextType, text: &str) -> Result<String> {
         return Ok([0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]).join("-"));
     }
 
-    let value = Json::parse_complete(text).ok_or_else(invalid_json)?;
-    if text_type == TextType::Json {
-        return Ok(text.to_owned());
+    if text_type == TextType::Jsonb {
+        return canonical(text);
     }
-    let mut canonical = String::with_capacity(text.len());
-    write_canonical(&value, &mut canonical)?;
-    Ok(canonical)
+    if is_valid(text) { Ok(text.to_owned()) } else { Err(invalid_json()) }
 }
 
 fn normalized_if_valid(text_type: TextType, text: &str) -> String {

@@ -46,15 +46,22 @@ pub(crate) fn select_in_document(
     text: &str,
     select: impl FnOnce(Node<'_>) -> Option<Node<'_>>,
 ) -> Result<&str, Miss> {
+    let selected = with_document(text, |root| select(root).map(Node::entry)).ok_or(Miss::Unknown)?;
+    let Entry { start, end, .. } = selected.ok_or(Miss::NoMatch)?;
+    Ok(&text[start as usize..end as usize])
+}
+
+/// Applies `read` to the object or array that makes up all of `text`. Returns `None` if the document needs
+/// the full parser. `read` must not index another document.
+pub(crate) fn with_document<R>(text: &str, read: impl FnOnce(Node<'_>) -> R) -> Option<R> {
     DOCUMENT_ENTRIES.with_borrow_mut(|entries| {
         entries.clear();
         // An entry has at least one byte of text, so this bounds the retained buffer.
         let is_indexed = text.len() <= MAX_CACHED_ENTRIES && scanner::scan(text, entries);
         if !is_indexed || entries[0].end as usize != text.trim_end_matches([' ', '\t', '\n', '\r']).len() {
-            return Err(Miss::Unknown);
+            return None;
         }
-        let Entry { start, end, .. } = select(Node { text, entries, at: 0 }).ok_or(Miss::NoMatch)?.entry();
-        Ok(&text[start as usize..end as usize])
+        Some(read(Node { text, entries, at: 0 }))
     })
 }
 
@@ -138,7 +145,7 @@ impl<'a> Node<'a> {
     }
 
     /// The value as it is written in the document.
-    fn source(self) -> &'a str {
+    pub(crate) fn source(self) -> &'a str {
         let Entry { start, end, .. } = self.entry();
         &self.text[start as usize..end as usize]
     }
@@ -199,7 +206,7 @@ impl<'a> Node<'a> {
     }
 
     /// The name of the field that has this value. Indexed names have no escapes.
-    fn name(self) -> &'a str {
+    pub(crate) fn name(self) -> &'a str {
         let Entry { start, end, .. } = self.entries[self.at as usize - 1];
         &self.text[start as usize + 1..end as usize - 1]
     }
