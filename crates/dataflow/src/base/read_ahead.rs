@@ -31,6 +31,16 @@ pub fn read_ahead_by<T, P>(values: &[T], indexes: impl IntoIterator<Item = usize
     }
 }
 
+/// Prefetches all of `bytes`, which are about to be copied.
+#[inline]
+pub fn read_ahead_bytes(bytes: &[u8]) {
+    const CACHE_LINE_BYTES: usize = 64;
+    for line in bytes.chunks(CACHE_LINE_BYTES) {
+        black_box(line[0]);
+    }
+    black_box(bytes.last().copied());
+}
+
 /// Converts ids to indexes.
 #[inline]
 pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {

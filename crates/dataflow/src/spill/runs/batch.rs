@@ -4,11 +4,14 @@ use std::hint::black_box;
 
 use super::key::{Entry, Key, WRITE_LABEL};
 use crate::base::error::OperatorResult;
+use crate::base::read_ahead::read_ahead_bytes;
 use crate::base::time::Timestamp;
 use crate::spill::reservation::try_grow;
 
 /// Sorted entries are fetched this many at a time, so that their cache misses overlap.
 const PREFETCHED_ENTRIES: usize = 64;
+/// The CPU itself prefetches the rest of a longer value.
+const MAX_PREFETCHED_VALUE_BYTES: usize = 512;
 
 /// Puts, appends and deletes in any key order. The writes of one key apply in turn.
 #[derive(Debug, Default)]
@@ -160,7 +163,8 @@ pub(super) fn for_each_sorted(
             versions.push(batches[*number as usize].entry(*index as usize));
         }
         for entry in &versions {
-            black_box((entry.key.suffix.first().copied(), entry.value.last().copied()));
+            black_box(entry.key.suffix.first().copied());
+            read_ahead_bytes(&entry.value[..entry.value.len().min(MAX_PREFETCHED_VALUE_BYTES)]);
         }
 
         // The sort is stable, so the newest version of each key stays first.

@@ -137,10 +137,12 @@ impl<'a> AppendEncoder<'a> {
             Some(column) => Some(take(rows.column(column), selection, None)?.as_primitive().clone()),
             None => None,
         };
+        let rows = RowEncoder::of_columns(state.value_columns().map(|column| rows.column(column)))?;
+        rows.read_ahead();
         Ok(Self {
             state_index,
             state_count: layout.states.len(),
-            rows: RowEncoder::of_columns(state.value_columns().map(|column| rows.column(column)))?,
+            rows,
             selection: selection.values(),
             numbers,
         })

@@ -22,7 +22,8 @@ use arrow::array::{
     StringArray, StructArray, make_array,
 };
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer};
-use arrow::datatypes::{DataType as ArrowType, Decimal128Type};
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, ToByteSlice};
+use streamkeeper_dataflow::base::read_ahead::read_ahead_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
@@ -151,6 +152,20 @@ impl<'a> RowEncoder<'a> {
     pub(super) fn max_bytes(&self, rows: Range<usize>) -> usize {
         let value_bytes: usize = self.columns.iter().map(|(_, values)| values.max_bytes(rows.clone())).sum();
         rows.len() * bitmap_bytes(self.columns.len()) + value_bytes
+    }
+
+    /// Prefetches the strings and integers of all rows. Reading them in order is faster than at random.
+    pub(super) fn read_ahead(&self) {
+        for (_, values) in &self.columns {
+            match values {
+                Source::Strings { offsets, bytes } => {
+                    read_ahead_bytes(offsets.to_byte_slice());
+                    read_ahead_bytes(&bytes[offsets[0] as usize..offsets[offsets.len() - 1] as usize]);
+                }
+                Source::Integers(values) => read_ahead_bytes(values.to_byte_slice()),
+                _ => {}
+            }
+        }
     }
 
     /// Appends one row to `out`.
