@@ -122,8 +122,11 @@ impl UpsertWriter {
 impl SinkWriter<RecordBatch> for UpsertWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let trailing = row_kinds(&batch).iter().rev().take_while(|kind| **kind == UPDATE_BEFORE).count();
-        let leading = batch.num_rows() - trailing;
+        if trailing == 0 && self.deferred.is_none() && batch.num_rows() > 0 {
+            return self.inner.write(without_superseded(batch, &self.primary_key)?);
+        }
 
+        let leading = batch.num_rows() - trailing;
         let mut changes = batch.slice(0, leading);
         if let Some(deferred) = self.deferred.take() {
             changes = concat_batches(&batch.schema(), [&deferred.rows, &changes])?;

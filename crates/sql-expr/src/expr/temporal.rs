@@ -116,15 +116,26 @@ fn from_units(units: Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> 
             units.try_unary::<_, Date32Type, _>(|v| i32::try_from(v).map_err(|_| result_out_of_range(to)))?,
         ),
         ArrowType::Time32(_) => Arc::new(units.unary::<_, Time32MillisecondType>(|v| v as i32)),
+        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
+            Arc::new(units.reinterpret_cast::<TimestampMillisecondType>().with_data_type(to.clone()))
+        }
         _ => arrow_cast(&units, to)?,
     })
 }
 
 fn widen_to_i64(value: &ColumnarValue) -> Result<ColumnarValue, EvalError> {
-    let widen = |array: &ArrayRef| {
-        let narrow = matches!(array.data_type(), ArrowType::Date32 | ArrowType::Time32(_));
-        let array = if narrow { arrow_cast(array, &ArrowType::Int32)? } else { Arc::clone(array) };
-        Ok::<_, EvalError>(arrow_cast(&array, &ArrowType::Int64)?)
+    // The usual types avoid a cast, whose fixed cost is noticeable in the small batches of a live stream.
+    let widen = |array: &ArrayRef| -> Result<ArrayRef, EvalError> {
+        Ok(match array.data_type() {
+            ArrowType::Int64 => Arc::clone(array),
+            ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
+                Arc::new(array.as_primitive::<TimestampMillisecondType>().reinterpret_cast::<Int64Type>())
+            }
+            ArrowType::Date32 | ArrowType::Time32(_) => {
+                arrow_cast(&arrow_cast(array, &ArrowType::Int32)?, &ArrowType::Int64)?
+            }
+            _ => arrow_cast(array, &ArrowType::Int64)?,
+        })
     };
     Ok(match value {
         ColumnarValue::Array(array) => ColumnarValue::Array(widen(array)?),
