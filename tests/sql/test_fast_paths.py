@@ -132,3 +132,9 @@ def test_unnest_returns_the_input_columns_that_are_read(binary, tmp_path, parame
         found = result(binary, f"{source} SELECT {selected} FROM t LEFT JOIN UNNEST(SPLIT(s, 'é')) e (v) ON TRUE WHERE {condition}", "-p", "1")
         expected = duckdb_result(rows, f"SELECT {selected} FROM t LEFT JOIN UNNEST(string_split(s, 'é')) e (v) ON TRUE WHERE {condition}")
         assert collections.Counter(found) == collections.Counter(expected), selected
+
+
+def test_unnest_does_not_copy_a_long_array_for_each_element(binary, tmp_path):
+    # The copies would have 2 TB, and exceed the script's timeout.
+    source = table(tmp_path / "t", "numbers ARRAY<BIGINT>", [{"numbers": [1] * 500_000}])
+    assert result(binary, f"{BATCH} {source} SELECT SUM(v) FROM t CROSS JOIN UNNEST(numbers) e (v)") == [("500000",)]

@@ -81,6 +81,10 @@ pub(crate) fn selected_bytes(array: &dyn Array, rows: &[u32]) -> usize {
         Some((offsets, None)) => {
             present.map(|row| (offsets[row + 1] - offsets[row]) as usize + OFFSET_BYTES).sum()
         }
+        Some((offsets, Some(elements))) if !is_variable(elements.data_type()) => {
+            let width = elements.data_type().primitive_width().unwrap_or(1);
+            present.map(|row| (offsets[row + 1] - offsets[row]) as usize * width + OFFSET_BYTES).sum()
+        }
         _ if is_variable(array.data_type()) => present.map(|row| range_bytes(array, row..row + 1)).sum(),
         _ => rows.len() * array.data_type().primitive_width().unwrap_or(1),
     }

@@ -6,14 +6,15 @@
 //! The operator also joins table functions. As in Flink, the rows that a table function emits in `finish` are
 //! joined to the subtask's last input row.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, Int32Array, OffsetSizeTrait, RecordBatch, StructArray, UInt32Array,
+    Array, ArrayRef, AsArray, Int32Array, NullArray, OffsetSizeTrait, RecordBatch, StructArray, UInt32Array,
 };
 use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, take_record_batch};
-use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
 use streamkeeper_connector_api::bad_rows::placeholder;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
@@ -44,6 +45,8 @@ const OUTPUT_ROWS: usize = 8192;
 pub struct Unnest {
     spec: UnnestSpec,
     schema: SchemaRef,
+    /// The input columns that are not emitted; see [`Unnest::with_read_columns`].
+    omitted_columns: Vec<usize>,
     slicer: Slicer,
     /// The columns by which a retraction cancels a failed row; see [`Unnest::with_failed_row_columns`].
     failed_row_columns: Option<Vec<usize>>,
@@ -87,6 +90,7 @@ impl Unnest {
         Self {
             spec,
             schema,
+            omitted_columns: Vec::new(),
             slicer: Slicer::default(),
             failed_row_columns: None,
             is_unrepeatable: false,
@@ -95,6 +99,20 @@ impl Unnest {
             function_to_finish: None,
             last_row: None,
         }
+    }
+
+    /// Emits only these input columns, or all for `None`. The others are placeholders of Arrow's null type,
+    /// which the consumer must not read. Copying a collection for each of its elements takes quadratic time.
+    pub fn with_read_columns(self, read_columns: Option<&BTreeSet<usize>>) -> Self {
+        let Some(read_columns) = read_columns else { return self };
+        let omitted_columns: Vec<usize> =
+            (0..self.spec.input.len()).filter(|column| !read_columns.contains(column)).collect();
+        let mut fields = self.schema.fields().to_vec();
+        for column in &omitted_columns {
+            let field = &mut fields[*column];
+            *field = Arc::new(ArrowField::new(field.name(), ArrowType::Null, true));
+        }
+        Self { schema: Arc::new(Schema::new(fields)), omitted_columns, ..self }
     }
 
     /// Sets the table function that computes the collection, if there is one.
@@ -125,6 +143,15 @@ impl Unnest {
         UnrepeatableRows { bad_rows: &self.bad_rows, fields: &self.spec.input }
     }
 
+    /// The columns of an input batch, with placeholders for the omitted ones.
+    fn forwarded_columns(&self, batch: &RecordBatch) -> Vec<ArrayRef> {
+        let mut columns = batch.columns().to_vec();
+        for column in &self.omitted_columns {
+            columns[*column] = Arc::new(NullArray::new(batch.num_rows()));
+        }
+        columns
+    }
+
     /// Reports a failed change. A retraction is emitted once with placeholders, which retracts all rows of its key.
     fn report_unrepeatable(
         &self,
@@ -137,7 +164,7 @@ impl Unnest {
         }
 
         let width = self.spec.input.len();
-        let mut columns = row.columns().to_vec();
+        let mut columns = self.forwarded_columns(row);
         columns.splice(
             width..width,
             self.spec.output[width..].iter().map(|field| placeholder(&field.data_type)),
@@ -208,7 +235,8 @@ impl Unnest {
         collections: &Collections,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let max_row_bytes = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
+        let forwarded = self.forwarded_columns(batch);
+        let max_row_bytes = widest_row(&forwarded).saturating_add(widest_row(&collections.columns));
         let mut pending = PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() };
         for row in 0..batch.num_rows() {
             let elements = if collections.is_null(row) {
@@ -229,7 +257,7 @@ impl Unnest {
                     pending.elements.push(if is_null { NO_ROW } else { element as u32 });
                     pending.positions.push(Some(position));
                     if pending.rows.len() == OUTPUT_ROWS {
-                        self.emit(batch, collections, &mut pending, out)?;
+                        self.emit(&forwarded, collections, &mut pending, out)?;
                     }
                 }
             }
@@ -240,12 +268,12 @@ impl Unnest {
                 pending.positions.push(None);
             }
         }
-        self.emit(batch, collections, &mut pending, out)
+        self.emit(&forwarded, collections, &mut pending, out)
     }
 
     fn emit(
         &self,
-        batch: &RecordBatch,
+        forwarded: &[ArrayRef],
         collections: &Collections,
         pending: &mut PendingUnnestOutput,
         out: &mut dyn Output<RecordBatch>,
@@ -255,7 +283,7 @@ impl Unnest {
             pending,
             PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() },
         );
-        let (input, kinds) = batch.columns().split_at(self.spec.input.len());
+        let (input, kinds) = forwarded.split_at(self.spec.input.len());
         let bytes = |at: usize| {
             row_bytes(input, rows[at] as usize) + row_bytes(&collections.columns, elements[at] as usize)
         };
