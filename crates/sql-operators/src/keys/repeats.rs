@@ -73,8 +73,12 @@ impl Repeats {
     fn from_short_keys(keys: &[ArrayRef], rows: usize) -> Option<Self> {
         let mut columns = Vec::with_capacity(keys.len());
         let mut free_bits = u128::BITS;
-        for key in keys.iter().filter(|key| !is_constant_string(key)) {
+        // Constant columns do not distinguish rows. Each grouping set of a CUBE or ROLLUP has some.
+        for key in keys.iter().filter(|key| key.null_count() < rows && !is_constant_string(key)) {
             let column = PackedColumn::new(key)?;
+            if column.is_constant_integer() {
+                continue;
+            }
             free_bits = free_bits.checked_sub(column.bits)?;
             columns.push((column, free_bits));
         }
@@ -159,6 +163,8 @@ enum PackedValues<'a> {
     Integers { values: Cow<'a, [i64]>, minimum: i64 },
     /// The code is a leading 1 bit, followed by the string's bytes.
     Strings(&'a StringArray),
+    /// Strings of exactly one byte, such as flags. They have the same codes, but need no offsets.
+    Bytes(&'a [u8]),
 }
 
 impl<'a> PackedColumn<'a> {
@@ -168,7 +174,13 @@ impl<'a> PackedColumn<'a> {
             let offsets = strings.value_offsets();
             let longest = offsets[1..].iter().zip(offsets).map(|(end, start)| end - start).fold(0, i32::max);
             let bits = longest.unsigned_abs().checked_mul(8)?.checked_add(1)?;
-            return Some(Self { values: PackedValues::Strings(strings), nulls, bits });
+            let data = &strings.value_data()[offsets[0] as usize..offsets[strings.len()] as usize];
+            let values = if longest == 1 && data.len() == strings.len() {
+                PackedValues::Bytes(data)
+            } else {
+                PackedValues::Strings(strings)
+            };
+            return Some(Self { values, nulls, bits });
         }
 
         let values = widen(column)?;
@@ -178,11 +190,19 @@ impl<'a> PackedColumn<'a> {
         Some(Self { values: PackedValues::Integers { values, minimum }, nulls, bits })
     }
 
+    fn is_constant_integer(&self) -> bool {
+        self.bits == 1 && self.nulls.is_none() && matches!(self.values, PackedValues::Integers { .. })
+    }
+
     /// Adds the codes of `rows` to their packed keys.
     fn pack(&self, rows: Range<usize>, shift: u32, packed: &mut [u128]) {
         match &self.values {
             PackedValues::Integers { values, minimum } => {
                 let codes = values[rows.clone()].iter().map(|value| u128::from(value.abs_diff(*minimum)) + 1);
+                self.add_codes(rows, codes, shift, packed);
+            }
+            PackedValues::Bytes(bytes) => {
+                let codes = bytes[rows.clone()].iter().map(|byte| 0x100 | u128::from(*byte));
                 self.add_codes(rows, codes, shift, packed);
             }
             PackedValues::Strings(strings) => {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a template pattern of PostgreSQL that is not implemented is an error, never literal text.
 
+use std::fmt::Write as _;
 use std::rc::Rc;
 
 use arrow::array::ArrayRef;
@@ -315,7 +316,8 @@ impl Template {
 
     /// Formats the fields with this template. An empty template yields NULL.
     fn format(&self, fields: &Fields) -> Result<Option<String>> {
-        let mut out = String::new();
+        // Most fields have two to four characters.
+        let mut out = String::with_capacity(4 * self.0.len());
         for item in self.0.iter() {
             match *item {
                 Item::Literal(c) => out.push(c),
@@ -326,7 +328,7 @@ impl Template {
                             None if is_compact => 0,
                             None => width + usize::from(value < 0 && pattern != "DD"),
                         };
-                        out += &format!("{value:0width$}");
+                        let _ = write!(out, "{value:0width$}");
                         out.extend(ordinal.map(|case| apply_case(ordinal_suffix(value), case)));
                     }
                     None => {
