@@ -325,7 +325,8 @@ pub(super) fn serve(
             // Hold the permit until the handler returns, even if the client disconnects.
             let _worker_permit = worker_permit;
             let mut request = request;
-            let result = api.resolve_job_name(&mut request).and_then(|()| run_fenced(&api, &request, handler));
+            let result =
+                api.resolve_job_name(&mut request).and_then(|()| run_fenced(&api, &request, handler));
             if is_journaled && method != MethodFilter::GET {
                 api.handle.journal().record(requests::journal_entry(&uri, &request, &result));
             }

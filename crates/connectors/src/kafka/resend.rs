@@ -74,8 +74,9 @@ impl<'a> EndedTransaction<'a> {
         if remains.marker == Some(Marker::Commit) {
             return Ok(false);
         }
-        let Some(partition) = remains.partition.filter(|_| remains.record_count == self.pending.rows) else {
-            return Err(OperatorError::fatal("retention or compaction has deleted its records"));
+        let partition = match remains.partition {
+            Some(partition) if remains.record_count == self.pending.rows => partition,
+            _ => return Err(OperatorError::fatal("retention or compaction has deleted its records")),
         };
         // The id of a copy expires after that of the original.
         if has_id_expired {

@@ -440,7 +440,7 @@ impl Writer {
             Some(tombstones) => Some(filter_record_batch(batch, &not(tombstones)?)?),
             None => None,
         };
-        let row_kind_column = self.sink.row_kind_column.filter(|_| !self.sink.is_upsert);
+        let row_kind_column = if self.sink.is_upsert { None } else { self.sink.row_kind_column };
         let mut values = self.value.values(without_tombstones.as_ref().unwrap_or(batch), row_kind_column)?;
 
         let has_keys = self.key.is_some();
@@ -479,7 +479,7 @@ impl Writer {
             next_value_row += usize::from(!is_tombstone);
 
             let hashed_key = hashed_keys.get(row);
-            let key = hashed_key.filter(|_| has_keys);
+            let key = if has_keys { hashed_key } else { None };
             let mut partition = match (self.sink.partitioner, hashed_key) {
                 (Partitioner::Fixed, _) => fixed_partition,
                 (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),

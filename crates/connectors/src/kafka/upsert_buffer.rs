@@ -154,8 +154,11 @@ impl UpsertBuffer {
         for similar in batches.chunk_by(|a, b| a.schema_ref() == b.schema_ref()) {
             let mut last_rows = Vec::new();
             for (index, batch) in similar.iter().enumerate() {
-                let rows = (0..batch.num_rows()).filter(|_| is_last.next() == Some(true));
-                last_rows.extend(rows.map(|row| (index, row)));
+                for (row, is_last) in (0..batch.num_rows()).zip(is_last.by_ref()) {
+                    if is_last {
+                        last_rows.push((index, row));
+                    }
+                }
             }
             if !last_rows.is_empty() {
                 self.append(RecordBatch::gather(&Vec::from_iter(similar), &last_rows)?);

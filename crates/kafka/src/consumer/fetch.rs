@@ -46,9 +46,11 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 impl Shared {
     /// Pauses until the next paced fetch is due, unless one of the broker's partitions has a backlog.
     fn pace(&self, broker: i32, requested_at: Instant) {
-        let Some(budget) = self.settings.latency_budget.filter(|_| !self.settings.has_fetch_timing) else {
+        let Some(budget) = self.settings.latency_budget else { return };
+        if self.settings.has_fetch_timing {
             return;
-        };
+        }
+
         let pause = if budget > MIN_FETCH_INTERVAL {
             until_next_multiple(budget.min(MAX_FETCH_INTERVAL))
         } else {

@@ -25,6 +25,7 @@ mod narrower_layout;
 pub(crate) mod node;
 mod pacing;
 pub(crate) mod probes;
+mod provenance;
 mod reproducibility;
 mod row_fingerprints;
 mod sink_audit;
