@@ -357,28 +357,23 @@ def test_upsert_buffer_is_flushed_after_its_interval_without_a_checkpoint(runner
 RANKED = "(SELECT *, ROW_NUMBER() OVER (PARTITION BY {} ORDER BY id DESC) r FROM t) WHERE r <= {}"
 
 
-@pytest.mark.parametrize(("name", "rule", "query", "is_chained"), [
-    ("groups", "chained-writers", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b HAVING MOD(COUNT(*), 3) > 0", True),
-    ("ranks", "chained-writers", f"SELECT r, a, id FROM {RANKED.format('a', 3)}", True),
-    ("latest", "chained-writers", f"SELECT a, b, id FROM {RANKED.format('b, a', 1)}", True),
-    ("coarser", "chained-writers", "SELECT a, a, MAX(a) FROM t GROUP BY a, b", False),
-    ("computed", "chained-writers", "SELECT MOD(a, 2), b, MAX(b) FROM t GROUP BY a, b", False),
-    ("logged_groups", "chained-undo-logs", "SELECT a, b, COUNT(*) FROM t GROUP BY a, b HAVING MOD(COUNT(*), 3) > 0", True),
-    ("logged_latest", "chained-undo-logs", f"SELECT b, a, id FROM {RANKED.format('b, a', 1)}", True),
-    ("logged_ranks", "chained-undo-logs", f"SELECT a, r, id FROM {RANKED.format('a', 3)}", False),
-    ("logged_swapped", "chained-undo-logs", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b", False),
+@pytest.mark.parametrize(("name", "query", "is_chained"), [
+    ("groups", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b HAVING MOD(COUNT(*), 3) > 0", True),
+    ("ranks", f"SELECT r, a, id FROM {RANKED.format('a', 3)}", True),
+    ("latest", f"SELECT a, b, id FROM {RANKED.format('b, a', 1)}", True),
+    ("coarser", "SELECT a, a, MAX(a) FROM t GROUP BY a, b", False),
+    ("computed", "SELECT MOD(a, 2), b, MAX(b) FROM t GROUP BY a, b", False),
 ])
-def test_upsert_sink_is_chained_only_if_each_key_comes_from_one_subtask(runner, name, rule, query, is_chained):
+def test_upsert_sink_is_chained_only_if_each_key_comes_from_one_subtask(runner, name, query, is_chained):
     topic = f"chained_{name}"
     runner.broker.create(topic, partitions=3)
-    guarantee = "exactly-once" if rule == "chained-writers" else "at-least-once"
     script = runner.table(topic, "x BIGINT, y BIGINT, n BIGINT, PRIMARY KEY (x, y) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json",
-                          **{"sink.delivery-guarantee": guarantee, "sink.transactional-id-prefix": topic})
+                          **{"sink.delivery-guarantee": "exactly-once", "sink.transactional-id-prefix": topic})
     script += """SET 'parallelism.default' = '4';
         CREATE TABLE t (id BIGINT, a AS CAST(MOD(id, 13) AS BIGINT), b AS CAST(MOD(id * id, 17) AS BIGINT))
         WITH ('connector' = 'datagen', 'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '3000');"""
     insert = f"INSERT INTO {topic} {query};"
-    shuffled = f"SET 'table.optimizer.disabled-rules' = '{rule}';"
+    shuffled = "SET 'table.optimizer.disabled-rules' = 'chained-writers';"
     plans = [runner.run(f"{script} {rules} EXPLAIN JSON_EXECUTION_PLAN {insert}").stdout for rules in ("", shuffled)]
     assert (plans[0].count("HASH") < plans[1].count("HASH")) == is_chained, plans
 

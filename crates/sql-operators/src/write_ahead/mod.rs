@@ -20,7 +20,6 @@ mod restore;
 mod spec;
 mod state;
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
@@ -28,7 +27,6 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
-use streamkeeper_dataflow::data::key_group::key_group;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 
 use self::log::{LogWriter, changes_for_sink};
@@ -36,7 +34,6 @@ pub use self::spec::{UndoScope, WriteAheadSpec};
 use self::state::{ALWAYS_DUE, PendingRepairs};
 use super::account::{Footprint, SqlOperator};
 use super::keyed::{KeyedOperator, KeyedStorage};
-use super::keys::{hash_columns, key_columns};
 use super::quiet_timer::QuietTimer;
 
 /// The number of keys that are repaired between two reads of the input, so that a barrier never waits long.
@@ -68,8 +65,6 @@ pub struct WriteAhead {
     /// barrier, because a replay would replace all rows.
     is_in_resnapshot: bool,
     clock: Arc<dyn Clock>,
-    key_groups: Range<u16>,
-    max_parallelism: u16,
 }
 
 impl WriteAhead {
@@ -85,8 +80,6 @@ impl WriteAhead {
             opened_ms: 0,
             is_in_resnapshot: false,
             clock: Arc::new(SystemClock),
-            key_groups: 0..1,
-            max_parallelism: 1,
         }
     }
 
@@ -95,14 +88,6 @@ impl WriteAhead {
     #[must_use]
     pub fn with_resnapshot(self, is_in_resnapshot: bool) -> Self {
         Self { is_in_resnapshot, ..self }
-    }
-
-    /// Whether a restore would give this subtask the repairs of these rows. Another subtask's repair could
-    /// overwrite a newer row.
-    fn owns_keys(&self, batch: &RecordBatch) -> OperatorResult<bool> {
-        let mut hashes = Vec::new();
-        hash_columns(&key_columns(batch, &self.spec.primary_key)?, batch.num_rows(), &mut hashes)?;
-        Ok(hashes.into_iter().all(|hash| self.key_groups.contains(&key_group(hash, self.max_parallelism))))
     }
 
     fn is_waiting_for_replay(&self) -> bool {
@@ -137,8 +122,6 @@ impl SqlOperator for WriteAhead {
 impl Operator<RecordBatch, RecordBatch> for WriteAhead {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.clock = Arc::clone(&context.clock);
-        self.key_groups = context.key_groups.clone();
-        self.max_parallelism = context.max_parallelism;
         self.is_in_resnapshot &= context.is_fresh_start();
         let undoes_earlier_attempts = !context.is_fresh_start()
             || (self.scope.is_some() && self.spec.rereads_input && !self.is_in_resnapshot);
@@ -168,7 +151,6 @@ impl Operator<RecordBatch, RecordBatch> for WriteAhead {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        debug_assert!(self.owns_keys(&batch)?, "the input must be partitioned by the primary key");
         if let Some(repairs) = &mut self.repairs {
             repairs.on_batch(input, batch.clone(), out)?;
             let has_backlog = batch.num_rows() >= BACKLOG_BATCH_ROWS

@@ -76,7 +76,6 @@ features! {
     FinalAggregation since 3 as "final-aggregation": "aggregations that emit only the final rows of bounded input",
     FinalTopN since 4 as "final-top-n": "Top-Ns that emit only the final rows of bounded input",
     ChainedWriters since 4 as "chained-writers": "no shuffle before an upsert sink whose keys are already partitioned",
-    ChainedUndoLogs since 5 as "chained-undo-logs": "no shuffle before the undo log of a sink whose keys are already partitioned",
     WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 

@@ -238,7 +238,7 @@ impl Lowering<'_> {
         );
         let semantics = meaning::of_pending_changes(OperatorKind::WriteAhead, sink, &key_text);
 
-        let primary_key = spec.primary_key.clone();
+        let partitioning = HashPartitioning(spec.primary_key.clone());
         let is_resnapshot = self.replaces_contents(sink);
         let make = move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
             Box::new(WriteAhead::new(spec.clone(), settings.undo_scope).with_resnapshot(is_resnapshot))
@@ -247,10 +247,7 @@ impl Lowering<'_> {
             .described(&format!("table=[{}]", sink.table.name()))
             .with_state(semantics);
         node.undo_scope = scope;
-        if self.can_chain_undo_log(sink, &stream, &primary_key) {
-            return self.chain(stream, node);
-        }
-        self.connect(vec![(stream, HashPartitioning(primary_key))], node)
+        self.connect(vec![(stream, partitioning)], node)
     }
 }
 
