@@ -138,7 +138,9 @@ def test_tables_documents_users_and_job_state_survive_a_lost_disk(start, directo
         part.rename(f"{directory}/hidden")
         assert "it is incomplete" in refusal(new, "restore", backup)
         os.rename(f"{directory}/hidden", part)
-    assert restore(new, backup) == dict.fromkeys(["debits", "credits", "debit_count", "total", "doubled", "firsts"], "resumed")
+    tables = ["debits", "credits", "debit_count", "total", "doubled"]
+    assert restore(new, backup, code=1) == {**dict.fromkeys(tables, "resumed"), "firsts": "failed"}
+    assert restore(new, backup, "--allow-repeated-rows") == {**dict.fromkeys(tables, "earlier"), "firsts": "resumed"}
 
     add_file(directory, "2", "1\n2\n3\n")
     with connect(new.url("jm0")) as db:

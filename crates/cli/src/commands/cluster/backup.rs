@@ -50,6 +50,9 @@ pub(crate) struct RestoreArgs {
     /// Resume a refused job, and keep the rows that its sinks have received since the backup.
     #[arg(long)]
     from_now: bool,
+    /// Resume the jobs with append-only sinks, which get the rows again that were written after the backup.
+    #[arg(long)]
+    allow_repeated_rows: bool,
     #[command(flatten)]
     target: ClusterTarget,
 }
@@ -109,8 +112,13 @@ fn print_backup(target: &ClusterTarget, response: &Value, directory: &str) -> Re
 pub(crate) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let directory = absolute_path(&args.directory)?;
-    let mut request =
-        json!({ "directory": directory, "handled": {}, "reread": args.reread, "from_now": args.from_now });
+    let mut request = json!({
+        "directory": directory,
+        "handled": {},
+        "reread": args.reread,
+        "from_now": args.from_now,
+        "allow_repeated_rows": args.allow_repeated_rows,
+    });
     let mut jobs = Vec::new();
     loop {
         let response = client.post("/v1/streamkeeper/restore", &request)?;

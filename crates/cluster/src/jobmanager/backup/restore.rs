@@ -46,6 +46,9 @@ pub(crate) struct RestoreRequest {
     /// Whether a job that would be refused may keep the rows in its sinks.
     #[serde(default)]
     pub(super) from_now: bool,
+    /// Whether append-only sinks may get the rows again that were written after the backup.
+    #[serde(default)]
+    pub(super) allow_repeated_rows: bool,
 }
 
 /// The response to a [`RestoreRequest`].

@@ -123,12 +123,15 @@ impl JobManagerHandle {
         // Whatever the cluster's default is, no job may delete a part of the backup.
         resumed.configuration.insert(CLAIM_MODE_KEY.to_owned(), "NO_CLAIM".to_owned());
         let Some(loss) = findings.lost_changes.clone() else {
+            if !request.allow_repeated_rows && !spec.role().is_pipeline() {
+                check_no_rows_repeat(&findings.sinks).map_err(invalid)?;
+            }
             return match self.resume(job, saved, resumed, request) {
                 // A mirror equals its source, whatever has happened to its targets.
                 Err(Error::InvalidJob { reason, .. }) if spec.role().is_pipeline() => {
                     self.recompute(job, saved, spec, reason.to_string())
                 }
-                outcome => outcome.map(|restored| warn_of_repeated_rows(restored, &findings.sinks)),
+                outcome => outcome,
             };
         };
 
@@ -251,11 +254,16 @@ fn without_state(spec: JobSpec) -> JobSpec {
     spec
 }
 
-fn warn_of_repeated_rows(mut restored: RestoredJob, sinks: &[SinkResult]) -> RestoredJob {
-    for sink in sinks.iter().filter(|sink| sink.is_external && !sink.is_upserted) {
-        restored
-            .warnings
-            .push(format!("{} gets the rows again that were written after the backup", sink.name));
+/// Nothing records what an append-only sink has received since the backup, so only the user can accept its repetition.
+fn check_no_rows_repeat(sinks: &[SinkResult]) -> std::result::Result<(), String> {
+    let appended = sinks.iter().filter(|sink| sink.is_external && !sink.is_upserted);
+    let names = Vec::from_iter(appended.map(|sink| sink.name.as_str()));
+    if names.is_empty() {
+        return Ok(());
     }
-    restored
+    Err(format!(
+        "it would write the rows again that {} received after the backup. Remove those rows, or accept the \
+         duplicates, and then restore with --allow-repeated-rows",
+        names.join(" and ")
+    ))
 }
