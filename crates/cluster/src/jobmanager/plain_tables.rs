@@ -68,7 +68,8 @@ impl JobManagerHandle {
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&spec);
 
-        let admitted = self.admit_files(&mut spec, None).map_err(CodedError::from);
+        // A short write would commit before it notices a cancellation that preceded it.
+        let admitted = check_cancelled().and_then(|()| Ok(self.admit_files(&mut spec, None)?));
         let written = admitted.and_then(|_| self.planner().write(&spec, &*self.table_host(check_cancelled)));
         let created_table = match spec.role() {
             JobRole::Write { creates } => creates.as_ref().map(crate::tables::table_name),
