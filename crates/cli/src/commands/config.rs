@@ -12,6 +12,7 @@ use streamkeeper_coordination::config::diff::diff;
 use streamkeeper_coordination::config::edit::MAX_REVISIONS;
 use streamkeeper_coordination::config::secret::{KEY_ENV, KEY_FILE_ENV, Key, Plain, Secret};
 use streamkeeper_coordination::config::{Document, Scope};
+use streamkeeper_dataflow::config::numbers::check_json_numbers;
 use streamkeeper_diagnostics::WarningKind::{NoEffect, Speed};
 use streamkeeper_text::one_line;
 
@@ -184,14 +185,12 @@ fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> 
             let data = match (data.as_slice(), file) {
                 ([], None) => None,
                 ([], Some(path)) => Some(read_document(path)?),
-                ([text], _) if parse_assignment(text).is_none() => Some(parse("the content", text)?),
+                ([text], _) if split_assignment(text).is_none() => Some(parse("the content", text)?),
                 _ if schema.is_some() || *no_schema => {
                     return Err(Failure::usage("change the schema and single keys in separate commands"));
                 }
                 (words, _) => {
-                    let set = words.iter().map(|word| parse_assignment(word)).collect::<Option<_>>();
-                    let set =
-                        set.ok_or_else(|| Failure::usage("expected one object, or KEY=VALUE for each key"))?;
+                    let set = words.iter().map(|word| parse_assignment(word)).collect::<Result<_, _>>()?;
                     let written = documents.patch(scope, &DocumentPatch { set, ..note.patch(*expect) })?;
                     return print_written_revision(scope, note, written, json);
                 }
@@ -394,9 +393,16 @@ fn revision_line(document: &Document) -> String {
     line
 }
 
-/// Splits `KEY=VALUE`. The value is JSON if it parses as such, and otherwise a string.
-fn parse_assignment(word: &str) -> Option<(String, Value)> {
-    let (key, value) = word.split_once('=')?;
-    let is_key = !key.contains(['{', '\n']) && !key.contains(": ");
-    is_key.then(|| (key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+fn split_assignment(word: &str) -> Option<(&str, &str)> {
+    word.split_once('=').filter(|(key, _)| !key.contains(['{', '\n']) && !key.contains(": "))
+}
+
+/// Parses `KEY=VALUE`. The value is JSON if it parses as such, and otherwise a string.
+fn parse_assignment(word: &str) -> Result<(String, Value), Failure> {
+    let Some((key, text)) = split_assignment(word) else {
+        return Err(Failure::usage("expected one object, or KEY=VALUE for each key"));
+    };
+    let Ok(value) = serde_json::from_str(text) else { return Ok((key.to_owned(), text.into())) };
+    check_json_numbers(text).map_err(|reason| Failure::usage(format!("{key}: {reason}")))?;
+    Ok((key.to_owned(), value))
 }

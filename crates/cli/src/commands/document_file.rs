@@ -5,15 +5,22 @@ use std::path::Path;
 use serde_json::Value;
 use streamkeeper_coordination::document::MAX_BYTES;
 use streamkeeper_dataflow::config::file::yaml_as_json;
+use streamkeeper_dataflow::config::numbers::check_json_numbers;
 
 use crate::Failure;
 
 /// Parses JSON or YAML. Text that starts like JSON must be JSON, since YAML would accept many of its typos.
 pub(super) fn parse(source_name: &str, text: &str) -> Result<Value, Failure> {
-    serde_json::from_str(text).or_else(|error| match text.trim_start().starts_with(['{', '[']) {
-        true => Err(Failure::usage(format!("{source_name} is not valid JSON: {error}"))),
-        false => parse_yaml(source_name, text),
-    })
+    match serde_json::from_str(text) {
+        Ok(value) => {
+            check_json_numbers(text).map_err(|reason| Failure::usage(format!("{source_name}: {reason}")))?;
+            Ok(value)
+        }
+        Err(error) if text.trim_start().starts_with(['{', '[']) => {
+            Err(Failure::usage(format!("{source_name} is not valid JSON: {error}")))
+        }
+        Err(_) => parse_yaml(source_name, text),
+    }
 }
 
 fn parse_yaml(source_name: &str, text: &str) -> Result<Value, Failure> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_dataflow::config::file::yaml_as_json;
+use streamkeeper_dataflow::config::numbers::check_json_numbers;
 
 use super::files::{DOCUMENTS_PREFIX, SourceFile, has_extension};
 use super::variables::{OPENING, Variables};
@@ -61,8 +62,11 @@ fn name_of(file: &SourceFile) -> &str {
 
 fn parse_value(file: &SourceFile, variables: &Variables) -> Result<Value, Failure> {
     let mut value = if has_extension(&file.path, &["json"]) {
-        serde_json::from_str(&file.text)
-            .map_err(|error| error_at(&file.name, error.line() as u64, format!("invalid JSON: {error}")))?
+        let value = serde_json::from_str(&file.text)
+            .map_err(|error| error_at(&file.name, error.line() as u64, format!("invalid JSON: {error}")))?;
+        check_json_numbers(&file.text)
+            .map_err(|reason| Failure::usage(format!("{}: {reason}", file.name)))?;
+        value
     } else {
         yaml_as_json(&file.text)
             .map_err(|reason| Failure::usage(format!("{} is not valid YAML: {reason}", file.name)))?

@@ -10,6 +10,7 @@ use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::document::Document;
 use streamkeeper_coordination::config::edit::WritePlan;
 use streamkeeper_coordination::config::store::ConfigStore;
+use streamkeeper_dataflow::config::numbers::check_json_numbers;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
@@ -17,9 +18,6 @@ use crate::documents::{self, DocumentPatch, DocumentUpdate};
 
 /// Maximum number of revisions in a response, which is as many as ZooKeeper stores.
 const MAX_HISTORY: usize = 100;
-
-/// The significant digits that identify any double.
-const MAX_DOUBLE_DIGITS: usize = 17;
 
 pub(super) fn store(api: &ApiState) -> ConfigStore {
     let cluster = api.handle.cluster();
@@ -163,25 +161,8 @@ pub(super) fn delete(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
     ))
 }
 
-/// Rejects valid JSON with a number that neither a 64-bit integer nor a double can hold.
 fn reject_rounded_numbers(json: &[u8]) -> Result<(), RestError> {
-    // Without its escapes, every second part between quotes is a string.
-    let text = String::from_utf8_lossy(json).replace("\\\\", "").replace("\\\"", "");
-    let is_separator = |c: char| c.is_whitespace() || "[]{}:,".contains(c);
-    let mut values = text.split('"').step_by(2).flat_map(|part| part.split(is_separator));
-
-    let is_rounded = |value: &&str| {
-        let mantissa = value.split(['e', 'E']).next().unwrap_or_default();
-        let digits: String = mantissa.chars().filter(char::is_ascii_digit).collect();
-        let is_integer = value.parse::<i64>().is_ok() || value.parse::<u64>().is_ok();
-        !is_integer && digits.trim_matches('0').len() > MAX_DOUBLE_DIGITS
-    };
-    match values.find(is_rounded) {
-        None => Ok(()),
-        Some(number) => Err(RestError::bad_request(format!(
-            "the number {number} has more digits than a document can store: write it as the string \"{number}\""
-        ))),
-    }
+    check_json_numbers(&String::from_utf8_lossy(json)).map_err(RestError::bad_request)
 }
 
 fn patch_body(request: &RestRequest) -> Result<DocumentPatch, RestError> {

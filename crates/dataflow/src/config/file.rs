@@ -6,6 +6,8 @@ use serde_json::Value;
 use yaml_rust2::parser::Parser;
 use yaml_rust2::{Event, Yaml, YamlLoader};
 
+use super::numbers::check_number;
+
 /// Maximum size of a configuration file.
 const MAX_BYTES: u64 = 256 * 1024;
 
@@ -106,7 +108,10 @@ fn to_json(value: &Yaml) -> Result<Value, String> {
         Yaml::Real(text) => match value.as_f64().filter(|number| number.is_finite()) {
             // Prefer parsing the text as JSON, which preserves all digits of an integer that `f64` would
             // round.
-            Some(number) => text.parse().unwrap_or_else(|_| number.into()),
+            Some(number) => {
+                check_number(text)?;
+                text.parse().unwrap_or_else(|_| number.into())
+            }
             None => return Err(format!("`{text}` is not a finite number; quote it")),
         },
         Yaml::String(text) => text.as_str().into(),

@@ -8,6 +8,7 @@ mod duration;
 pub mod file;
 mod hadoop;
 mod memory;
+pub mod numbers;
 mod ports;
 mod reporters;
 mod scaling;
