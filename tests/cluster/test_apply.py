@@ -120,6 +120,14 @@ def test_invalid_document_and_changed_plain_table_are_refused(cluster, small):
     assert "all.sql:7:25" in errors
 
 
+@pytest.mark.parametrize("number", [2**70, "0.12345678901234567890123"])
+def test_number_is_rejected_instead_of_rounded(cluster, tmp_path, number):
+    for name, text in ("n.json", f'{{"n": {number}}}'), ("n.yaml", f"n: {number}"):
+        project = write_project(tmp_path / "project", {"project.yaml": "name: digits", f"config/{name}": text})
+        for words in ["apply", project], ["config", "set", "n", "--file", project / "config" / name], ["config", "set", "n", f"n={number}"]:
+            assert f'write it as the string "{number}"' in cluster.command(*words, code=2)[1]
+
+
 def test_prune_drops_only_objects_of_its_project(cluster, small):
     script = "CREATE VIEW odd AS SELECT 1 AS n; CREATE MATERIALIZED TABLE counted AS SELECT COUNT(*) AS n FROM numbers;"
     small.apply(script + job("pruned"), files={"config/pruned.json": "{}"})
@@ -135,6 +143,17 @@ def test_prune_drops_only_objects_of_its_project(cluster, small):
     assert "does not exist" in cluster.query(f"SELECT * FROM {small.name}.counted")[0]
     assert "shared/pruned" not in cluster.ask("/v1/streamkeeper/config")["documents"]
     assert [cluster.query(f"SELECT * FROM {small.name}.{view}") for view in ("odd", "unrelated")] == [["3"], ["2"]]
+
+
+def test_view_replaces_only_a_materialized_table_of_its_project(cluster, small):
+    small.apply("CREATE MATERIALIZED TABLE own AS SELECT n FROM numbers;")
+    cluster.command("sql", "-m", f"127.0.0.1:{cluster.rest['jm0']}", "-e", f"USE {small.name}; CREATE MATERIALIZED TABLE manual AS SELECT n FROM numbers")
+    assert small.apply("CREATE VIEW manual AS SELECT 2 AS n;", "--prune", code=2)["manual"] == "refuse"
+    assert small.apply("CREATE VIEW own AS SELECT 2 AS n;", code=2)["own"] == "refuse"
+    small.apply("CREATE VIEW own AS SELECT 2 AS n;", "--prune")
+    assert "the rows of the materialized table are dropped" in small.reasons
+    small.await_rows("own", ["2"])
+    small.await_rows("manual", ["1"])
 
 
 def test_job_never_repeats_its_output(cluster, small):

@@ -20,7 +20,7 @@ use streamkeeper_sql_planner::catalog::{
 };
 
 use super::Apply;
-use super::record::{Owned, digest};
+use super::record::{Owned, digest, key};
 use crate::Failure;
 use crate::commands::cluster::{catalog, job_files, settings};
 use crate::project::{Content, Kind, Object, SqlObject};
@@ -262,12 +262,22 @@ impl ObjectPlanner<'_> {
                  its file, or drop it"
                     .to_owned(),
             );
-        } else if was_materialized && object.kind != Kind::MaterializedTable && !self.apply.args.prune {
-            self.refusal =
-                Some("it would replace a materialized table: pass --prune to drop that".to_owned());
+        } else if was_materialized && object.kind != Kind::MaterializedTable {
+            self.refusal = self.refusal_to_replace_table(object).map(str::to_owned);
         }
         let is_stored = path.catalog == DEFAULT_CATALOG && definition.is_some();
         Ok(is_stored.then(|| Desired::Stored((path.database.clone(), path.object.clone()))))
+    }
+
+    /// Why `object` cannot take the name of a materialized table.
+    fn refusal_to_replace_table(&self, object: &Object) -> Option<&'static str> {
+        if !self.apply.records.own.objects.contains_key(&key(object.kind, &object.name)) {
+            Some("it would replace a materialized table that is not a part of the project: drop that first")
+        } else if !self.apply.args.prune {
+            Some("it would replace a materialized table: pass --prune to drop that")
+        } else {
+            None
+        }
     }
 
     /// Creates an object of an external catalog if that is allowed, and otherwise only validates it.

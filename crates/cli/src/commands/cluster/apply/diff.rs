@@ -133,6 +133,9 @@ impl<'a> Apply<'a> {
         let (mut exists, mut is_same) =
             comparison.map_or((true, true), |found| (found.exists, found.is_same));
         let mut reason = CHANGED_DEFINITION.to_owned();
+        if recorded.is_some_and(|old| old.kind == Kind::MaterializedTable && old.kind != object.kind) {
+            reason += ", and the rows of the materialized table are dropped";
+        }
         match &planned.desired {
             Desired::Local(digest) => {
                 let old = recorded.and_then(|old| old.digest.as_ref()).filter(|old| !old.is_empty());

@@ -120,9 +120,8 @@ pub(crate) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
         version = Some(apply.records.begin(&apply.client, &plan.record)?);
         // Until now, an unfinished apply could still change the cluster.
         if apply.records.own.apply.is_some() || plan.creates_external_objects {
-            let created = plan.external_creations();
-            plan = apply.diff(ExternalChanges::Made)?;
-            plan.restore_verdicts(created);
+            let earlier = std::mem::replace(&mut plan, apply.diff(ExternalChanges::Made)?);
+            plan.keep_external_creations(&earlier);
         }
     }
 

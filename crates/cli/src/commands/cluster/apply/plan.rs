@@ -151,16 +151,13 @@ impl Plan<'_> {
         )))
     }
 
-    /// The verdicts on the external objects that are yet to be created, with their positions.
-    pub(super) fn external_creations(&self) -> Vec<(usize, Entry)> {
-        let entries = self.entries.iter().enumerate();
-        let created = entries.filter(|(_, entry)| entry.is_external && entry.action == Action::Create);
-        created.map(|(position, entry)| (position, entry.clone())).collect()
-    }
-
-    /// Replaces entries with those of an earlier plan of the same project.
-    pub(super) fn restore_verdicts(&mut self, entries: Vec<(usize, Entry)>) {
-        entries.into_iter().for_each(|(position, entry)| self.entries[position] = entry);
+    /// Reports the external objects as created that an `earlier` plan of the same project has found missing.
+    pub(super) fn keep_external_creations(&mut self, earlier: &Self) {
+        for (entry, earlier) in self.entries.iter_mut().zip(&earlier.entries) {
+            if entry.is_external && entry.action == Action::Keep && earlier.action == Action::Create {
+                entry.decide(Action::Create, "");
+            }
+        }
     }
 
     pub(super) fn to_json(&self, project: &str, is_applied: bool, error: Option<&str>) -> Value {
