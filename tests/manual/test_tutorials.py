@@ -11,6 +11,7 @@ import pytest
 from harness.job import Job, wait_for
 from harness.manual import BLOCK, LOOPBACK_UP, OUTPUT_TIMEOUT_S, follow
 from harness.paths import ROOT
+from harness.postgres import Postgres
 from harness.runner import SqlRunner
 from server import free_port
 
@@ -113,11 +114,16 @@ def test_high_availability(binary, directory):
     follow("tutorials/high-availability.md", binary, directory)
 
 
-def test_deploy_a_project(binary, directory, postgres, monkeypatch):
-    # The rotation proves something only if the server checks the password. Other tests do not use this role.
+@pytest.mark.needs("postgres")
+def test_deploy_a_project(binary, directory, cleanup, monkeypatch):
+    Path(directory).chmod(0o755)
+    Path(directory, "postgres").mkdir()
+    postgres = Postgres(f"{directory}/postgres")
+    cleanup.callback(postgres.stop)
+    # The rotation proves something only if the server checks the password.
     rules = Path(postgres.directory, "data/pg_hba.conf")
     rules.write_text("host all shop 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
-    postgres.ask("SELECT pg_reload_conf()")
+    postgres.start()
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", f"{directory}/gitconfig")
     Path(directory, "gitconfig").write_text("[user]\nname = Ada\nemail = ada@example.com\n")
 

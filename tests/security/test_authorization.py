@@ -41,7 +41,7 @@ ARGUMENTS = {
     "config diff": ["shared/rules"], "config history": ["shared/rules"], "config list": [],
     "config delete": ["shared/none"], "drain": ["unknown"], "undrain": ["unknown"],
     "mirror": ["postgres://al@127.0.0.1/shop?sslmode=invalid", "lake"], "verify": [NO_JOB],
-    "apply": [f"{ROOT}/examples/project", "--dry-run"],
+    "apply": [f"{ROOT}/examples/project", "--dry-run"], "backup": ["/dev/null/backup"], "restore": ["/nowhere"],
     "config seal": [], "config keys": ["checkpoint"], "bench cluster": ["--output", "bench"],
 }
 # It measures for minutes, and submits a job in between: it is tried as nobody only.
