@@ -128,9 +128,12 @@ impl JobManagerHandle {
             }
             return match self.resume(job, saved, resumed, request) {
                 // A mirror equals its source, whatever has happened to its targets.
-                Err(Error::InvalidJob { reason, .. }) if spec.role().is_pipeline() => {
-                    self.recompute(job, saved, spec, reason.to_string())
-                }
+                Err(Error::InvalidJob { .. }) if spec.role().is_pipeline() => self.recompute(
+                    job,
+                    saved,
+                    spec,
+                    "its targets can have rows from after the backup".to_owned(),
+                ),
                 outcome => outcome,
             };
         };
