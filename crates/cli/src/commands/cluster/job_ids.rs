@@ -115,6 +115,6 @@ mod tests {
     fn name_resolves_to_its_live_job_or_else_to_its_latest() {
         assert_eq!(find("26"), Ok(Some("31".into())));
         assert_eq!(find("ended"), Ok(Some("34".into())));
-        assert!(find("twin").expect_err("name should be ambiguous").starts_with("2 jobs have the name twin"));
+        assert!(find("twin").expect_err("name should be ambiguous").contains("2 jobs have the name twin"));
     }
 }

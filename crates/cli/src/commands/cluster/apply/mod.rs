@@ -115,6 +115,11 @@ pub(crate) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let apply = Apply { args, project: &project, config, client, records };
 
     let mut plan = apply.diff(ExternalChanges::Refused)?;
+    if plan.check().is_err() && apply.records.own.apply.is_some() {
+        // The last request of a killed apply can have taken effect between the comparison and a dry run.
+        plan = apply.diff(ExternalChanges::Refused)?;
+    }
+
     let mut version = None;
     if !args.dry_run && plan.check().is_ok() && (plan.has_changes() || plan.record != apply.records.own) {
         version = Some(apply.records.begin(&apply.client, &plan.record)?);
