@@ -25,13 +25,13 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::executions::Executions;
-use super::gateway::script::ScriptOutput;
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::origin_check;
 use super::projects::{ProjectLocks, run_fenced};
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
+use super::script_output::ScriptOutput;
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::JobView;
 use crate::peer::forward_signature::ForwardSigner;

@@ -57,6 +57,7 @@ mod restorable;
 mod results;
 mod routes;
 mod savepoints;
+mod script_output;
 mod scripts;
 mod statistics;
 mod task_managers;

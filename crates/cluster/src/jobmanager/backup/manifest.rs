@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::queryable::TableName;
@@ -19,6 +20,10 @@ use crate::sealed;
 
 pub(super) const VERSION: u32 = 1;
 const MANIFEST_FILE: &str = "backup.json";
+
+pub(super) fn backup_error(directory: &Path, reason: impl ToString) -> Error {
+    Error::Backup { directory: directory.to_owned(), reason: reason.to_string() }
+}
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Manifest {

@@ -13,13 +13,5 @@ mod restore;
 mod restore_jobs;
 mod save;
 
-use std::path::Path;
-
-use streamkeeper_cluster_common::error::Error;
-
 pub(crate) use self::restore::RestoreRequest;
 pub(crate) use self::save::TakenSavepoint;
-
-fn backup_error(directory: &Path, reason: impl ToString) -> Error {
-    Error::Backup { directory: directory.to_owned(), reason: reason.to_string() }
-}

@@ -20,8 +20,7 @@ use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_files::{disk, private};
 use streamkeeper_zookeeper::block_on;
 
-use super::backup_error;
-use super::manifest::{Manifest, SavedJob, chunks_directory};
+use super::manifest::{Manifest, SavedJob, backup_error, chunks_directory};
 use super::restore_jobs::RestoredJob;
 use crate::job_files::content::digest;
 use crate::job_files::files_of;

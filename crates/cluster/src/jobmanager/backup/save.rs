@@ -23,9 +23,8 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::disk;
 use streamkeeper_zookeeper::block_on;
 
-use super::backup_error;
 use super::manifest::{
-    Manifest, SavedJob, SavedText, VERSION, chunks_directory, savepoints_directory, write_file,
+    Manifest, SavedJob, SavedText, VERSION, backup_error, chunks_directory, savepoints_directory, write_file,
 };
 use crate::job_files::{files_of, store_of};
 use crate::jobmanager::documents::{current_spec, desired, restore_point};

@@ -3,7 +3,6 @@
 //! Invariants: only the user who has submitted a script can access it. A client gets each event once, in order,
 //! even if it repeats a request. A query is paused while [`MAX_UNREAD_EVENTS`] events are unread.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,6 +20,7 @@ use streamkeeper_net::backoff::Backoff;
 use super::super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::super::executions::Execution;
 use super::super::results::wait_reasons;
+use super::super::script_output::ScriptOutput;
 use super::super::scripts::console;
 use super::leader::LeaderClient;
 use super::operation::{self, AwaitedEvent, JobAccess, Operation, UnavailableSince, check_query_state};
@@ -45,19 +45,6 @@ const PROBLEMS_INTERVAL: Duration = Duration::from_millis(500);
 const QUERY_PROBLEM: &str = "The query cannot start yet";
 
 type Script = Execution<(), ScriptOutput>;
-
-/// The events of a script that its client has not acknowledged.
-pub(crate) struct ScriptOutput {
-    owner: Option<String>,
-    events: Mutex<UnreadEvents>,
-}
-
-#[derive(Default)]
-struct UnreadEvents {
-    /// The position of the first unread event among all events of the script.
-    first: u64,
-    events: VecDeque<ScriptEvent>,
-}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

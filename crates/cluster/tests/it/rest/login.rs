@@ -81,7 +81,9 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
                 ("POST", path) if path.ends_with("drain") => [false, false, true],
                 ("POST", "/v1/streamkeeper/backup" | "/v1/streamkeeper/restore") => [false, false, true],
                 ("PUT" | "PATCH" | "DELETE", path) if path.contains("/config/") => [false, false, true],
-                (_, path) if path.contains("/writes") => [false, true, true],
+                (_, path) if ["/writes", "/scripts", "/lineage"].iter().any(|part| path.contains(part)) => {
+                    [false, true, true]
+                }
                 ("GET", path) if !path.ends_with("/results") && !path.ends_with("/catalog") => [true; 3],
                 _ => [false, true, true],
             };

@@ -126,7 +126,8 @@ fn server_restart_loses_no_changes() {
     client.set("/n", "unseen or not");
     keeper.stop().unwrap();
     let keeper = start_server(address, Some(directory.path()));
-    client.set("/n", "after");
+    // The first client may not have noticed yet that its connection is closed.
+    ExternalClient::connect(&keeper).set("/n", "after");
     assert_eq!(reader.read_until("/n=after").last().unwrap(), "/n=after");
     keeper.stop().unwrap();
 }
