@@ -171,7 +171,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
     }
     start_logging(is_server);
     raise_open_file_limit();
-    allocator::adapt_to_the_size_of_state();
+    allocator::purge_sooner_when_memory_is_low();
 
     let outcome = match command {
         Command::Sql(args) => sql::sql(&args).inspect(|()| streamkeeper_sql_expr::work::log()),

@@ -32,10 +32,6 @@ const CHECK_INTERVAL_BYTES: usize = 4 << 20;
 /// A job may exceed its memory limit by this much plus a quarter, for the batches that it is processing.
 const JOB_LIMIT_SLACK_BYTES: usize = 16 << 20;
 
-/// State counts as large from this size on, if its budget is at least [`MIN_AMPLE_BUDGET_BYTES`].
-const LARGE_STATE_BYTES: usize = 32 << 20;
-const MIN_AMPLE_BUDGET_BYTES: usize = 1 << 30;
-
 /// Called when a merge has replaced a store's oldest run, whose files only a further checkpoint releases.
 struct MergeListener(Box<dyn Fn() + Send>);
 
@@ -60,18 +56,10 @@ pub struct StateMemory {
     blame_threshold: OnceLock<usize>,
     /// Runs the memory pressure hook once, when state first exceeds half of its budget.
     pressure_hook_once: Once,
-    large_state_hook_once: Once,
 }
 
 static PROCESS_STATE_MEMORY: OnceLock<Arc<StateMemory>> = OnceLock::new();
 static MEMORY_PRESSURE_HOOK: OnceLock<fn()> = OnceLock::new();
-static LARGE_STATE_HOOK: OnceLock<fn()> = OnceLock::new();
-
-/// Registers a hook that runs when state first becomes large within an ample budget. From then on, the allocator may
-/// trade memory for speed, until the hook of [`when_scarce`] runs. Only the first call has an effect.
-pub fn when_large(hook: fn()) {
-    let _ = LARGE_STATE_HOOK.set(hook);
-}
 
 /// Registers a hook that runs when state first exceeds half of its budget. From then on, the allocator should
 /// release freed memory promptly. Only the first call has an effect.
@@ -108,18 +96,6 @@ impl StateMemory {
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
             pressure_hook_once: Once::new(),
-            large_state_hook_once: Once::new(),
-        }
-    }
-
-    /// Runs the hooks of [`when_large`] and [`when_scarce`] that are due.
-    fn notify_allocator(&self) {
-        let run = |hook: &OnceLock<fn()>| hook.get().into_iter().for_each(|hook| hook());
-        let (used, limit) = (self.process.used(), self.process.limit);
-        if used > limit / 2 {
-            self.pressure_hook_once.call_once(|| run(&MEMORY_PRESSURE_HOOK));
-        } else if used > LARGE_STATE_BYTES && limit >= MIN_AMPLE_BUDGET_BYTES {
-            self.large_state_hook_once.call_once(|| run(&LARGE_STATE_HOOK));
         }
     }
 
@@ -297,7 +273,11 @@ impl MemoryShare {
     /// this usage exceeds its fair share.
     pub fn is_too_large(&mut self, bytes: usize) -> bool {
         self.record(bytes);
-        self.memory.notify_allocator();
+        if self.memory.process.used() > self.memory.process.limit / 2 {
+            self.memory
+                .pressure_hook_once
+                .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|hook| hook()));
+        }
         let is_over_share = |ledger| bytes > self.holder_share(ledger) / self.part_count();
         self.memory.spilling_ledgers().any(|ledger| ledger.used() > ledger.limit && is_over_share(ledger))
     }
