@@ -160,7 +160,8 @@ impl Planner<'_> {
 
         match (object.kind, sql.path(), sql.statement()) {
             (Kind::Table, Some(path), Statement::CreateTable(create)) => {
-                if !self.declarations.create_table(path, Some(create), &mut self.session)? {
+                let is_replaced = self.declarations.create_table(path, Some(create), &mut self.session)?;
+                if !is_replaced {
                     sql.execute(&self.declarations.self_contained(path, create), &mut self.session)?;
                 }
             }
