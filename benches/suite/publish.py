@@ -105,7 +105,7 @@ def live_summary(part: Part) -> str:
     measured = [row.query.split("/") for row in part.comparisons if row.ratio]
     rates = " and ".join(f"{rate:,}" for rate in sorted({int(rate) for _, _, rate in measured}))
     sentences = [f"On live streams of {rates} rows/s, {len({query for query, _, _ in measured})} of the queries ran beside Flink."]
-    for mode, setting in [(live.EXACTLY_ONCE, "exactly-once sinks"), (live.IMMEDIATE, "default settings")]:
+    for mode, setting in [(live.EXACTLY_ONCE, "exactly-once sinks"), (live.IMMEDIATE, "immediate sinks")]:
         if ratios := markdown.ratios(live.of_mode(part, mode)):
             sentences.append(f"""With {setting}, Flink needs {min(ratios):.1f} to {max(ratios):.1f} times Streamkeeper's CPU, with a geometric mean of
                 **{statistics.geometric_mean(ratios):.1f}**.""")
