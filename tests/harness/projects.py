@@ -65,10 +65,10 @@ class ProjectCluster(Cluster):
 
         live = [job["jobid"] for job in get("jobs")["jobs"] if job["state"] not in ("CANCELED", "FAILED", "FINISHED")]
         jobs = {job: get(f"jobs/{job}") for job in live}
-        # A replaced job may still be ending.
+        # A replaced job may still be ending, and the leader cancels those that its predecessor never linked to a table.
         table_jobs = {table["jobid"] for table in get("tables")["tables"]}
         upgrades = {job: (details["upgrade"] or {}).get("id") for job, details in jobs.items()
-                    if job in table_jobs or not details["table"]}
+                    if job in table_jobs or not details["name"].startswith("materialized table ")}
         definitions = {(entry["database"], entry["object"]): entry["content"]["statement"] for entry in get("catalog")["objects"]}
         return definitions, table_jobs, upgrades, get("config")["in_force"], get("projects")
 
@@ -204,7 +204,8 @@ class Shop:
         before = self.cluster.fingerprint()
         report = self.cluster.apply(self.check_out(commit, "other checkout"), "--prune")
         assert changes(report) == {}, report
-        assert self.cluster.fingerprint() == before
+        after = self.cluster.fingerprint()
+        assert after == before, f"{after} != {before}"
 
     def drop(self) -> None:
         self.cluster.apply(write_project(self.home / "project", {"project.yaml": f"name: {self.name}"}), "--prune")
