@@ -47,7 +47,7 @@ BY_TOKEN = {
 
 
 class Broker:
-    def __init__(self, directory):
+    def __init__(self, directory, settings=()):
         """It listens at `secure` as well, by TLS and where the user `al` has the password `pw`; who trusts `certificate` trusts it. At `by_token` it
         takes tokens."""
         self.port, controller = free_port(), free_port()
@@ -70,7 +70,7 @@ class Broker:
             f"advertised.listeners=PLAINTEXT://{self.address},LOGIN://{self.secure},TOKENS://{self.by_token}", "controller.listener.names=CONTROLLER",
             "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,LOGIN:SASL_SSL,TOKENS:SASL_PLAINTEXT", f"log.dirs={self.directory}/data",
             f"ssl.keystore.location={both}", "ssl.keystore.type=PEM", "sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512",
-            f"listener.name.login.plain.sasl.jaas.config={PLAIN}", "log.retention.ms=-1", *ALONE]
+            f"listener.name.login.plain.sasl.jaas.config={PLAIN}", "log.retention.ms=-1", *ALONE, *settings]
         lines += [f"listener.name.login.scram-sha-{bits}.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;"
                   for bits in (256, 512)]
         lines += [f"listener.name.tokens.{key}={value}" for key, value in BY_TOKEN.items()]
@@ -106,6 +106,9 @@ class Broker:
         admin = AdminClient({"bootstrap.servers": self.address})
         for made in admin.create_topics([NewTopic(topic, partitions, 1, config=config) for topic in topics]).values():
             made.result()
+        # Until a partition has its leader, a producer's batches are rejected, and their retries can reorder them.
+        for topic in topics:
+            self.ends(topic, partitions, IsolationLevel.READ_UNCOMMITTED)
 
     def remake(self, topic, partitions=1):
         """Deletes a topic, and makes another one of its name."""
