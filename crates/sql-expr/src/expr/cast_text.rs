@@ -145,8 +145,7 @@ pub(crate) fn value_text(array: &ArrayRef, data_type: &DataType, row: usize, zon
         TypeKind::IntervalDayTime => day_time_text(array.as_primitive::<Int64Type>().value(row)),
         TypeKind::Array(item) => {
             let items = array.as_list::<i32>().value(row);
-            let texts: Vec<_> = (0..items.len()).map(|i| value_text(&items, item, i, zone)).collect();
-            format!("[{}]", texts.join(", "))
+            list_text('[', (0..items.len()).map(|i| value_text(&items, item, i, zone)), ']')
         }
         TypeKind::Map(key, value) => map_text(array, row, key, value, zone),
         TypeKind::Multiset(item) => map_text(array, row, item, &TypeKind::Int.into(), zone),
@@ -172,8 +171,18 @@ fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone
         let key = if null_key == Some(at) { "NULL".into() } else { value_text(maps.keys(), key, at, zone) };
         format!("{key}={}", value_text(maps.values(), value, at, zone))
     };
-    let texts: Vec<_> = all.map(text).collect();
-    format!("{{{}}}", texts.join(", "))
+    list_text('{', all.map(text), '}')
+}
+
+/// Joins the texts one by one, because they take many times the collection's memory if they exist at once.
+fn list_text(open: char, texts: impl Iterator<Item = String>, close: char) -> String {
+    let mut out = String::from(open);
+    for (index, text) in texts.enumerate() {
+        out.push_str(if index > 0 { ", " } else { "" });
+        out.push_str(&text);
+    }
+    out.push(close);
+    out
 }
 
 /// Formats a date, such as `2024-02-03`.

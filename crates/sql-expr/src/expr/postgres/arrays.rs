@@ -15,7 +15,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::interval::Interval;
 use super::kernel::{Input, Numeric, Output, Result, element_type, fail, or_budget_error};
-use super::output::format_values;
+use super::output::for_each_text;
 use super::table::{
     BOOLEAN, FIRST_ARGUMENT_TYPE, INTEGER, INTERVAL, Overload, ResultTypeRule, TEXT, overload,
 };
@@ -130,13 +130,17 @@ fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
         bytes = bytes.saturating_add(rows.len().saturating_mul(separator.len()));
         budget::require(bytes)?;
 
-        let elements = format_values(
-            &lists.values().slice(rows.start, rows.len()),
-            element_type(&args.types[0])?,
-            args.ctx.time_zone,
-        )?;
-        let elements: Vec<String> = elements.into_iter().flatten().collect();
-        Ok((!is_aggregate || !elements.is_empty()).then(|| elements.join(separator)))
+        let elements = lists.values().slice(rows.start, rows.len());
+        let mut joined = String::new();
+        let mut is_first = true;
+        for_each_text(&elements, element_type(&args.types[0])?, args.ctx.time_zone, |element| {
+            let Some(text) = element else { return Ok(()) };
+            if !std::mem::take(&mut is_first) {
+                or_budget_error(budget::push(&mut joined, separator))?;
+            }
+            or_budget_error(budget::push(&mut joined, text))
+        })?;
+        Ok((!is_aggregate || !is_first).then_some(joined))
     };
     String::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }

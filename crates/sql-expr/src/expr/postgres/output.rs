@@ -8,10 +8,13 @@ use streamkeeper_types::zone::Zone;
 
 use super::datetime::offset_at;
 use super::interval::{Interval, is_interval};
-use super::kernel::{DAY, Input, Numeric, Result, SECOND};
+use super::kernel::{DAY, Input, Numeric, Result, SECOND, or_budget_error};
 use super::types::{PgType, UNCONSTRAINED_NUMERIC};
+use crate::expr::budget;
 use crate::expr::cast_text::{decimal_text, shown, value_text};
 use crate::expr::temporal::civil_from_days;
+
+const ELEMENTS_PER_STEP: usize = 1024;
 
 /// Formats each value in PostgreSQL's text format.
 pub(super) fn format_values(
@@ -26,7 +29,7 @@ pub(super) fn format_values(
         Ok(T::read(array)?.into_iter().map(|value| value.map(&text)).collect())
     }
     if let TypeKind::Array(element) = &data_type.kind {
-        let format_list = |list: ArrayRef| Ok(array_text(&format_values(&list, element, zone)?));
+        let format_list = |list: ArrayRef| array_text(&list, element, zone);
         return array.as_list::<i32>().iter().map(|list| list.map(format_list).transpose()).collect();
     }
     if let TypeKind::Row(fields) = &data_type.kind
@@ -89,20 +92,41 @@ fn record_text(columns: &[Vec<Option<String>>], row: usize) -> String {
     format!("({})", columns.iter().map(field).collect::<Vec<_>>().join(","))
 }
 
-fn array_text(elements: &[Option<String>]) -> String {
+/// Formats the elements of an array a few at a time, because their separate texts take many times the array's
+/// memory.
+pub(super) fn for_each_text(
+    elements: &ArrayRef,
+    data_type: &DataType,
+    zone: Zone,
+    mut consume: impl FnMut(Option<&str>) -> Result<()>,
+) -> Result<()> {
+    for start in (0..elements.len()).step_by(ELEMENTS_PER_STEP) {
+        let part = elements.slice(start, ELEMENTS_PER_STEP.min(elements.len() - start));
+        format_values(&part, data_type, zone)?.iter().try_for_each(|text| consume(text.as_deref()))?;
+    }
+    Ok(())
+}
+
+fn array_text(elements: &ArrayRef, data_type: &DataType, zone: Zone) -> Result<String> {
     let needs_quotes = |text: &str| {
         text.is_empty()
             || text.eq_ignore_ascii_case("null")
             || text.contains(|c| "{},\"\\ \t\n\r\x0b\x0c".contains(c))
     };
-    let element = |element: &Option<String>| match element {
-        None => "NULL".to_owned(),
-        Some(text) if needs_quotes(text) => {
-            format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
-        }
-        Some(text) => text.clone(),
-    };
-    format!("{{{}}}", elements.iter().map(element).collect::<Vec<_>>().join(","))
+    let mut out = String::from("{");
+    let mut separator = "";
+    for_each_text(elements, data_type, zone, |element| {
+        or_budget_error(budget::push(&mut out, std::mem::replace(&mut separator, ",")))?;
+        or_budget_error(match element {
+            None => budget::push(&mut out, "NULL"),
+            Some(text) if needs_quotes(text) => {
+                budget::push(&mut out, &format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")))
+            }
+            Some(text) => budget::push(&mut out, text),
+        })
+    })?;
+    out.push('}');
+    Ok(out)
 }
 
 /// Formats a float. `shortest` is its shortest scientific notation, which is used if the exponent is below -4
