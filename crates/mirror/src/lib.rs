@@ -16,11 +16,14 @@ mod systems;
 mod types;
 
 pub use controller::{
-    Controller, FailedVersion, JobObservation, Rereads, Revision, printable_script, short_name,
+    Controller, DryRun, FailedVersion, JobObservation, PlannedTable, Rereads, Revision, printable_script,
+    short_name,
 };
 pub use definition::{
     ConnectionLookup, Definition, SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE, UrlPipeline,
 };
 pub use error::{Error, ErrorKind};
+pub use expansion::dead_letters::PIPELINE_DEAD_LETTER_TABLE;
 pub use expansion::state::State;
 pub use expansion::validation::check_options;
+pub use systems::inventory::SizeEstimate;

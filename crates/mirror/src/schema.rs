@@ -1,5 +1,6 @@
 //! Table names, and the definitions of the source's tables.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -50,12 +51,26 @@ pub(crate) fn find_column<'a>(columns: &'a [Column], name: &str) -> Option<&'a C
     columns.iter().find(|column| column.name == name)
 }
 
+/// A string type as a MySQL source declares it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OriginalType {
+    /// The type, with the binary collation of its character set.
+    pub(crate) declaration: String,
+    /// The bytes that the server reserves for a character.
+    pub(crate) char_bytes: u64,
+}
+
 /// A table in the source's catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SourceTable {
     pub(crate) id: TableId,
     pub(crate) columns: Vec<Column>,
+    /// The primary key, or else a unique index without NULLs.
     pub(crate) key: Vec<String>,
+    /// The types of the string columns by name, if the source and the target are MySQL.
+    pub(crate) original_types: BTreeMap<String, OriginalType>,
+    /// The types that `column-types` asks for, by column name.
+    pub(crate) overridden_types: BTreeMap<String, ColumnType>,
     /// The columns that have values as soon as they are added: from a default, or because they are NOT NULL.
     pub(crate) prefilled_columns: Vec<String>,
     /// The generated columns that the change log lacks. They are not in `columns`.

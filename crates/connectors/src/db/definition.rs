@@ -36,7 +36,8 @@ impl Vendor {
             Self::Postgres => format!(
                 "SELECT attname::text, CASE y.typtype WHEN 'e' THEN 'text' WHEN 'd' THEN format_type(y.typbasetype, y.typtypmod) \
                  ELSE format_type(atttypid, atttypmod) END, NULL, CASE WHEN attnotnull THEN 'NO' END, \
-                 (SELECT 'PRI' FROM pg_catalog.pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)), \
+                 (SELECT CASE WHEN attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) THEN 'PRI' END FROM pg_catalog.pg_index \
+                 WHERE indrelid = attrelid AND (indisprimary OR indisreplident) ORDER BY indisprimary DESC LIMIT 1), \
                  NULL, NULL, NULL, col_description(attrelid, attnum) \
                  FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS y ON y.oid = atttypid \
                  WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",

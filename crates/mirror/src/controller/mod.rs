@@ -7,6 +7,8 @@
 //! Invariant: a step depends only on the catalog, the targets and the [`State`] of the job's current version.
 //! It can therefore be repeated after a crash at any point.
 
+mod dry_run;
+mod preflight;
 mod reconciliation;
 #[cfg(test)]
 mod simulation;
@@ -21,10 +23,12 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql::session::Session;
 use streamkeeper_sql_parser::parser::quote;
 
+pub use self::dry_run::{DryRun, PlannedTable};
 use self::reconciliation::{Outcome, Reconciliation};
 use crate::definition::Definition;
 use crate::error::{Error, Result};
@@ -34,6 +38,7 @@ use crate::expansion::target::targets;
 use crate::expansion::validation::check_options;
 use crate::schema::SourceTable;
 use crate::systems::connection::Connection;
+use crate::systems::inventory::inventory;
 use crate::systems::{catalog, open_targets};
 
 /// How long DDL that would fail the job's writes waits for the reader to suspend the table.
@@ -164,7 +169,15 @@ impl Controller {
     /// If a system fails, or no table can be mirrored. For a new or edited pipeline, if any table cannot.
     pub fn start(&mut self, previous: Option<&State>, job: &JobObservation) -> Result<Revision> {
         check_options(&self.definition)?;
-        let tables = self.with_source(catalog::captured_tables)?;
+        let mut tables = self.with_source(catalog::captured_tables)?;
+        let inventory =
+            self.with_source(|connection, definition| inventory(connection, definition, &tables))?;
+        for note in &inventory.notes {
+            warn!(NoEffect, "{note}");
+        }
+        if previous.is_none() {
+            inventory.add_obstacles(&mut tables);
+        }
         self.reconcile(&tables, previous, job, false)?.ok_or_else(|| Error::invalid(self.problems.join("\n")))
     }
 

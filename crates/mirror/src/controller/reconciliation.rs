@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use super::preflight::Plan;
 use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
 use crate::definition::{Definition, SchemaChangeBehavior};
 use crate::error::{Error, ErrorKind, Result};
@@ -13,7 +14,7 @@ use crate::expansion::interruptions::{Interruptions, MAX_INTERRUPTIONS};
 use crate::expansion::rereads::{PendingRereads, Queries};
 use crate::expansion::script::{Scan, Script};
 use crate::expansion::state::{State, TargetState, query_digest};
-use crate::expansion::target::{Target, targets};
+use crate::expansion::target::Target;
 use crate::schema::{Column, SourceTable, find_column};
 use crate::systems::TargetSystem;
 
@@ -49,14 +50,7 @@ impl<'a> Reconciliation<'a> {
             }
         }
 
-        let mut problems = Vec::new();
-        let mut planned = Vec::new();
-        for target in targets(self.definition, tables) {
-            match target.and_then(|target| self.admit(target, is_edited)) {
-                Ok(target) => planned.push(target),
-                Err(problem) => problems.push(problem),
-            }
-        }
+        let Plan { targets: mut planned, mut problems } = self.plan(tables, is_edited)?;
         if is_edited && let Some(first) = problems.first() {
             let list = describe(&problems).join("\n");
             return Err(Error::invalid(format!(
@@ -180,7 +174,7 @@ impl<'a> Reconciliation<'a> {
         rereads
     }
 
-    fn previous_state(&self, target: &Target<'_>) -> Option<&'a TargetState> {
+    pub(super) fn previous_state(&self, target: &Target<'_>) -> Option<&'a TargetState> {
         self.previous?.targets.get(&target.id.to_string())
     }
 
@@ -214,7 +208,7 @@ impl<'a> Reconciliation<'a> {
     }
 
     /// Rejects a target that must not be written, and applies `schema.change.behavior`.
-    fn admit<'t>(&self, mut target: Target<'t>, is_edited: bool) -> Result<Target<'t>> {
+    pub(super) fn admit<'t>(&self, mut target: Target<'t>, is_edited: bool) -> Result<Target<'t>> {
         let id = target.id.clone();
         if self.writes_to_source && self.definition.captures(&id) {
             return Err(Error::invalid(format!(
@@ -278,15 +272,6 @@ impl<'a> Reconciliation<'a> {
         let previous = self.previous_state(target);
         let written = previous.map_or(&[][..], |previous| &previous.columns);
         let owner = stored.iter().flatten().find_map(StoredColumn::owner);
-        if previous.is_none()
-            && owner.is_some_and(|owner| owner != target.owner)
-            && self.job.rereads != Rereads::All
-        {
-            return Err(Error::invalid(
-                "a mirror with another name or source has created it, and each would delete the other's rows. Choose \
-                 another target, or take it over with --resnapshot",
-            ));
-        }
 
         let has_lost_values = match &stored {
             None => self.system.create(target).map(|()| true)?,

@@ -70,6 +70,10 @@ pub(super) fn source(
         section.choice(key, &[("false", ())])?;
     }
     section.ignore(&["name", "scan.newly-added-table.enabled", "scan.binlog.newly-added-table.enabled"]);
+    if engine == Engine::Postgres {
+        // The connector advances an idle slot without heartbeats. Only Flink CDC's pipelines have this name.
+        section.ignore(&["heartbeat.interval"]);
+    }
     let reads_tinyint1_as_boolean =
         section.choice("treat-tinyint1-as-boolean.enabled", &BOOLEANS)? == Some(true);
 
@@ -179,6 +183,7 @@ pub(super) fn sink(mut section: Section, environment: Environment<'_>) -> Result
         kind,
         options: Options::new(),
         table_properties: Options::new(),
+        topic_prefix: None,
         option_lines: BTreeMap::new(),
     };
     match kind {
@@ -272,6 +277,7 @@ impl Sink {
         self.options.insert(servers.to_owned(), section.required(servers)?.text);
         self.option_lines = pass_on(section.with_prefix("properties.")?, "properties.", &mut self.options);
 
+        self.topic_prefix = section.optional("topic.prefix")?.map(|prefix| prefix.text);
         section.choice("partition.strategy", &[("hash-by-key", ())])?;
         section.choice("sink.add-tableId-to-header-enabled", &[("false", ())])?;
         section.reject("topic", "each target table has its own topic, which a `route` can name")

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::config::parse_duration;
 
+use super::column_types::TypeOverride;
 use super::connections::{End, fill_in};
 use super::pattern::TablePattern;
 use super::yaml::Section;
@@ -64,6 +65,7 @@ pub(super) fn parse(
     let mut sink = file.section("sink")?;
     let routes = file.sections("route")?;
     let transforms = file.sections("transform")?;
+    let column_types = file.section("column-types")?;
     let mut pipeline = file.section("pipeline")?;
     file.finish()?;
 
@@ -84,6 +86,8 @@ pub(super) fn parse(
         behavior: pipeline
             .choice("schema.change.behavior", &BEHAVIORS)?
             .unwrap_or(SchemaChangeBehavior::Lenient),
+        column_types: type_overrides(column_types)?,
+        dead_letters: pipeline.optional("dead-letters")?.map(|location| location.text),
     };
 
     let source = endpoints::source(source, engine, &tables, environment)?;
@@ -105,6 +109,12 @@ pub(super) fn parse(
     };
     let check_interval = check_interval.max(MIN_CHECK_INTERVAL);
     Ok(Definition { name, settings: settings(pipeline)?, check_interval, source, sink, rules })
+}
+
+fn type_overrides(mut section: Section) -> Result<Vec<TypeOverride>> {
+    let mut entries = section.with_prefix("")?;
+    entries.sort_by_key(|(_, sql_type)| sql_type.line);
+    entries.iter().map(|(path, Located { text, line })| TypeOverride::parse(path, text, *line)).collect()
 }
 
 fn settings(mut pipeline: Section) -> Result<Options> {

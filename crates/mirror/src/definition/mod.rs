@@ -3,8 +3,9 @@
 //! - `yaml`: YAML with line numbers; `file`: Flink CDC's pipeline files; `endpoints`: their source and sink
 //! - `connections`: the options that a source or sink takes from a connection
 //! - `urls`: a pipeline from two URLs
-//! - `pattern`: table patterns
+//! - `pattern`: table patterns; `column_types`: type overrides
 
+pub(crate) mod column_types;
 mod connections;
 mod endpoints;
 mod file;
@@ -19,9 +20,11 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_diagnostics::secret_reference::has_references;
 
+use self::column_types::TypeOverride;
 pub use self::endpoints::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
 use self::pattern::TablePattern;
 pub use self::urls::UrlPipeline;
+use crate::error::Error;
 use crate::schema::TableId;
 
 /// Options, as in a table's `WITH` clause.
@@ -105,6 +108,9 @@ pub(crate) struct Sink {
     pub(crate) options: Options,
     /// The properties of new Iceberg and Paimon tables.
     pub(crate) table_properties: Options,
+    /// The first part of the names of all Kafka topics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) topic_prefix: Option<String>,
     /// The lines of the options that only the connector can validate.
     #[serde(skip)]
     pub(crate) option_lines: BTreeMap<String, usize>,
@@ -130,7 +136,8 @@ impl Sink {
     /// Identifies the target system, without credentials or tuning.
     pub(crate) fn address(&self) -> Vec<&str> {
         let names = ["url", "uri", "warehouse", "properties.bootstrap.servers"];
-        names.iter().filter_map(|name| self.options.get(*name)?.split('?').next()).collect()
+        let parts = names.iter().filter_map(|name| self.options.get(*name)?.split('?').next());
+        parts.chain(self.topic_prefix.as_deref()).collect()
     }
 }
 
@@ -142,6 +149,11 @@ pub(crate) struct Rules {
     pub(crate) routes: Vec<Route>,
     pub(crate) transforms: Vec<Transform>,
     pub(crate) behavior: SchemaChangeBehavior,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) column_types: Vec<TypeOverride>,
+    /// The directory or object store URL that gets the bad rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dead_letters: Option<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -190,6 +202,25 @@ impl SchemaChangeBehavior {
 }
 
 impl Definition {
+    /// Adds a type override of the form `TABLE.COLUMN=TYPE`, which takes precedence over the existing ones.
+    ///
+    /// # Errors
+    /// If the column or the type is malformed.
+    pub fn override_type(&mut self, assignment: &str) -> Result<(), Error> {
+        let Some((path, sql_type)) = assignment.rsplit_once('=') else {
+            return Err(Error::invalid(format!(
+                "`{assignment}` is no type override: expected TABLE.COLUMN=TYPE"
+            )));
+        };
+        self.rules.column_types.insert(0, TypeOverride::parse(path, sql_type, None)?);
+        Ok(())
+    }
+
+    /// Makes the job skip bad rows, and write them as JSON files to a directory or an object store URL.
+    pub fn set_dead_letters(&mut self, location: &str) {
+        self.rules.dead_letters = Some(location.to_owned());
+    }
+
     /// Whether the job copies one snapshot and ends.
     pub fn is_bounded(&self) -> bool {
         self.source.is_bounded()
@@ -230,6 +261,12 @@ impl Definition {
 
         if targets.is_empty() {
             targets.push(table.clone());
+        }
+        if let Some(prefix) = &self.sink.topic_prefix {
+            for target in &mut targets {
+                target.schema =
+                    TableId::new(prefix, &target.schema).dotted().trim_end_matches('.').to_owned();
+            }
         }
         targets
     }

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Result};
 use crate::schema::TableId;
 
+/// The part of a pattern that matches every name.
+pub(super) const ANY_NAME: &str = "\\.*";
+
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct TablePattern {
@@ -43,10 +46,32 @@ pub(crate) fn escape(name: &str) -> String {
     regex::escape(name).replace("\\.", "[.]").replace(',', "[,]")
 }
 
+fn entry_matches(parts: &[Regex], namespace: &str, table: &TableId) -> bool {
+    let names = [table.name.as_str(), table.schema.as_str(), namespace];
+    parts.iter().rev().zip(names).all(|(part, name)| part.is_match(name))
+}
+
 impl TablePattern {
     pub(crate) fn matches(&self, namespace: &str, table: &TableId) -> bool {
-        let names = [table.name.as_str(), table.schema.as_str(), namespace];
-        self.entries.iter().any(|parts| parts.iter().rev().zip(names).all(|(part, name)| part.is_match(name)))
+        self.entries.iter().any(|parts| entry_matches(parts, namespace, table))
+    }
+
+    /// Whether an entry spells out the table's name, and does not just match it with a wildcard.
+    pub(crate) fn names(&self, namespace: &str, table: &TableId) -> bool {
+        let name = escape(&table.name).to_lowercase();
+        self.entries_with_text().any(|(text, parts)| {
+            entry_matches(parts, namespace, table)
+                && split(text, '.').last().is_some_and(|last| last.to_lowercase() == name)
+        })
+    }
+
+    pub(crate) fn entries_without_match(&self, namespace: &str, tables: &[TableId]) -> Vec<&str> {
+        let has_match = |parts: &[Regex]| tables.iter().any(|table| entry_matches(parts, namespace, table));
+        self.entries_with_text().filter(|(_, parts)| !has_match(parts)).map(|(text, _)| text).collect()
+    }
+
+    fn entries_with_text(&self) -> impl Iterator<Item = (&str, &Vec<Regex>)> {
+        split(&self.text, ',').into_iter().filter(|entry| !entry.is_empty()).zip(&self.entries)
     }
 
     pub(crate) fn matches_schema(&self, schema: &str) -> bool {

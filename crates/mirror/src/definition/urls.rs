@@ -6,12 +6,10 @@ use percent_encoding::percent_decode_str;
 use streamkeeper_diagnostics::secret::is_secret;
 
 use super::endpoints::{SOURCE_PASSWORD_VARIABLE, TARGET_PASSWORD_VARIABLE};
-use super::pattern::{TablePattern, escape, split};
+use super::pattern::{ANY_NAME, TablePattern, escape, split};
 use super::yaml::Section;
 use super::{Definition, Engine, Environment, Route, file};
 use crate::error::{Error, Result};
-
-const ANY_NAME: &str = "\\.*";
 
 /// The arguments of `streamkeeper mirror SOURCE-URL TARGET`.
 pub struct UrlPipeline<'a> {

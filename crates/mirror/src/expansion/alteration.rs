@@ -118,6 +118,8 @@ pub(crate) fn alterations(
     }
     check_key(target, &stored)?;
 
+    // New types can make room for new columns, where a row's size is limited.
+    alterations.sort_by_key(|alteration| !matches!(alteration, Alteration::Retype(_)));
     // Drops come first, because MySQL treats names that differ only in case as the same.
     let dropped = stored.iter().filter(|column| drops_columns && is_obsolete(column));
     Ok(dropped.map(|column| Alteration::Drop(column.name.clone())).chain(alterations).collect())

@@ -2,14 +2,17 @@
 //!
 //! - `transform`: a source table's projections and filters
 //! - `target`: a target's columns, from its shards and `schema.change.behavior`
+//! - `names`: the limits on a target's names
 //! - `alteration`: the DDL that makes an existing table fit
-//! - `script`: the job's statements
+//! - `script`: the job's statements; `dead_letters`: those for bad rows
 //! - `state`: what one expansion passes on to the next, and which targets are read again
 //! - `rereads`: pauses and retries the targets that cannot be read again
 //! - `validation`: checks connector options with the SQL planner
 
 pub(crate) mod alteration;
+pub(crate) mod dead_letters;
 pub(crate) mod interruptions;
+mod names;
 pub(crate) mod rereads;
 pub(crate) mod script;
 pub(crate) mod state;

@@ -8,6 +8,7 @@ use streamkeeper_diagnostics::secret::{HIDDEN, shown};
 use streamkeeper_diagnostics::secret_reference::is_reference;
 use streamkeeper_sql_parser::parser::quote;
 
+use super::dead_letters::dead_letter_statements;
 use super::identifier;
 use super::target::Target;
 use super::transform::{Branch, Output, Shard};
@@ -59,6 +60,7 @@ impl<'a> Script<'a> {
     /// The statements, without semicolons. There are none without a target.
     pub(crate) fn into_statements(mut self) -> Vec<String> {
         if !self.inserts.is_empty() {
+            self.tables.extend(dead_letter_statements(self.definition));
             self.tables.push(format!("EXECUTE STATEMENT SET BEGIN\n{};\nEND", self.inserts.join(";\n")));
         }
         self.tables

@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use super::digest;
-use super::transform::Shard;
-use crate::definition::{Definition, Engine, Options, SchemaChangeBehavior, SinkKind};
+use super::names::name_problems;
+use super::transform::{Output, Shard};
+use super::{digest, identifier};
+use crate::definition::{Definition, Options, SchemaChangeBehavior, SinkKind};
 use crate::error::{Error, Result};
-use crate::schema::{Column, SourceTable, TableId, find_column};
-
-const MAX_POSTGRES_NAME_BYTES: usize = 63;
+use crate::schema::{Column, OriginalType, SourceTable, TableId, find_column};
 
 /// A target table, and the source tables that are routed to it.
 #[derive(Debug, Clone)]
@@ -30,12 +29,22 @@ pub(crate) struct Target<'a> {
 /// Each target of the captured tables, or why it cannot be written.
 pub(crate) fn targets<'a>(definition: &Definition, tables: &'a [SourceTable]) -> Vec<Result<Target<'a>>> {
     let mut sources: BTreeMap<TableId, Vec<&SourceTable>> = BTreeMap::new();
+    let mut topics = BTreeMap::new();
     for table in tables {
-        for target in definition.targets_of(&table.id) {
+        for mut target in definition.targets_of(&table.id) {
+            // `a.b` and `c` name the same topic as `a` and `b.c`, so their tables are merged.
+            if definition.sink.kind == SinkKind::Kafka {
+                target = topics.entry(target.dotted()).or_insert(target).clone();
+            }
             sources.entry(target).or_default().push(table);
         }
     }
     sources.into_iter().map(|(id, tables)| Target::merge(definition, id, &tables)).collect()
+}
+
+/// The source column that an output copies unchanged.
+fn copied_column(output: &Output) -> Option<&String> {
+    output.value.inputs.first().filter(|input| output.value.sql == identifier(input))
 }
 
 impl<'a> Target<'a> {
@@ -47,10 +56,16 @@ impl<'a> Target<'a> {
         }
 
         let mut columns: Vec<Column> = Vec::new();
-        for output in shards.iter().flat_map(|shard| &shard.branches).flat_map(|branch| &branch.outputs) {
-            match columns.iter_mut().find(|column| column.name == output.column.name) {
-                Some(column) => column.column_type = column.column_type.widened(&output.column.column_type),
-                None => columns.push(output.column.clone()),
+        for shard in &shards {
+            for output in shard.branches.iter().flat_map(|branch| &branch.outputs) {
+                let overridden =
+                    copied_column(output).and_then(|name| shard.table.overridden_types.get(name));
+                let column_type = overridden.unwrap_or(&output.column.column_type);
+                match columns.iter_mut().find(|column| column.name == output.column.name) {
+                    Some(column) => column.column_type = column.column_type.widened(column_type),
+                    None => columns
+                        .push(Column { name: output.column.name.clone(), column_type: column_type.clone() }),
+                }
             }
         }
 
@@ -87,29 +102,29 @@ impl<'a> Target<'a> {
             properties,
             shards,
         };
-        target.check_names(definition.sink.kind)?;
-        Ok(target)
+
+        let problems = name_problems(&target, definition.sink.kind);
+        if problems.is_empty() {
+            return Ok(target);
+        }
+        let lines =
+            problems.iter().map(|problem| format!("cannot prepare the target {}: {problem}", target.id));
+        Err(Error::invalid(Vec::from_iter(lines).join("\n")))
     }
 
-    fn check_names(&self, sink: SinkKind) -> Result<()> {
-        let is_valid = |name: &String| match sink {
-            SinkKind::Database(Engine::Postgres) => {
-                !name.contains('.') && name.len() <= MAX_POSTGRES_NAME_BYTES
+    /// The source's own type of a column that all shards copy unchanged from columns of that type.
+    pub(crate) fn original_type(&self, column: &Column) -> Option<&'a OriginalType> {
+        let mut originals = Vec::new();
+        for shard in &self.shards {
+            let table = shard.table;
+            let outputs = shard.branches.iter().flat_map(|branch| &branch.outputs);
+            for output in outputs.filter(|output| output.column.name == column.name) {
+                let source_column = copied_column(output).filter(|_| output.column == *column)?;
+                originals.push(table.original_types.get(source_column)?);
             }
-            SinkKind::Database(Engine::MySql) => !name.contains('.'),
-            SinkKind::Iceberg => !name.contains(['/', '\\']) && !name.starts_with('.'),
-            SinkKind::Paimon => !name.contains(['/', '\\', '.', '$']),
-            SinkKind::Kafka => {
-                name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
-            }
-        };
-        if is_valid(&self.id.schema) && is_valid(&self.id.name) {
-            return Ok(());
         }
-        Err(Error::invalid(format!(
-            "the sink does not support the name {}. Choose another one with a `route`",
-            self.id
-        )))
+        let first = *originals.first()?;
+        originals.iter().all(|original| *original == first).then_some(first)
     }
 
     pub(crate) fn column_before(&self, column: &Column) -> Option<&str> {

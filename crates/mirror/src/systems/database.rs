@@ -2,46 +2,160 @@
 //!
 //! Only key columns are NOT NULL, and no other constraint is copied: the sink writes each table on its own.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use streamkeeper_db_client::postgres;
 use streamkeeper_sql_parser::parser::quote;
 
-use super::TargetSystem;
 use super::connection::{Connection, mysql_literal};
+use super::keys::{mysql_keys, postgres_keys};
+use super::mysql_layout::{Layout, ServerLimits};
+use super::{TargetSystem, triggers};
 use crate::definition::{Engine, Options};
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
 use crate::expansion::identifier;
 use crate::expansion::target::Target;
-use crate::schema::Column;
-use crate::types::ColumnType;
+use crate::schema::{Column, TableId, find_column};
 
 /// ALTER TABLE may rewrite a large table.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// DDL that waits for a lock blocks all later queries on the table, so it gives up and is retried.
 const LOCK_TIMEOUT_SECONDS: u32 = 10;
-/// The characters that InnoDB can index, less some room for numeric columns.
-const MYSQL_KEY_CHARS: u32 = 720;
 
 /// Compares keys exactly, so that no two keys of the source become one.
 const MYSQL_COLLATION: &str = "SELECT COLLATION_NAME FROM information_schema.COLLATIONS \
     WHERE COLLATION_NAME IN ('utf8mb4_0900_bin', 'utf8mb4_nopad_bin')";
 
+const MYSQL_VARIABLES: &str = "SHOW VARIABLES WHERE Variable_name IN \
+    ('version', 'innodb_page_size', 'innodb_strict_mode', 'lower_case_table_names')";
+const DEFAULT_PAGE_BYTES: u64 = 16_384;
+
 pub(super) struct Database {
     engine: Engine,
     connection: Connection,
     identity: Vec<String>,
+    /// `None` for PostgreSQL.
+    mysql: Option<MySqlServer>,
+}
+
+struct MySqlServer {
+    limits: ServerLimits,
+    ignores_name_case: bool,
+    /// The targets that were checked, by their names in lower case.
+    checked_names: BTreeMap<String, TableId>,
+    /// The layout that was last chosen, with its target's name and columns. Each column's type depends on it.
+    last_layout: RefCell<Option<(TableId, Vec<Column>, Layout)>>,
+}
+
+impl MySqlServer {
+    fn query(connection: &mut Connection) -> Result<Self> {
+        let rows = connection.query(MYSQL_VARIABLES)?;
+        let variable = |wanted: &str| {
+            rows.iter().find(|[name, _]| name == wanted).map_or("", |[_, value]| value.as_str())
+        };
+        let limits = ServerLimits {
+            is_mariadb: variable("version").contains("MariaDB"),
+            page_bytes: variable("innodb_page_size").parse().unwrap_or(DEFAULT_PAGE_BYTES),
+            is_strict: variable("innodb_strict_mode") == "ON",
+        };
+        Ok(Self {
+            limits,
+            ignores_name_case: matches!(variable("lower_case_table_names"), "1" | "2"),
+            checked_names: BTreeMap::new(),
+            last_layout: RefCell::default(),
+        })
+    }
+
+    fn layout(&self, target: &Target<'_>) -> Layout {
+        let mut last = self.last_layout.borrow_mut();
+        if let Some((id, columns, layout)) = &*last
+            && *id == target.id
+            && *columns == target.columns
+        {
+            return *layout;
+        }
+        let layout = Layout::choose(target, self.limits);
+        *last = Some((target.id.clone(), target.columns.clone(), layout));
+        layout
+    }
+
+    fn name_collision(&mut self, id: &TableId) -> Option<String> {
+        let first = self.checked_names.entry(id.to_string().to_lowercase()).or_insert_with(|| id.clone());
+        (self.ignores_name_case && first != id).then(|| {
+            format!("the server ignores case, so it is the same table as {first}. Choose another name with a `route`")
+        })
+    }
 }
 
 impl Database {
     pub(super) fn open(engine: Engine, options: &Options) -> Result<Self> {
         let url = options.get("url").map_or("", String::as_str);
         let mut connection = Connection::open(engine, url, options, STATEMENT_TIMEOUT)?;
+        let mut mysql = None;
         if engine == Engine::MySql {
             connection.execute(&format!("SET lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}"))?;
+            mysql = Some(MySqlServer::query(&mut connection)?);
         }
-        Ok(Self { engine, identity: connection.identity()?, connection })
+        Ok(Self { engine, identity: connection.identity()?, connection, mysql })
+    }
+
+    /// An expression for a target's `regclass` in PostgreSQL.
+    fn regclass(&self, target: &Target<'_>) -> String {
+        format!("to_regclass({})", postgres::literal(&self.table_name(target)))
+    }
+
+    fn missing_postgres_privilege(&mut self, target: &Target<'_>, exists: bool) -> Result<Option<String>> {
+        let (query, action) = if exists {
+            let table = self.regclass(target);
+            let privileges =
+                ["INSERT", "UPDATE"].map(|name| format!("has_any_column_privilege({table}, '{name}')"));
+            (format!("SELECT {}", privileges.join(" AND ")), "write it. GRANT ALL on it")
+        } else {
+            let query = format!(
+                "SELECT COALESCE((SELECT has_schema_privilege(oid, 'CREATE') FROM pg_namespace WHERE nspname = {}), \
+                 has_database_privilege(current_database(), 'CREATE'))",
+                postgres::literal(&target.id.schema)
+            );
+            (query, "create it. GRANT CREATE on its schema, or on the database if there is no such schema")
+        };
+        let is_denied = self.connection.query(&query)?.iter().any(|[is_granted]| is_granted == "f");
+        Ok(is_denied.then(|| format!("the user may not {action}")))
+    }
+
+    /// The sink overrides an identity in an INSERT, which suffices for a key. No UPDATE can set one.
+    fn identity_problems(&mut self, target: &Target<'_>) -> Result<Vec<String>> {
+        let query = format!(
+            "SELECT attname FROM pg_attribute WHERE attrelid = {} AND attidentity = 'a' AND NOT attisdropped",
+            self.regclass(target)
+        );
+        let mut problems = Vec::new();
+        for [name] in self.connection.query(&query)? {
+            if find_column(&target.columns, &name).is_some() && !target.key.contains(&name) {
+                problems.push(format!(
+                    "its column `{name}` is GENERATED ALWAYS AS IDENTITY, so the mirror cannot update it. Run ALTER \
+                     TABLE {} ALTER {} SET GENERATED BY DEFAULT",
+                    self.table_name(target),
+                    self.quoted(&name)
+                ));
+            }
+        }
+        Ok(problems)
+    }
+
+    /// The columns of an existing table's key. Without a primary key, a unique index without NULLs serves.
+    fn stored_key(&mut self, target: &Target<'_>) -> Result<Vec<String>> {
+        let table = self.regclass(target);
+        let keys = match self.engine {
+            Engine::Postgres => postgres_keys(&mut self.connection, &table)?,
+            Engine::MySql => mysql_keys(&mut self.connection, &target.id)?,
+        };
+        let is_wanted = |key: &&Vec<String>| {
+            key.len() == target.key.len() && key.iter().all(|name| target.key.contains(name))
+        };
+        Ok(keys.iter().find(is_wanted).or(keys.first()).cloned().unwrap_or_default())
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -124,45 +238,53 @@ impl TargetSystem for Database {
     fn describe(&mut self, target: &Target<'_>) -> Result<Option<Vec<StoredColumn>>> {
         let query = match self.engine {
             Engine::Postgres => format!(
-                "SELECT attname, col_description(attrelid, attnum), (SELECT 'PRI' FROM pg_constraint \
-                 WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) FROM pg_attribute \
-                 WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
-                postgres::literal(&self.table_name(target))
+                "SELECT attname, col_description(attrelid, attnum) FROM pg_attribute \
+                 WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+                self.regclass(target)
             ),
             Engine::MySql => format!(
-                "SELECT COLUMN_NAME, COLUMN_COMMENT, COLUMN_KEY FROM information_schema.COLUMNS \
+                "SELECT COLUMN_NAME, COLUMN_COMMENT FROM information_schema.COLUMNS \
                  WHERE TABLE_SCHEMA = {} AND TABLE_NAME = {} ORDER BY ORDINAL_POSITION",
                 mysql_literal(&target.id.schema),
                 mysql_literal(&target.id.name)
             ),
         };
-        let rows = self.connection.query(&query)?.into_iter();
-        let columns = Vec::from_iter(rows.map(|[name, comment, key]| StoredColumn {
-            name,
-            comment,
-            is_key: key == "PRI",
-        }));
-        Ok((!columns.is_empty()).then_some(columns))
+        let rows = self.connection.query(&query)?;
+        if rows.is_empty() {
+            return Ok(None);
+        }
+
+        let key = self.stored_key(target)?;
+        let stored =
+            |[name, comment]: [String; 2]| StoredColumn { is_key: key.contains(&name), name, comment };
+        Ok(Some(rows.into_iter().map(stored).collect()))
     }
 
     fn storage_type(&self, target: &Target<'_>, column: &Column) -> String {
-        if self.engine == Engine::Postgres {
-            return column.column_type.to_postgres();
+        match &self.mysql {
+            Some(server) => server.layout(target).storage_type(target, column).declaration,
+            None => column.column_type.to_postgres(),
         }
-        if !target.key.contains(&column.name) {
-            return column.column_type.to_mysql(None);
-        }
+    }
 
-        let mut room = MYSQL_KEY_CHARS;
-        let mut unbounded_columns = 0;
-        for column in target.columns.iter().filter(|column| target.key.contains(&column.name)) {
-            match column.column_type {
-                ColumnType::Varchar(length) => room = room.saturating_sub(length),
-                ColumnType::String | ColumnType::Bytes => unbounded_columns += 1,
-                _ => {}
+    fn check(&mut self, target: &Target<'_>, exists: bool) -> Result<Vec<String>> {
+        let Some(server) = &mut self.mysql else {
+            let table = self.regclass(target);
+            let mut problems = Vec::from_iter(self.missing_postgres_privilege(target, exists)?);
+            if exists {
+                problems.extend(triggers::postgres_problems(&mut self.connection, &table)?);
+                problems.extend(self.identity_problems(target)?);
             }
-        }
-        column.column_type.to_mysql(Some(room / unbounded_columns.max(1)))
+            return Ok(problems);
+        };
+
+        let mut problems = if exists {
+            triggers::mysql_problems(&mut self.connection, &target.id)?
+        } else {
+            server.layout(target).problems(target, server.limits)
+        };
+        problems.extend(server.name_collision(&target.id));
+        Ok(problems)
     }
 
     fn create(&mut self, target: &Target<'_>) -> Result<()> {

@@ -7,10 +7,11 @@ use streamkeeper_cluster::pipeline::{PipelineAction, PipelineController, Pipelin
 use streamkeeper_cluster::{open_definition, seal_statement};
 use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
+use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{
-    Controller, Definition, ErrorKind, FailedVersion, JobObservation, Rereads, Revision, State,
-    printable_script, short_name,
+    Controller, Definition, ErrorKind, FailedVersion, JobObservation, PIPELINE_DEAD_LETTER_TABLE, Rereads,
+    Revision, State, printable_script, short_name,
 };
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
@@ -25,6 +26,8 @@ pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revis
     // A job carries the JARs that its statements add.
     spec.statements.retain(|statement| statement.starts_with("ADD JAR "));
     spec.statements.extend(revision.statements);
+    // The statements choose the pipeline's own dead-letter table, which a later version may lack.
+    spec.configuration.retain(|key, value| key != DEAD_LETTER_TABLE || value != PIPELINE_DEAD_LETTER_TABLE);
     spec.details.role =
         JobRole::Pipeline { definition: json!(definition), state: Some(json!(revision.state)) };
 }

@@ -2,6 +2,7 @@
 //!
 //! - `local`: runs a pipeline in this process; `state_directory`: what it resumes from; `status`: its output
 
+mod dry_run;
 mod local;
 mod state_directory;
 mod status;
@@ -51,6 +52,12 @@ pub(crate) struct MirrorArgs {
     #[arg(long, value_name = "BEHAVIOR", requires = "target")]
     #[arg(value_parser = ["evolve", "try_evolve", "lenient", "ignore", "exception"])]
     schema_change: Option<String>,
+    /// Read a column as this SQL type. May be repeated.
+    #[arg(long, value_name = "TABLE.COLUMN=TYPE")]
+    column_type: Vec<String>,
+    /// Skip bad rows, and write them as JSON files to this directory or object store URL.
+    #[arg(long, value_name = "DIR")]
+    dead_letters: Option<String>,
     /// The mirror's name [default: that of the pipeline, or of the source database].
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -60,6 +67,9 @@ pub(crate) struct MirrorArgs {
     /// Print the SQL without passwords, and change nothing.
     #[arg(long)]
     print_sql: bool,
+    /// Print the targets with their types and estimated sizes, list all problems, and change nothing.
+    #[arg(long, conflicts_with = "print_sql")]
+    dry_run: bool,
     /// Read all tables again, and replace the contents of the targets.
     #[arg(long)]
     resnapshot: bool,
@@ -121,6 +131,12 @@ pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
     if let Some(name) = &args.name {
         pipeline.definition.name.clone_from(name);
     }
+    for assignment in &args.column_type {
+        pipeline.definition.override_type(assignment).map_err(Failure::usage)?;
+    }
+    if let Some(location) = &args.dead_letters {
+        pipeline.definition.set_dead_letters(location);
+    }
     if args.print_sql {
         if let Some(target) = args.cluster().filter(|_| pipeline.definition.has_cluster_secrets()) {
             return print_pipeline(&pipeline, &target, &config);
@@ -129,6 +145,9 @@ pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
     }
 
     pipeline.configure(&mut config, args.parallelism)?;
+    if args.dry_run {
+        return dry_run::run(&pipeline, config, args.resnapshot);
+    }
     if args.resnapshot {
         set(&mut config, RESNAPSHOT, "true")?;
     }
