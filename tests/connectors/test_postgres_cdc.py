@@ -213,7 +213,7 @@ def test_slot_in_use_and_unreadable_tables(runner, directory):
     ask("ALTER TABLE taken ENABLE ROW LEVEL SECURITY")
     of_carl = log_table(runner.database, "taken_log", columns, "taken", changelog_mode="upsert", username="carl")
     runner.fails(of_carl + hole, "cannot read table public.taken", "row-level security")
-    ask("SELECT pg_drop_replication_slot('taken_log')")
+    assert not ask("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'taken_log'")
 
 
 def test_source_identity_is_verified(runner, directory):

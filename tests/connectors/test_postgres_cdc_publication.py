@@ -1,6 +1,7 @@
 """A `postgres-cdc` job never makes the application's writes fail. Through DDL, its copy stays equal or it stops with the cause."""
 
 import collections
+import random
 import shutil
 from pathlib import Path
 from typing import NamedTuple
@@ -49,6 +50,10 @@ SHAPES = {
     "deferrable key": Shape(PLAIN.replace("KEY", "KEY DEFERRABLE"), error=NO_IDENTITY),
     "dropped identity index": Shape(PLAIN + "CREATE UNIQUE INDEX i ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX i; DROP INDEX i;", error=NO_IDENTITY),
     "inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);", error="inherit from public.t are not captured"),
+    "ignored inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);", {"scan.divergence.ignore-inheriting-tables": "true"}),
+    "unlogged table in a pattern": Shape(PLAIN + "CREATE UNLOGGED TABLE t2 (LIKE t);", {"table-name": "t2?"}, error="table public.t2 is unlogged"),
+    "key outside the identity": Shape(PLAIN + "ALTER TABLE t ADD u serial UNIQUE; ALTER TABLE t REPLICA IDENTITY USING INDEX t_u_key;",
+                                      error="column `id` is not part of the replica identity"),
     "all tables": Shape(PLAIN, ALL_TABLES),
     "all tables, one without a key": Shape(PLAIN + KEYLESS, ALL_TABLES, warning="publishing only the captured tables"),
     "all tables, one already blocked": Shape(PLAIN + "CREATE TABLE log (v text); CREATE PUBLICATION theirs FOR TABLE log;", ALL_TABLES),
@@ -123,6 +128,105 @@ def test_the_application_can_still_write(database, start, name):
         output = await_output(job, "-D[1, second")
         assert shape.warning in output
         assert ("warn" in output.lower()) == bool(shape.warning), output
+
+
+@pytest.mark.parametrize("mode", ["snapshot", pytest.param("initial", marks=pytest.mark.nightly)])
+def test_hidden_rows_fail_every_snapshot_until_the_remedy(database, start, cleanup, mode):
+    database.ask("CREATE ROLE reader LOGIN REPLICATION IN ROLE pg_read_all_data")
+    cleanup.callback(database.ask, "DROP ROLE reader")
+    ddl = PLAIN + "ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE PUBLICATION dbz_publication FOR TABLE t;"
+    job = start(Shape(ddl, {"username": "reader", "scan.startup.mode": mode}))
+    await_output(job, 'ALTER ROLE "reader" BYPASSRLS')
+    assert job.process.wait(60)
+
+    database.ask("ALTER ROLE reader BYPASSRLS")
+    job.start()
+    await_output(job, "+I[1, first")
+
+
+def test_snapshot_mode_reads_own_rows_of_inheriting_and_unlogged_tables(start):
+    ddl = PLAIN + "CREATE UNLOGGED TABLE t2 () INHERITS (t); INSERT INTO t2 VALUES (2, 'second');"
+    job = start(Shape(ddl, {"table-name": "t2?", "scan.startup.mode": "snapshot"}))
+    assert job.process.wait(60) == 0
+    assert sorted(await_output(job, "+I[2").splitlines()) == ["+I[1, first]", "+I[2, second]"]
+
+
+@pytest.mark.nightly
+def test_timeouts_of_the_role_do_not_end_a_snapshot(database, start, cleanup):
+    database.ask("CREATE ROLE hasty LOGIN SUPERUSER")
+    cleanup.callback(database.ask, "DROP ROLE hasty")
+    for name in database.ask("SELECT name FROM pg_settings WHERE name ~ '^(statement|lock|transaction|idle_.*session)_timeout'"):
+        database.ask(f"ALTER ROLE hasty SET {name} = '1 s'")
+
+    database.ask(PLAIN + "INSERT INTO t VALUES (2, 'second'); CREATE TABLE t2 (LIKE t)")
+    with connect(f"postgresql://postgres@127.0.0.1:{database.port}/postgres") as other, other.transaction():
+        other.execute("LOCK t2")
+        job = start(Shape("", {"username": "hasty", "table-name": "t2?", "scan.startup.mode": "snapshot"}))
+        until("a scan has waited", lambda: database.ask("SELECT 1 FROM pg_locks WHERE waitstart < now() - interval '2 s'"))
+    assert job.process.wait(60) == 0
+    assert "reconnecting" not in await_output(job, "+I[2, second")
+
+
+def test_reader_is_no_synchronous_standby(database, start, cleanup):
+    def configure(setting):
+        database.ask(f"ALTER SYSTEM {setting}")
+        database.ask("SELECT pg_reload_conf()")
+
+    job = start(Shape(PLAIN))
+    until("a confirmed position", lambda: database.ask("SELECT 1 FROM pg_stat_replication WHERE flush_lsn IS NOT NULL"))
+    # A failed assertion must not leave the following tests waiting for a standby.
+    cleanup.callback(configure, "RESET synchronous_standby_names")
+    configure("SET synchronous_standby_names = 'ANY 1 (other, *)'")
+    assert job.process.wait(30)
+    job.start()
+    assert job.process.wait(30)
+    assert Path(job.log).read_text().count("lets the job become a synchronous standby") >= 2
+
+    configure("RESET synchronous_standby_names")
+    database.ask("UPDATE t SET v = 'second'")
+    job.start()
+    await_output(job, "[1, second")
+
+
+# Each wraps a type and one of its values in the type `{name}`.
+TYPE_WRAPPERS = [
+    ("CREATE DOMAIN {name} AS {inner}", "({value})::{name}"),
+    ("CREATE DOMAIN {name} AS {inner}[]", "ARRAY[{value}]::{name}"),
+    ("CREATE TYPE {name} AS (n int, inner_value {inner})", "ROW(1, {value})::{name}"),
+    ("CREATE TABLE {name} (inner_value {inner})", "ROW({value})::{name}"),
+    ("CREATE TYPE {name} AS RANGE (subtype = {inner})", "{name}({value}, NULL)"),
+]
+HARMLESS_TYPE_CHANGES = """ALTER TYPE mood ADD VALUE 'other' BEFORE 'good'; ALTER TYPE core RENAME ATTRIBUTE n TO number;
+    ALTER TYPE mood RENAME TO feeling; ALTER TYPE feeling RENAME TO mood; ALTER TABLE t ALTER v TYPE varchar"""
+HARMFUL_TYPE_CHANGES = [
+    ("ALTER TYPE mood RENAME VALUE 'good' TO 'fine'", "an enum label of column `nested`"),
+    ("ALTER TYPE core DROP ATTRIBUTE number", "a composite type in column `nested`"),
+    ("ALTER TYPE mood RENAME VALUE 'good' TO 'fine'; ALTER TYPE mood RENAME VALUE 'fine' TO 'good'", "an enum label of column `nested`"),
+    ("ALTER TYPE core ADD ATTRIBUTE extra int", "a composite type in column `nested`"),
+    ("ALTER TABLE t ALTER flat TYPE oid", "the type of column `flat`"),
+]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 15))])
+def test_type_change_at_any_depth_is_a_divergence(database, start, seed):
+    rng = random.Random(seed)
+    ddl, inner, value = "CREATE TYPE mood AS ENUM ('good'); CREATE TYPE core AS (n int, mood mood);", "core", "ROW(1, 'good')::core"
+    for depth in range(rng.randint(1, 4)):
+        definition, constructor = rng.choice(TYPE_WRAPPERS)
+        name = f"wrapper{depth}"
+        ddl += definition.format(name=name, inner=inner) + ";"
+        inner, value = name, constructor.format(name=name, value=value)
+    ddl += PLAIN + f"ALTER TABLE t ADD nested {inner}, ADD flat int DEFAULT -1; INSERT INTO t VALUES (0, '', {value});"
+    job = start(Shape(ddl, columns="nested STRING, flat STRING,"))
+    await_output(job, "+I[1, first")
+
+    database.ask(HARMLESS_TYPE_CHANGES)
+    database.ask("UPDATE t SET v = 'second'")
+    await_output(job, "[1, second")
+    change, cause = HARMFUL_TYPE_CHANGES[seed % len(HARMFUL_TYPE_CHANGES)]
+    database.ask(change)
+    await_output(job, cause)
+    assert job.process.wait(60)
 
 
 def test_a_new_matching_table_is_captured(database, start):

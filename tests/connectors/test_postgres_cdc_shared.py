@@ -1,6 +1,7 @@
 """One `postgres-cdc` reader serves many tables: parallel snapshots, and tables that are added, suspended or read again."""
 
 import os
+import random
 import subprocess
 from pathlib import Path
 
@@ -127,6 +128,117 @@ def test_parallel_snapshot_resumes_inside_each_range(shop, cleanup, key):
     shop.execute(EVENT_CHANGES)
     shop.run(script, parallelism=2)
     shop.await_rows("TABLE copy.events", EVENT_TOTALS)
+
+
+# A type, and an expression that gives each `id` a distinct value. The types sort neither as `id` nor as their text in UTF-8.
+KEY_TYPES = [
+    ("bigint", "id::bigint * 7919 % 1000003 - 500000"),
+    ('text COLLATE "C"', "(ARRAY['я', 'ё', 'Ё', 'А'])[id % 4 + 1] || id"),
+    ('varchar(20) COLLATE "en-x-icu"', "(ARRAY['a', 'B', '_', chr(92) || chr(39), 'Z'])[id % 5 + 1] || id"),
+    ("char(9)", "id"),
+    ("numeric", "(id - 30000) / 10.0::numeric(2, 1) * 1.0"),
+    ("date", "'0001-01-01'::date + (id - 30000)"),
+    ("inet", "'9.255.200.0'::inet + id"),
+    ("int[]", "ARRAY[id % 11, -id]"),
+    ("pair", "ROW((ARRAY['low', 'high'])[id % 2 + 1], id)::pair"),
+    ("hidden.citext", "(ARRAY['a', 'B'])[id % 2 + 1] || id"),
+]
+FULL = "ALTER TABLE t REPLICA IDENTITY FULL"
+# The DDL of a key on `{0}`, and the changelog mode.
+KEY_KINDS = [
+    (f"ALTER TABLE t ADD PRIMARY KEY ({{0}}); {FULL}", "all"),
+    (f"ALTER TABLE t ADD PRIMARY KEY ({{0}}) DEFERRABLE; {FULL}", "all"),
+    (f"CREATE UNIQUE INDEX ON t ({{0}}); {FULL}", "all"),
+    ("ALTER TABLE t ADD PRIMARY KEY ({0})", "upsert"),
+    ("CREATE UNIQUE INDEX i ON t ({0}); ALTER TABLE t REPLICA IDENTITY USING INDEX i", "upsert"),
+    ("ALTER TABLE t ADD PRIMARY KEY (id); CREATE UNIQUE INDEX i ON t ({0}); ALTER TABLE t REPLICA IDENTITY USING INDEX i", "upsert"),
+]
+
+
+def read_through_two_failures(shop, cleanup, seed):
+    """Changes, deletes and restores rows between the attempts of a snapshot, and compares sums that notice any lost or repeated row."""
+    rng = random.Random(seed)
+    (key_type, key_value), (key_ddl, mode) = KEY_TYPES[seed % len(KEY_TYPES)], rng.choice(KEY_KINDS)
+    key, encoding, name = rng.choice(["k", "part, k"]), rng.choice(["WIN1251", "KOI8R", "UTF8"]), f"keys{seed}"
+    print(seed, key_type, key_ddl.format(key), encoding)
+    shop.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding} LOCALE 'C'")
+    source = cleanup.enter_context(connect(f"postgresql://postgres@127.0.0.1:{shop.server.port}/{name}?client_encoding=UTF8"))
+    source.execute(f"""CREATE SCHEMA hidden; CREATE EXTENSION citext SCHEMA hidden;
+        CREATE TYPE level AS ENUM ('low', 'high'); CREATE TYPE pair AS (level level, number int);
+        CREATE TABLE t (id int, part int NOT NULL, k {key_type} NOT NULL, n int);
+        INSERT INTO t SELECT id, id % 3, {key_value}, id FROM generate_series(1, 60000) id; {key_ddl.format(key)}""")
+    shop.execute(f"CREATE TABLE copy.{name} (part int PRIMARY KEY, number bigint, total bigint)")
+    declared = "" if mode == "all" and "PRIMARY" in key_ddl else f", PRIMARY KEY ({key}) NOT ENFORCED"
+    shop.directory = Path(shop.directory, name)
+    shop.directory.mkdir()
+
+    def run(port):
+        options = {"port": port, "database-name": name, "slot.name": name, "changelog-mode": mode}
+        script = shop.source("t", options, f"part INT, k STRING, n BIGINT{declared}")
+        script += shop.sink(name, "part INT PRIMARY KEY NOT ENFORCED, number BIGINT, total BIGINT")
+        shop.run(f"{script} INSERT INTO {name}_copy SELECT part, COUNT(*), SUM(n) FROM t GROUP BY part;", parallelism=rng.randint(1, 2))
+
+    def is_equal():
+        return shop.rows(f"TABLE copy.{name} ORDER BY 1") == source.execute("SELECT part, COUNT(*), SUM(n) FROM t GROUP BY 1 ORDER BY 1").fetchall()
+
+    for attempt in 1, 2:
+        stall = Stall()
+        cleanup.callback(stall.is_released.set)
+        run(cleanup.enter_context(delayed(shop.server.port, 0, stall)))
+        shop.wait("a stalled scan", lambda stall=stall: stall.count() or is_equal())
+        shop.await_checkpoint()
+        shop.job.kill()
+        stall.is_released.set()
+
+        some = [f"id % 600 = {rng.randrange(4)}" for _ in range(3)]
+        source.execute(f"UPDATE t SET n = n + {attempt} WHERE {some[0]}")
+        source.execute(f"DELETE FROM t WHERE {some[1]} OR id % 600 = {4 + attempt}")
+        source.execute(f"""INSERT INTO t SELECT id, id % 3, {key_value}, -id FROM generate_series(5, 60000, 1200) id
+            WHERE id NOT IN (SELECT id FROM t)""")
+        source.execute(f"UPDATE t SET id = id + 60000 WHERE {some[2]}; UPDATE t SET k = {key_value} WHERE id > 60000")
+        if "DEFERRABLE" in key_ddl:
+            source.execute("UPDATE t SET k = other.k FROM t other WHERE t.id % 600 IN (20, 23) AND t.id + other.id = t.id / 600 * 1200 + 43")
+
+    run(shop.server.port)
+    shop.wait("equal sums", is_equal)
+    source.execute(f"INSERT INTO t SELECT id, 3, {key_value}, 1 FROM (VALUES (0)) AS last (id)")
+    shop.wait("equal sums after the last change", is_equal)
+    shop.job.kill()
+    shop.directory = shop.directory.parent
+
+
+def test_resumed_snapshot_is_exact_for_any_key(shop, cleanup, parameters):
+    args = parameters(seeds=(1, 30))
+    for seed in range(args.seed, args.seed + args.seeds):
+        read_through_two_failures(shop, cleanup, seed)
+
+
+@pytest.mark.nightly
+def test_new_collation_of_a_key_stops_its_partial_snapshot(shop, cleanup):
+    stall, script = sum_events(shop, cleanup, ", PRIMARY KEY (code)")
+    shop.wait("three scans", lambda: stall.count() == 3)
+    shop.await_checkpoint()
+    shop.job.kill()
+
+    stall.is_released.set()
+    shop.execute('ALTER TABLE events ALTER code TYPE char(8) COLLATE "en-x-icu"')
+    shop.run(script)
+    assert shop.job.process.wait(60)
+    assert "was changed during its snapshot" in shop.log()
+
+
+def test_text_key_is_read_once_and_without_sorting(shop):
+    shop.execute("""CREATE TABLE t (id text COLLATE "en-x-icu" PRIMARY KEY, v text);
+        INSERT INTO t SELECT md5(n::text), repeat('x', 1000) FROM generate_series(1, 8000) n; CREATE TABLE copy.t (id int PRIMARY KEY, n bigint)""")
+    script = shop.source("t", {"scan.startup.mode": "snapshot"}, "v STRING") + shop.sink("t", "id INT PRIMARY KEY NOT ENFORCED, n BIGINT")
+    shop.run(script + "INSERT INTO t_copy SELECT 1, COUNT(v) FROM t;", parallelism=4)
+    assert shop.job.process.wait(60) == 0, shop.log()
+    assert shop.rows("TABLE copy.t") == [(1, 8000)]
+
+    # The sample that splits the table reads a quarter of it.
+    reads = "SELECT idx_tup_fetch + seq_tup_read FROM pg_stat_user_tables WHERE relid = 't'::regclass AND idx_tup_fetch >= 8000"
+    until("the server counts an index scan of all rows", lambda: shop.rows(reads))
+    assert shop.rows(reads)[0][0] < 12000
 
 
 @pytest.mark.nightly

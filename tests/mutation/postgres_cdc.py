@@ -10,8 +10,8 @@ MUTATIONS = [
     ("a member sees its table's earlier shapes", "router.rs", "commit < progress.next", "commit < progress.next / 2"),
     ("a member that is ahead takes the stream's position", "shared_progress.rs", "progress.within.max(self.within)", "self.within"),
     ("members at different positions count as consistent", "shared_progress.rs", " && self.next >= self.consistent_at", ""),
-    ("a range's last key is undone in the next range", "rewind.rs", "successor.push(0);", "successor.reserve(1);"),
-    ("a resumed range repeats its last key", "rewind.rs", "Bound::Excluded", "Bound::Included"),
+    ("a key that is taken over counts as removed", "rewind.rs", "if !has_new_row {", "if true {"),
+    ("a new key is not hidden from the scan", "rewind.rs", "if is_insert || removes_key {", "if is_insert {"),
 ]
 
 main("crates/connectors/src/db/postgres/cdc", MUTATIONS, ["-p", "streamkeeper-connectors", "--lib"])

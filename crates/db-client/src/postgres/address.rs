@@ -7,6 +7,9 @@ use super::Tls;
 use crate::url::is_listed;
 use crate::{JdbcUrl, TargetServerType};
 
+/// The default `application_name` of a session.
+pub const APPLICATION_NAME: &str = "streamkeeper";
+
 /// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -119,7 +122,7 @@ impl Address {
             tls: Tls::default(),
             connect_timeout: CONNECT_TIMEOUT,
             answer_timeout: None,
-            settings: vec![("application_name", "streamkeeper".into())],
+            settings: vec![("application_name", APPLICATION_NAME.into())],
             ignored: Vec::new(),
         }
     }

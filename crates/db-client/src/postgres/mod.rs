@@ -12,7 +12,7 @@ mod connection;
 mod names;
 mod tls;
 
-pub use address::Address;
+pub use address::{APPLICATION_NAME, Address};
 pub use connection::Connection;
 pub use names::{literal, quoted};
 pub use tls::Tls;

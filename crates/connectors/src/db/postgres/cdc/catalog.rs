@@ -55,7 +55,14 @@ pub(super) struct TableDefinition {
     #[serde(default)]
     pub(super) has_unmatched_children: bool,
     pub(super) has_full_identity: bool,
+    /// Whether row-level security applies to the user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_row_security: bool,
     pub(super) keys: Vec<KeyDefinition>,
+    /// The column numbers of the unique indexes without NULLs, if there is no primary key. A member's catalog
+    /// has only the one that the member declares as its key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unique_keys: Vec<Vec<i16>>,
     pub(super) columns: Vec<ColumnDefinition>,
     /// The publication entries that include this table, from the table itself up to its partition root.
     pub(super) entries: Vec<PublicationEntry>,
@@ -91,9 +98,24 @@ pub(super) struct ColumnDefinition {
     /// Whether the column has a default, or is NOT NULL.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_default: bool,
-    /// For an enum column, the OID and text of each label.
+    /// The OID of the column's collation, or 0. `None` in the state of earlier releases.
+    #[serde(default)]
+    pub(super) collation: Option<u32>,
+    /// The function that prints the values. `None` in the state of earlier releases.
+    #[serde(default)]
+    pub(super) output: Option<String>,
+    /// Whether a query cannot name the operators by which the type is sorted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) lacks_operators: bool,
+    /// The OID and text of each enum label in the column's type, at any depth.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) labels: BTreeSet<String>,
+    /// The OID and row version of each of those labels, which show a rename that was undone.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) label_versions: BTreeSet<String>,
+    /// The OID and the attribute types of each composite type in the column's type, at any depth.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) composites: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,31 +191,69 @@ impl TableDefinition {
         self.has_full_identity || self.keys.iter().any(|key| key.is_identity && !key.is_deferrable)
     }
 
+    /// Whether the WAL has a column's value in deleted rows.
+    pub(super) fn logs_old_value(&self, name: &str) -> bool {
+        let identity = self.keys.iter().filter(|key| key.is_identity);
+        self.has_full_identity
+            || identity.flat_map(|key| self.key_columns(&key.columns)).any(|column| column.name == name)
+    }
+
     /// Whether the primary key or the declared key can have duplicates inside a transaction.
     pub(super) fn has_deferrable_key(&self, declared_key: &[String]) -> bool {
         self.keys.iter().filter(|key| key.is_deferrable).any(|key| {
-            key.is_primary || self.key_columns(key).all(|column| declared_key.contains(&column.name))
+            key.is_primary || self.key_columns(&key.columns).all(|column| declared_key.contains(&column.name))
         })
     }
 
-    fn key_columns(&self, key: &KeyDefinition) -> impl Iterator<Item = &ColumnDefinition> {
-        key.columns.iter().filter_map(|number| self.columns.iter().find(|column| column.number == *number))
+    /// Drops the unique keys other than the declared one, so that other indexes can come and go.
+    pub(super) fn retain_declared_key(&mut self, declared_key: &[String]) {
+        let is_declared = |numbers: &&Vec<i16>| {
+            let names = self.key_columns(numbers).map(|column| &column.name);
+            BTreeSet::from_iter(names) == BTreeSet::from_iter(declared_key)
+        };
+        self.unique_keys = Vec::from_iter(self.unique_keys.iter().find(is_declared).cloned());
+    }
+
+    fn key_columns(&self, numbers: &[i16]) -> impl Iterator<Item = &ColumnDefinition> {
+        numbers.iter().filter_map(|number| self.columns.iter().find(|column| column.number == *number))
+    }
+
+    /// The keys by which a snapshot can identify rows, the best first. Undoing a change needs the old row's key.
+    fn snapshot_keys(&self) -> impl Iterator<Item = &Vec<i16>> {
+        let primary = self.keys.iter().find(|key| key.is_primary).map(|key| &key.columns);
+        let identity = self.keys.iter().find(|key| key.is_identity).map(|key| &key.columns);
+        let is_logged =
+            |key: &&Vec<i16>| identity.is_none_or(|logged| key.iter().all(|at| logged.contains(at)));
+        primary.filter(is_logged).into_iter().chain(identity).chain(primary).chain(&self.unique_keys)
+    }
+
+    /// The key by which a new snapshot reads the table. Empty if there is none.
+    pub(super) fn snapshot_key(&self) -> Vec<KeyColumn> {
+        let columns = self.snapshot_keys().take(1).flat_map(|numbers| self.key_columns(numbers));
+        let key = columns.map(|column| {
+            let order = match column.type_oid {
+                oid if INTEGER_TYPE_OIDS.contains(&oid) => Order::Number,
+                UUID_TYPE_OID => Order::Bytes,
+                _ if column.lacks_operators => Order::Text,
+                _ => Order::Native,
+            };
+            KeyColumn { name: column.name.clone(), order }
+        });
+        key.collect()
+    }
+
+    /// Whether the columns of `key` identify a row.
+    pub(super) fn has_key(&self, key: &[KeyColumn]) -> bool {
+        self.snapshot_keys().any(|numbers| {
+            self.key_columns(numbers).all(|column| key.iter().any(|other| other.name == column.name))
+        })
     }
 
     /// Creates the initial capture progress of this table.
     pub(super) fn to_captured_table(&self, skips_snapshot: bool) -> Table {
-        let primary_key = self.keys.iter().filter(|key| key.is_primary).flat_map(|key| self.key_columns(key));
-        let key = primary_key.map(|column| {
-            let order = match column.type_oid {
-                oid if INTEGER_TYPE_OIDS.contains(&oid) => Order::Number,
-                UUID_TYPE_OID => Order::Bytes,
-                _ => Order::Text,
-            };
-            KeyColumn { name: column.name.clone(), order }
-        });
         Table {
             oid: self.oid,
-            key: key.collect(),
+            key: self.snapshot_key(),
             row_count: (!skips_snapshot).then_some(0),
             checksum: (!skips_snapshot).then(Default::default),
             ..Table::new(self.schema.clone(), self.name.clone(), skips_snapshot)
@@ -215,10 +275,7 @@ impl Settings {
         table: &TableDefinition,
         condition: &str,
     ) -> OperatorResult<bool> {
-        let query = format!(
-            "SET LOCAL statement_timeout = 0; SELECT 1 FROM {} WHERE {condition} LIMIT 1",
-            table.scan_target()
-        );
+        let query = format!("SELECT 1 FROM {} WHERE {condition} LIMIT 1", table.scan_target());
         Ok(!self.query_table(connection, table, &query)?.is_empty())
     }
 

@@ -7,12 +7,12 @@ use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_dataflow::OperatorResult;
 
-use super::Settings;
 use super::catalog::Catalog;
 use super::progress::Table;
 use super::setup::first_value;
 use super::shared_progress::SharedProgress;
 use super::visibility::VisibleTransactions;
+use super::{PostgresStartupMode, Settings};
 use crate::db::cdc::DivergenceMode;
 use crate::db::postgres::client::{Connection, literal};
 
@@ -61,14 +61,19 @@ impl Response {
         let captured: BTreeSet<u32> = captured.iter().map(|table| table.oid).collect();
         let mut tables: Vec<_> =
             matched.union(&captured).filter_map(|oid| self.catalog.table(*oid)).cloned().collect();
+        let is_bounded = settings.start == PostgresStartupMode::Snapshot;
         for table in &mut tables {
             table.is_matched = matched.contains(&table.oid);
             table.has_unmatched_children = self.children(table.oid).any(|child| !matched.contains(child));
-            if settings.spec.divergence == DivergenceMode::Warn {
+            table.retain_declared_key(&settings.spec.key);
+            if is_bounded {
+                table.entries.clear();
+            }
+            if is_bounded || settings.spec.divergence == DivergenceMode::Warn {
                 table.unpublished_writes = 0;
             }
         }
-        Catalog { publication: self.catalog.publication.clone(), tables }
+        Catalog { publication: self.catalog.publication.clone().filter(|_| !is_bounded), tables }
     }
 }
 
@@ -93,9 +98,7 @@ pub(super) fn query_catalogs(
 ) -> OperatorResult<Catalogs> {
     let (_, database, _) = requests[0];
     let failed = database.operation_error("cannot list tables");
-    // The query's estimated cost would trigger JIT compilation, which takes far longer than running it.
-    let probe = "SELECT to_regclass('pg_publication_namespace'), set_config(name, 'off', false) \
-                 FROM pg_settings WHERE name = 'jit'";
+    let probe = "SELECT to_regclass('pg_publication_namespace')";
     let published_schemas = match first_value(&connection.query(probe).map_err(&failed)?) {
         Some(_) => "SELECT oid, pnpubid, pnnspid FROM pg_publication_namespace",
         None => "SELECT 0::oid, 0::oid, 0::oid",

@@ -9,6 +9,7 @@ use super::attempt::{Attempt, AttemptResult};
 use super::catalog_query::literal_name;
 use super::pgoutput::Relation;
 use super::shared_progress::SharedProgress;
+use super::stream::Stream;
 use super::visibility::VisibleTransactions;
 
 /// How often to check whether a transaction in the WAL has become visible.
@@ -80,8 +81,13 @@ impl<'a> CatalogWatch<'a> {
     }
 
     /// Handles a Relation message, which the server resends after any DDL. Returns whether a catalog has
-    /// changed by the end of `transaction`.
-    pub(super) fn check_relation(&mut self, relation: &Relation, transaction: u32) -> AttemptResult<bool> {
+    /// changed by the end of `transaction`. Keeps `stream` alive until that transaction is visible.
+    pub(super) fn check_relation(
+        &mut self,
+        relation: &Relation,
+        transaction: u32,
+        stream: &mut Stream<'_>,
+    ) -> AttemptResult<bool> {
         if self.visible.contains(transaction) {
             return Ok(false);
         }
@@ -101,6 +107,7 @@ impl<'a> CatalogWatch<'a> {
                 Some(_) => std::thread::sleep(VISIBILITY_POLL_INTERVAL),
             }
             self.attempt.check_open()?;
+            stream.keep_alive()?;
         }
     }
 

@@ -313,7 +313,7 @@ impl RowChange<'_> {
             let (values, _) = row_values(captured, tuple, old, spec.projection.columns.len())?;
             Ok(DeferredRow {
                 table: captured.table,
-                key: table.sort_key(&text_values(tuple, &captured.key)),
+                key: table.encode_key(&text_values(tuple, &captured.key)),
                 values,
             })
         };

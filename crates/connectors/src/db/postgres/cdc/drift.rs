@@ -10,8 +10,8 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
-use super::catalog::{Catalog, TableDefinition};
-use super::progress::{Progress, Table};
+use super::catalog::{Catalog, ColumnDefinition, TableDefinition};
+use super::progress::{KeyColumn, Progress, Table};
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::Connection;
@@ -34,13 +34,7 @@ impl Settings {
             if current.has_deferrable_key(&self.spec.key) {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
-            // A mirror copies each inheriting table to a target of its own.
-            if current.has_unmatched_children && !self.suspends() {
-                self.report_divergence(format!(
-                    "the rows of tables that inherit from {current} are not captured (match those tables with a \
-                     pattern in 'table-name')"
-                ))?;
-            }
+            self.check_inheritance(current)?;
 
             if let Some(before) = stored.table(table.oid) {
                 self.check_table(before, current, catalog)?;
@@ -57,6 +51,9 @@ impl Settings {
                 if current.is_partitioned {
                     self.check_partitions(connection, current, &stored, catalog)?;
                 }
+            }
+            if table.needs_snapshot() {
+                self.prepare_snapshot(table, stored.table(table.oid), current)?;
             }
             self.watch_for_rewrites(table, current, visible);
             self.track_columns(connection, table, current, &stored, catalog)?;
@@ -178,13 +175,31 @@ impl Settings {
 
         // A suspension lets a pipeline adapt its target, so it also follows DDL that leaves the rows
         // unchanged.
-        if self.suspends()
-            && (before.keys != table.keys || (before.has_full_identity && !table.has_full_identity))
-        {
+        let has_lost_unique_key = !before.unique_keys.is_empty() && table.unique_keys.is_empty();
+        let has_lost_old_rows = before.has_full_identity && !table.has_full_identity;
+        if self.suspends() && (before.keys != table.keys || has_lost_unique_key || has_lost_old_rows) {
             self.report_divergence(format!("the key or the replica identity of table {table} was changed"))?;
         }
 
+        self.check_projected_values(before, table)?;
+
         let is_rewritten = before.file != table.file;
+        let omits_truncate =
+            catalog.publication.as_ref().is_some_and(|current| current.omitted.contains("TRUNCATE"));
+        if is_rewritten && (omits_truncate || catalog.streamed_oid(table) != table.oid) {
+            self.report_divergence(format!(
+                "table {table} was truncated or rewritten, and publication '{publication}' does not show which"
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// Reports DDL that may have changed the values of a projected column.
+    pub(super) fn check_projected_values(
+        &self,
+        before: &TableDefinition,
+        table: &TableDefinition,
+    ) -> OperatorResult<()> {
         for name in self.spec.projection.columns.iter().map(|column| &column.name) {
             let Some(old) = before.column(name) else { continue };
             let Some(new) = table.column(name) else {
@@ -194,31 +209,47 @@ impl Settings {
             };
             let has_new_type = old.type_oid != new.type_oid
                 || (old.type_modifier.is_some() && old.type_modifier != new.type_modifier);
-            if old.number != new.number {
-                self.report_divergence(format!(
-                    "column `{name}` of table {table} was replaced by another one"
-                ))?;
-            } else if is_rewritten && old.version != new.version {
-                self.report_divergence(format!(
-                    "column `{name}` of table {table} was altered and rewritten, and the WAL lacks the converted values"
-                ))?;
+            let column = format_args!("column `{name}` of table {table}");
+            if let Some(cause) = find_value_change(column, old, new, before.file != table.file) {
+                self.report_divergence(cause)?;
             } else if self.suspends() && has_new_type {
-                self.report_divergence(format!("the type of column `{name}` of table {table} was changed"))?;
-            } else if !old.labels.is_subset(&new.labels) {
-                self.report_divergence(format!(
-                    "an enum label of column `{name}` of table {table} was renamed"
-                ))?;
+                self.report_divergence(format!("the type of {column} was changed"))?;
             }
         }
-
-        let omits_truncate =
-            catalog.publication.as_ref().is_some_and(|current| current.omitted.contains("TRUNCATE"));
-        if is_rewritten && (omits_truncate || catalog.streamed_oid(table) != table.oid) {
-            self.report_divergence(format!(
-                "table {table} was truncated or rewritten, and publication '{publication}' does not show which"
-            ))?;
-        }
         Ok(())
+    }
+
+    /// Checks that the rest of a table can be read. A snapshot that has not started takes the current key, and
+    /// a partial one needs its key to identify and sort the rows as before.
+    pub(super) fn prepare_snapshot(
+        &self,
+        table: &mut Table,
+        before: Option<&TableDefinition>,
+        current: &TableDefinition,
+    ) -> OperatorResult<()> {
+        self.check_row_security(current)?;
+        // The changes to undo may predate the columns of a new key, and whole old rows need none.
+        if table.key.is_empty() && (current.has_full_identity || table.has_emitted()) {
+            return Ok(());
+        }
+        if !table.has_emitted() {
+            table.key = current.snapshot_key();
+            return Ok(());
+        }
+
+        let Some(before) = before else { return Ok(()) };
+        let keeps_order = |KeyColumn { name, .. }: &KeyColumn| {
+            before.column(name).zip(current.column(name)).is_some_and(|(old, new)| {
+                old.type_oid == new.type_oid
+                    && (old.collation.is_none()
+                        || (old.collation == new.collation && old.lacks_operators == new.lacks_operators))
+                    && find_value_change(name, old, new, before.file != current.file).is_none()
+            })
+        };
+        if current.has_key(&table.key) && table.key.iter().all(keeps_order) {
+            return Ok(());
+        }
+        self.report_divergence(format!("the key of table {table} was changed during its snapshot"))
     }
 
     /// Checks the partitions whose changes are published as changes of `root`. The stream does not name such
@@ -260,5 +291,27 @@ impl Settings {
             }
         }
         Ok(())
+    }
+}
+
+/// Describes the DDL between two definitions of a column, unless it is known to preserve the text of its values.
+fn find_value_change(
+    column: impl std::fmt::Display,
+    old: &ColumnDefinition,
+    new: &ColumnDefinition,
+    is_rewritten: bool,
+) -> Option<String> {
+    if old.number != new.number {
+        Some(format!("{column} was replaced by another one"))
+    } else if is_rewritten && old.version != new.version {
+        Some(format!("{column} was altered and rewritten, and the WAL lacks the converted values"))
+    } else if old.type_oid != new.type_oid && old.output.is_some() && old.output != new.output {
+        Some(format!("the type of {column} was changed"))
+    } else if !old.labels.is_subset(&new.labels) || !old.label_versions.is_subset(&new.label_versions) {
+        Some(format!("an enum label of {column} was renamed"))
+    } else if !old.composites.is_subset(&new.composites) {
+        Some(format!("the attributes of a composite type in {column} were changed"))
+    } else {
+        None
     }
 }

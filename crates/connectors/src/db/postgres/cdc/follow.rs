@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::PostgresStartupMode;
 use super::attempt::{Attempt, AttemptResult, Interruption};
 use super::catalog_watch::CatalogWatch;
 use super::changes::Changes;
@@ -12,11 +13,10 @@ use super::identity::Server;
 use super::membership::PendingTables;
 use super::pgoutput::{self, Message};
 use super::progress::Table;
-use super::row_fetcher::RowFetcher;
+use super::row_fetcher::{RowFetcher, row_query};
 use super::shared_progress::SharedProgress;
 use super::stream::{ReplicationEvent, Stream};
 use super::visibility::VisibleTransactions;
-use super::{PostgresStartupMode, range_scan};
 use crate::db::postgres::client::Connection;
 
 /// How long whole transactions are buffered while further ones arrive.
@@ -40,22 +40,15 @@ impl Attempt<'_> {
         loop {
             self.check_open()?;
             let mut connection = database.connect(&self.sender.signals)?;
+            let server = database.check_server(&mut connection)?;
             if database.start == PostgresStartupMode::Snapshot {
-                if emitted.first_started().is_none() {
-                    let started = self.start_bounded(&mut connection)?;
-                    self.for_each_member(self.all_members(), |member, settings| {
-                        settings.check_arrays(&mut connection, started.member(member))
-                    })?;
-                    *emitted = started;
-                    self.send(Vec::new(), emitted)?;
-                }
+                self.prepare_bounded(&mut connection, emitted)?;
                 if self.read_snapshots(connection, emitted)? {
                     return Ok(());
                 }
                 continue;
             }
 
-            let server = database.identify_server(&mut connection)?;
             for member in self.all_members() {
                 if emitted.member(member).has_started() {
                     emitted.try_update(member, |progress| database.verify_origin(&server, progress))?;
@@ -144,7 +137,7 @@ impl Attempt<'_> {
                     let message = pgoutput::decode(&message).map_err(|reason| {
                         self.database().fatal_error(format!("cannot decode the WAL: {reason}"))
                     })?;
-                    end = end_before(&message, &changes, watch, pending)?;
+                    end = end_before(&message, &changes, watch, pending, stream)?;
                     if end.is_none() {
                         self.process_message(message, &mut changes, emitted, &mut fetcher, stream)?;
                     }
@@ -219,11 +212,10 @@ impl Attempt<'_> {
             let Some(transaction) = transaction else {
                 return Err(settings.fatal_error("cannot re-read a row outside of a transaction"));
             };
-            if table.is_gone {
-                return Ok(None);
-            }
+            let definition = emitted.member(member).catalog.table(table.oid);
+            let Some(definition) = definition.filter(|_| !table.is_gone) else { return Ok(None) };
 
-            let query = range_scan::row_query(table, &emitted.member(member).catalog, &settings.spec, key);
+            let query = row_query(definition, &settings.spec, key);
             fetcher.fetch(settings, &query, transaction, stream)
         })
     }
@@ -236,11 +228,12 @@ fn end_before(
     changes: &Changes,
     watch: &mut CatalogWatch<'_>,
     pending: &PendingTables,
+    stream: &mut Stream<'_>,
 ) -> AttemptResult<Option<StreamEnd>> {
     match (message, changes.transaction_id()) {
         (Message::Commit { .. }, Some(transaction)) if pending.due.is_some() => watch.track(transaction),
         (Message::Relation(relation), Some(transaction)) => {
-            if watch.check_relation(relation, transaction)? {
+            if watch.check_relation(relation, transaction, stream)? {
                 return Ok(Some(StreamEnd::CatalogChanged));
             }
 

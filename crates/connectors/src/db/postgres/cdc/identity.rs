@@ -15,9 +15,6 @@ use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
 use crate::db::identity::{postgres_database, postgres_table};
 use crate::db::postgres::client::Connection;
 
-/// The oldest supported PostgreSQL version.
-const MIN_VERSION: u32 = 13;
-
 /// A server's version and identity.
 pub(super) struct Server {
     /// The major version: 15 for `15.4`.
@@ -35,28 +32,8 @@ pub(super) struct WalOrigin {
 }
 
 impl Settings {
-    /// Queries the server's version and identity. Rejects a server that is too old or is a standby.
-    pub(super) fn identify_server(&self, connection: &mut Connection) -> OperatorResult<Server> {
-        let failed = self.operation_error("cannot query the server version");
-        let query = "SELECT current_setting('server_version_num'), current_setting('server_version'), pg_is_in_recovery()";
-        let rows = connection.query(query).map_err(&failed)?;
-        let text = |at: usize| rows.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
-        let version = text(0).parse::<u32>().unwrap_or_default() / 10_000;
-        if version < MIN_VERSION {
-            return Err(self.fatal_error(format!(
-                "the server is PostgreSQL {}, but 'postgres-cdc' requires {MIN_VERSION} or later",
-                text(1)
-            )));
-        }
-
-        if text(2) == "t" {
-            return Err(OperatorError::recoverable(format!(
-                "{}: the server is a standby, but CDC requires a primary: set 'hostname' to the \
-                 primary, or wait until this server is promoted",
-                self.endpoint()
-            )));
-        }
-
+    /// Queries the identity of a primary's WAL.
+    pub(super) fn query_origin(&self, connection: &mut Connection) -> OperatorResult<Option<WalOrigin>> {
         let query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()";
         let failed = self.operation_error("cannot query the system identifier");
         let rows = match connection.query(query) {
@@ -71,7 +48,7 @@ impl Settings {
             let mut row = row.into_iter().flatten();
             Some(WalOrigin { system: row.next()?, timeline: u32::from_str_radix(&row.next()?, 16).ok()? })
         });
-        Ok(Server { version, origin })
+        Ok(origin)
     }
 
     /// Fails if the server's WAL is not a continuation of the WAL read so far. Otherwise stores the server's
@@ -87,12 +64,12 @@ impl Settings {
             }
             if stored.timeline != found.timeline {
                 let fork_lsn = self.fork_lsn(stored.timeline, found.timeline)?;
-                if fork_lsn.is_none_or(|fork_lsn| fork_lsn < progress.next) {
+                if fork_lsn.is_none_or(|fork_lsn| fork_lsn < progress.latest_read_lsn()) {
                     let fork_lsn = fork_lsn.map_or_else(|| "an unknown LSN".to_owned(), format_lsn);
                     return Err(self.fatal_error(format!(
                         "a standby was promoted that had the WAL only up to {fork_lsn}, but the job \
                          has read up to {}: the later changes do not exist on this server. {RESNAPSHOT}",
-                        format_lsn(progress.next)
+                        format_lsn(progress.latest_read_lsn())
                     )));
                 }
             }

@@ -9,7 +9,7 @@ use crate::db::definition::{Rows, Vendor, common_definition};
 use crate::db::postgres::client::{Connection, literal};
 
 const CAPTURABLE_TABLES: &str = "pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace \
-    WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND nspname NOT IN ('pg_catalog', 'information_schema')";
+    WHERE relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname NOT IN ('pg_catalog', 'information_schema')";
 
 /// Lists the schema and the name of each table that can be captured.
 pub(crate) fn list_tables(options: &Options<'_>) -> Result<Rows, ConnectorError> {

@@ -5,13 +5,14 @@
 //! options match, and has its own checkpointed progress.
 //!
 //! - `reader`: the entry point; `attempt`: one run of it; `follow`: reads the snapshots, and then the WAL
+//! - `session`: opens connections; `prerequisites`: checks the server; `bounded`: the `snapshot` mode
 //! - `start`: starts new members; `setup`: checks the tables and their `columns`; `publication`, `slot`,
 //!   `temporary_slot`: create these; `identity`: detects a different server or table
 //! - `progress`: a member's checkpointed position; `shared_progress`: that of all members
 //! - `catalog`: the checkpointed table definitions; `catalog_query`, `catalog_watch`: read the current ones;
 //!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
-//! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`:
-//!   undoes later changes of the transactions that are visible according to `visibility`
+//! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range, in
+//!   `key_order`; `rewind`: undoes later changes of the transactions that are visible according to `visibility`
 //! - `withheld_keys`: the keys whose latest row is a bad row; `row_fetcher`: reads values that the WAL omits
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
 //!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`: builds
@@ -23,6 +24,7 @@
 
 mod added_columns;
 mod attempt;
+mod bounded;
 mod catalog;
 mod catalog_query;
 mod catalog_watch;
@@ -34,11 +36,13 @@ mod follow;
 mod identity;
 pub(crate) mod inference;
 pub(crate) mod job_slot;
+mod key_order;
 mod membership;
 mod options;
 pub mod orphaned_slots;
 mod pacing;
 mod pgoutput;
+pub mod prerequisites;
 mod progress;
 mod publication;
 mod range_scan;
@@ -50,6 +54,7 @@ mod rewrites;
 mod router;
 mod row_fetcher;
 mod rows;
+mod session;
 mod setup;
 mod shared_progress;
 mod slot;
@@ -139,6 +144,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
 
 const DEFAULT_PORT: u16 = 5432;
 const MAX_SLOT_SUFFIX_CHARS: usize = 40;
+const IGNORE_INHERITING_OPTION: &str = "scan.divergence.ignore-inheriting-tables";
 
 const METADATA_KEYS: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
 
@@ -193,6 +199,8 @@ struct Settings {
     create: Publication,
     start: PostgresStartupMode,
     spec: WalCaptureSpec,
+    /// Whether the user has chosen to omit the rows of inheriting tables.
+    ignores_inheriting_tables: bool,
     catalog_check_interval: Duration,
     /// Maximum number of retries after a lost connection.
     retries: u32,
@@ -203,11 +211,6 @@ struct Settings {
 impl Settings {
     fn endpoint(&self) -> String {
         self.address.place()
-    }
-
-    /// The statements that must precede reading values. `scope` is `LOCAL` or `SESSION`.
-    fn output_settings(&self, scope: &str) -> String {
-        super::values::output_settings(scope, self.spec.projection.rules)
     }
 
     /// Whether an error of this table suspends it, instead of failing the job.
@@ -309,6 +312,7 @@ fn parse_settings(
     let mut projection = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
     projection.marks_unchanged = mode == Mode::Upsert && has_kinds;
     projection.rules = ReadRules::from_options(options)?;
+    let divergence = DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail);
     let settings = Settings {
         schema: options.required("schema-name")?.to_owned(),
         table: options.required("table-name")?.to_owned(),
@@ -325,8 +329,10 @@ fn parse_settings(
             projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             skips_snapshot: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
-            divergence: DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail),
+            divergence,
         },
+        ignores_inheriting_tables: options
+            .bool(IGNORE_INHERITING_OPTION, divergence == DivergenceMode::Suspend)?,
         catalog_check_interval: options.duration("scan.catalog-check.interval", Duration::from_secs(5))?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
         retained_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),

@@ -88,6 +88,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "what the job does after [changes that the WAL lacks](#schema-changes)",
     ),
     BLOCKS_CHECKPOINTS,
+    flag(
+        super::IGNORE_INHERITING_OPTION,
+        "`false`, or `true` with `suspend`",
+        "reads only a table's own rows, although `table-name` omits tables that inherit from it",
+    ),
     text("debezium.snapshot.mode", "none", "must agree with `scan.startup.mode`"),
     text("debezium.slot.name", "none", "must equal `slot.name`"),
     needless("chunk-key.even-distribution.factor.lower-bound"),

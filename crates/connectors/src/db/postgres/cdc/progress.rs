@@ -27,12 +27,14 @@ pub(super) struct KeyColumn {
 /// The order in which the database returns a key column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Integer order.
+    /// The order of the index, for an integer.
     Number,
-    /// The type's native order, which equals the byte order of its text.
+    /// The order of the index, for a UUID.
     Bytes,
-    /// The byte order of the text. The query must request it, because the native order depends on a
-    /// collation.
+    /// The order of the index, for any other type.
+    Native,
+    /// The byte order of the text, for which the server must sort. It serves types whose operators are
+    /// unavailable, and the partial snapshots of earlier releases.
     Text,
 }
 
@@ -53,7 +55,7 @@ pub(super) struct KeyRange {
 pub(super) struct Table {
     pub(super) schema: String,
     pub(super) name: String,
-    /// The primary key columns. Empty if there is no primary key.
+    /// The columns that identify a row in the snapshot. Empty if there are none.
     pub(super) key: Vec<KeyColumn>,
     /// The key of the last row that the snapshot emitted, unless the table is read in `ranges`.
     pub(super) last: Option<Key>,
@@ -61,6 +63,8 @@ pub(super) struct Table {
     /// after `last`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) ranges: Vec<KeyRange>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) emitted_removals: Option<EmittedRemovals>,
     /// Whether the snapshot has advanced since the progress was restored.
     #[serde(skip)]
     pub(super) has_advanced: bool,
@@ -98,6 +102,15 @@ pub(super) struct Table {
     pub(super) withheld_keys: WithheldKeys,
     #[serde(default, with = "shared")]
     pub(super) columns: Arc<ColumnHistory>,
+}
+
+/// Records that an incomplete snapshot has emitted the rows that some transactions have removed since its start
+/// LSN. No scan finds those rows, so the key ranges do not account for them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EmittedRemovals {
+    pub(super) visible: VisibleTransactions,
+    /// A WAL position after those transactions.
+    pub(super) lsn: Lsn,
 }
 
 /// The server's count of a rewritten table's rows, which the emitted rows must match once the stream has
@@ -138,6 +151,7 @@ impl Table {
             key: Vec::new(),
             last: None,
             ranges: Vec::new(),
+            emitted_removals: None,
             has_advanced: false,
             is_read,
             oid: 0,
@@ -160,7 +174,7 @@ impl Table {
 
     /// Whether any of the table's rows may have been emitted.
     pub(super) fn has_emitted(&self) -> bool {
-        self.is_read || self.last.is_some() || !self.ranges.is_empty()
+        self.is_read || self.last.is_some() || !self.ranges.is_empty() || self.emitted_removals.is_some()
     }
 
     /// Whether the snapshot is partly emitted, and has no key to resume after.
@@ -207,6 +221,7 @@ impl Table {
 
         self.ranges.retain(|range| range.until.as_ref() != until);
         self.is_read = self.ranges.is_empty();
+        self.emitted_removals.take_if(|_| self.is_read);
         if self.is_read && self.row_count == Some(0) {
             Arc::make_mut(&mut self.columns).written.clear();
         }
@@ -236,22 +251,45 @@ impl Table {
         }
     }
 
-    /// Encodes a key as bytes that sort in the same order as the rows of the snapshot query.
-    pub(super) fn sort_key<T: AsRef<[u8]>>(&self, key: &[T]) -> Vec<u8> {
+    /// Encodes a key as bytes. Their order determines the checkpointed positions of deferred rows.
+    pub(super) fn encode_key<T: AsRef<[u8]>>(&self, key: &[T]) -> Vec<u8> {
         let mut bytes = Vec::new();
+        self.encode_key_into(key, &mut bytes);
+        bytes
+    }
+
+    pub(super) fn encode_key_into<T: AsRef<[u8]>>(&self, key: &[T], bytes: &mut Vec<u8>) {
+        bytes.clear();
         for (column, text) in self.key.iter().zip(key) {
             let text = text.as_ref();
             let number = || std::str::from_utf8(text).ok()?.parse::<i64>().ok();
             match column.order {
                 Order::Number => bytes.extend((number().unwrap_or_default() ^ i64::MIN).to_be_bytes()),
-                Order::Bytes | Order::Text => {
+                Order::Bytes | Order::Native | Order::Text => {
                     bytes.extend(text);
                     // NUL is a safe terminator, because text cannot contain it.
                     bytes.push(0);
                 }
             }
         }
-        bytes
+    }
+
+    /// The inverse of [`Self::encode_key`].
+    pub(super) fn decode_key(&self, mut bytes: &[u8]) -> Key {
+        let mut key = Key::new();
+        for column in &self.key {
+            if column.order == Order::Number
+                && let Some((number, rest)) = bytes.split_first_chunk()
+            {
+                key.push((i64::from_be_bytes(*number) ^ i64::MIN).to_string());
+                bytes = rest;
+            } else {
+                let mut parts = bytes.splitn(2, |byte| *byte == 0);
+                key.push(String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned());
+                bytes = parts.next().unwrap_or_default();
+            }
+        }
+        key
     }
 }
 
@@ -291,6 +329,12 @@ impl Progress {
     /// new.
     pub(super) fn last_change(&self) -> (Lsn, u64) {
         self.within.unwrap_or((self.next, 0))
+    }
+
+    /// The latest WAL position on which this progress depends.
+    pub(super) fn latest_read_lsn(&self) -> Lsn {
+        let removals = self.tables.iter().filter_map(|table| table.emitted_removals.as_ref());
+        removals.map(|removals| removals.lsn).fold(self.next, Lsn::max)
     }
 
     /// The first resume position at which the emitted rows can be a state of the database.
@@ -369,14 +413,15 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_ordered_as_the_database_orders_them() {
+    fn encoded_keys_sort_by_number_and_then_by_text() {
         let mut table = Table::new("public".into(), "t".into(), false);
         for order in [Order::Number, Order::Text] {
             table.key.push(KeyColumn { name: String::new(), order });
         }
         let keys = [["-7", "b"], ["9", ""], ["9", "a"], ["9", "a b"], ["9", "ab"], ["10", "a"]];
-        let sorted = keys.map(|key| table.sort_key(&key));
+        let sorted = keys.map(|key| table.encode_key(&key));
         assert!(sorted.is_sorted());
+        assert_eq!(sorted.map(|bytes| table.decode_key(&bytes)), keys);
     }
 
     #[test]

@@ -280,7 +280,8 @@ impl Settings {
             .map(|column| format!("UPDATE ONLY {path} SET {} = DEFAULT", quoted(column)));
 
         for write in update.into_iter().chain([format!("DELETE FROM ONLY {path}")]) {
-            connection.query("SAVEPOINT probe")?;
+            // With `row_security` off, a policy would end the statement before its replica identity is checked.
+            connection.query("SAVEPOINT probe; SET LOCAL row_security = on")?;
             let error = match connection.query(&format!("EXPLAIN {write} WHERE false")) {
                 Err(error) if error.is_transient && !has_code(&error, &BLOCKED_WRITE_CODES) => {
                     return Err(error);

@@ -62,7 +62,7 @@ impl ChangeLogReader for WalReader {
         }
 
         let mut connection = database.open()?;
-        database.identify_server(&mut connection)?;
+        database.check_server(&mut connection)?;
         Ok(Some(Progress { next: database.end_of_log(&mut connection)?, ..Progress::default() }))
     }
 

@@ -37,7 +37,7 @@ pub(super) struct CapturedRelation {
     pub(super) table: usize,
     /// For each column of the relation, its index in the projection.
     pub(super) columns: Vec<Option<usize>>,
-    /// The positions of the columns of the primary key that PostgreSQL defines.
+    /// The positions of the columns of [`Table::key`].
     pub(super) key: Vec<usize>,
     /// The positions of the columns of the primary key that the script declares.
     pub(super) identity: Vec<usize>,
@@ -114,11 +114,8 @@ impl WalCaptureSpec {
         let mut key_positions = identity.iter().chain(&key);
         if let Some(at) = key_positions.find(|at| self.mode == Mode::Upsert && !relation.columns[**at].1) {
             let name = &relation.columns[*at].0;
-            return Err(OperatorError::fatal(format!(
-                "{table_label}: column `{name}` is not part of the replica identity, so it cannot identify \
-                 deleted rows. Declare the table's PRIMARY KEY from the database, or run ALTER TABLE \
-                 … REPLICA IDENTITY FULL. {RESNAPSHOT}"
-            )));
+            let message = key_outside_identity_message(&table_label, name);
+            return Err(OperatorError::fatal(format!("{message}. {RESNAPSHOT}")));
         }
 
         let key_width = identity.iter().chain(&key).max().map_or(0, |last| last + 1);
@@ -141,6 +138,14 @@ pub(super) fn no_old_rows_message(table_label: &str) -> String {
         "{table_label}: the WAL has no old row values, which 'changelog-mode' = 'all' requires. Run ALTER \
          TABLE … REPLICA IDENTITY FULL, or set 'changelog-mode' = 'upsert' \
          and declare the PRIMARY KEY"
+    )
+}
+
+pub(super) fn key_outside_identity_message(table_label: &str, column: &str) -> String {
+    format!(
+        "{table_label}: column `{column}` is not part of the replica identity, so it cannot identify deleted \
+         rows. Declare the columns of the replica identity as the PRIMARY KEY, or run ALTER TABLE … REPLICA \
+         IDENTITY FULL"
     )
 }
 

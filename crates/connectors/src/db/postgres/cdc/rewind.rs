@@ -6,15 +6,15 @@
 //! no effect on an upsert by key. Such a snapshot is consistent only once the stream has passed those
 //! changes.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::{Bound, RangeBounds};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::attempt::AttemptResult;
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Key, Progress, Table};
-use super::relations::{CapturedRelation, WalCaptureSpec, for_each_projected_cell, text_values};
+use super::relations::{CapturedRelation, WalCaptureSpec, for_each_projected_cell};
 use super::router::{Consumer, Router};
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
@@ -38,34 +38,48 @@ pub(super) enum OriginalRow {
     Deleted(RowValues),
 }
 
+/// What a scan emits in place of each changed row, by [`Table::encode_key`].
+pub(super) type OriginalRows = foldhash::HashMap<Vec<u8>, OriginalRow>;
+
+/// Each row's original count minus its current count.
+pub(super) type RowCounts = HashMap<RowValues, i64>;
+
+/// A row that was deleted or got another key, so that a scan may not find it.
+pub(super) struct RemovedRow {
+    pub(super) key: Key,
+    pub(super) original: OriginalRow,
+    /// The first transaction that has removed the key.
+    pub(super) transaction: u32,
+}
+
 /// The differences between a table at the start LSN and its current contents.
 #[derive(Default)]
 pub(super) struct TableUndo {
-    /// The original rows, by [`Table::sort_key`].
-    pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
-    /// For a table without a key: each row's original count minus its current count.
-    pub(super) counts: HashMap<RowValues, i64>,
-    /// Row counts like `counts`, but per key, for a table with a DEFERRABLE key. The first change of such a
-    /// key may be another row taking it over, so that change does not reveal the original row.
-    keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
-    /// The ranges that remain to be read. Other rows are ignored.
-    unread: Vec<SortKeyRange>,
+    /// A key in `removed` counts as absent here, even if it was inserted again.
+    pub(super) rows: OriginalRows,
+    pub(super) removed: Vec<RemovedRow>,
+    /// The differences of a table without a key.
+    pub(super) counts: RowCounts,
 }
 
-type SortKeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+/// The indices of a member and of its table.
+type TableId = (usize, usize);
 
-/// The undo information of the changed tables, by the indices of the member and of its table.
-pub(super) type Undos = BTreeMap<(usize, usize), TableUndo>;
+/// The undo information of the changed tables.
+pub(super) type Undos = BTreeMap<TableId, TableUndo>;
 
 /// Collects a [`TableUndo`] for each unread table from the replication messages after its start LSN.
 pub(super) struct Rewind {
     router: Router,
     undos: Undos,
+    /// The current transaction's changes of each DEFERRABLE key. The first change of such a key may be another
+    /// row taking it over, so only the whole transaction reveals the original row.
+    deferred: BTreeMap<(TableId, Key), RowCounts>,
     num_bytes: usize,
     /// The transactions that are visible to the snapshot query.
     visible: VisibleTransactions,
-    /// The commit LSN of the current transaction, if it is visible to the snapshot query.
-    visible_commit: Option<Lsn>,
+    /// The commit LSN and the id of the current transaction, if it is visible to the snapshot query.
+    transaction: Option<(Lsn, u32)>,
     /// The members with a change whose old row the WAL lacks.
     pub(super) approximated_members: BTreeSet<usize>,
     /// The WAL position reached so far.
@@ -83,26 +97,16 @@ impl Rewind {
         Self {
             router: Router::new(specs, members, is_routed),
             undos: Undos::new(),
+            deferred: BTreeMap::new(),
             num_bytes: 0,
             visible,
-            visible_commit: None,
+            transaction: None,
             approximated_members: BTreeSet::new(),
             lsn: 0,
         }
     }
 
-    pub(super) fn finish(mut self) -> Undos {
-        for undo in self.undos.values_mut() {
-            for ((key, row), count) in std::mem::take(&mut undo.keyed_counts) {
-                if count == 0 || !undo.is_unread(&key) {
-                    continue;
-                }
-                let original = undo.rows.entry(key).or_insert(OriginalRow::Absent);
-                if count > 0 {
-                    *original = OriginalRow::Row(row);
-                }
-            }
-        }
+    pub(super) fn finish(self) -> Undos {
         self.undos
     }
 
@@ -112,13 +116,17 @@ impl Rewind {
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, transaction, .. } => {
                 self.lsn = self.lsn.max(commit);
-                self.visible_commit = self.visible.contains(transaction).then_some(commit);
+                self.transaction = self.visible.contains(transaction).then_some((commit, transaction));
             }
             Message::Relation(relation) => self.router.describe(relation),
             Message::Insert { relation, new } => self.undo_change(relation, None, Some(new), true)?,
             Message::Update { relation, old, new } => self.undo_change(relation, old, Some(new), false)?,
             Message::Delete { relation, old } => self.undo_change(relation, Some(old), None, false)?,
-            Message::Commit { .. } | Message::Truncate { .. } | Message::Other => {}
+            Message::Truncate { relations } => {
+                relations.into_iter().try_for_each(|relation| self.undo_truncate(relation))?;
+            }
+            Message::Commit { .. } => self.undo_deferred(),
+            Message::Other => {}
         }
         Ok(())
     }
@@ -130,15 +138,32 @@ impl Rewind {
         new: Option<Tuple<'_>>,
         is_insert: bool,
     ) -> AttemptResult<()> {
-        let Some(commit) = self.visible_commit else { return Ok(()) };
+        let Some((commit, transaction)) = self.transaction else { return Ok(()) };
         self.router.dispatch(relation, commit, |consumer| {
             if !is_insert && old.is_none_or(|old| consumer.is_partial(old)) {
                 self.approximated_members.insert(consumer.member);
             }
 
-            let undo = self.undos.entry((consumer.member, consumer.captured.table));
-            let undo = undo.or_insert_with(|| TableUndo::new(consumer.table));
-            undo.record(&consumer, old, new, is_insert, &mut self.num_bytes)?;
+            let Consumer { table, captured, spec, .. } = &consumer;
+            let table_id = (consumer.member, captured.table);
+            let undo = self.undos.entry(table_id).or_default();
+            // An insert has the whole row under any replica identity.
+            let has_whole_rows = captured.has_full_identity || is_insert;
+            if table.key.is_empty() || (table.deferrable_since.is_some() && has_whole_rows) {
+                for (tuple, count) in [(old, 1), (new, -1)] {
+                    let Some(tuple) = tuple else { continue };
+                    let (row, _) = row_values(captured, tuple, old, spec.projection.columns.len())?;
+                    let counts = match table.key.is_empty() {
+                        true => &mut undo.counts,
+                        false => self.deferred.entry((table_id, key_of(captured, tuple, old))).or_default(),
+                    };
+                    self.num_bytes += row_bytes(&row);
+                    *counts.entry(row).or_default() += count;
+                }
+            } else {
+                self.num_bytes += undo.record_change(&consumer, old, new, is_insert, transaction)?;
+            }
+
             if self.num_bytes > MAX_UNDO_BYTES {
                 return Err(OperatorError::fatal(format!(
                     "more than {} GiB of rows have changed since the snapshot started. {RESNAPSHOT}",
@@ -148,101 +173,115 @@ impl Rewind {
             Ok(())
         })
     }
+
+    /// Records the net effect of the current transaction on each DEFERRABLE key.
+    fn undo_deferred(&mut self) {
+        let Some((_, transaction)) = self.transaction else { return };
+        for (((member, at), key), counts) in std::mem::take(&mut self.deferred) {
+            let table = &self.router.members[member].tables[at];
+            let undo = self.undos.entry((member, at)).or_default();
+            let has_new_row = counts.values().any(|count| *count < 0);
+            match counts.into_iter().find(|(_, count)| *count > 0) {
+                Some((old_row, _)) => {
+                    undo.record_original(table, &key, OriginalRow::Row(old_row));
+                    if !has_new_row {
+                        undo.record_removal(table, key, transaction);
+                    }
+                }
+                None if has_new_row => {
+                    undo.record_original(table, &key, OriginalRow::Absent);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Records the removal of the rows that have changed. The stream then finds that the table was not empty.
+    fn undo_truncate(&mut self, relation: u32) -> AttemptResult<()> {
+        let Some((commit, transaction)) = self.transaction else { return Ok(()) };
+        self.undo_deferred();
+        self.router.dispatch(relation, commit, |Consumer { member, table, captured, .. }| {
+            let undo = self.undos.entry((member, captured.table)).or_default();
+            for key in Vec::from_iter(undo.rows.keys().map(|encoded| table.decode_key(encoded))) {
+                undo.record_removal(table, key, transaction);
+            }
+            Ok(())
+        })
+    }
 }
 
 impl TableUndo {
-    fn new(table: &Table) -> Self {
-        let encode = |key: Key| table.sort_key(&key);
-        let unread = table.unread_ranges().into_iter().map(|range| {
-            let after = range.after.map(encode).map_or(Bound::Unbounded, Bound::Excluded);
-            (after, range.until.map(encode).map_or(Bound::Unbounded, Bound::Included))
-        });
-        Self { unread: unread.collect(), ..Self::default() }
-    }
-
-    fn is_unread(&self, key: &Vec<u8>) -> bool {
-        self.unread.iter().any(|range| range.contains(key))
-    }
-
-    /// Removes and returns the rows up to and including a sort key, or all rows.
-    pub(super) fn take_until(&mut self, until: Option<Vec<u8>>) -> Self {
-        let mut taken = std::mem::take(self);
-        if let Some(mut successor) = until {
-            successor.push(0);
-            self.rows = taken.rows.split_off(&successor);
-        }
-        taken
-    }
-
-    /// Records how to undo a change, and adds the memory that this takes to `num_bytes`.
-    fn record(
+    /// Records how to undo a change of a table with an immediate key. Returns the memory that this takes.
+    fn record_change(
         &mut self,
         consumer: &Consumer<'_>,
         old: Option<Tuple<'_>>,
         new: Option<Tuple<'_>>,
         is_insert: bool,
-        num_bytes: &mut usize,
-    ) -> OperatorResult<()> {
-        let table = &*consumer.table;
-        let captured = &*consumer.captured;
-        let fields = &consumer.spec.projection.columns;
-        let read = |tuple, old| row_values(captured, tuple, old, fields.len());
-        let key = |tuple| table.sort_key(&text_values(tuple, &captured.key));
-        // An insert has the whole row under any replica identity.
-        let has_whole_rows = captured.has_full_identity || is_insert;
-        if table.key.is_empty() || (table.deferrable_since.is_some() && has_whole_rows) {
-            for (tuple, count) in [(old, 1), (new, -1)] {
-                let Some(tuple) = tuple else { continue };
-                let (row, _) = read(tuple, old)?;
-                *num_bytes += row_bytes(&row);
-                if table.key.is_empty() {
-                    *self.counts.entry(row).or_default() += count;
-                } else {
-                    *self.keyed_counts.entry((key(tuple), row)).or_default() += count;
-                }
-            }
-            return Ok(());
-        }
+        transaction: u32,
+    ) -> OperatorResult<usize> {
+        let Consumer { table, captured, spec, .. } = consumer;
+        let fields = &spec.projection.columns;
+        let old_key = old.map(|old| key_of(captured, old, None));
+        let new_key = new.map(|new| key_of(captured, new, old));
+        let removes_key = old_key.is_some() && old_key != new_key;
 
-        let mut record_original = |key: Vec<u8>, original: OriginalRow| {
-            if !self.is_unread(&key) || self.rows.contains_key(&key) {
-                return;
-            }
-            *num_bytes += key.len()
-                + if let OriginalRow::Row(row) | OriginalRow::Incomplete(row) | OriginalRow::Deleted(row) =
-                    &original
-                {
-                    row_bytes(row)
-                } else {
-                    64
-                };
-            self.rows.insert(key, original);
-        };
-
-        let old_key = old.map(key);
-        if let (Some(old), Some(key)) = (old, &old_key) {
-            let (row, _) = read(old, None)?;
+        let mut num_bytes = 0;
+        if let Some((old, key)) = old.zip(old_key) {
+            let (row, _) = row_values(captured, old, None, fields.len())?;
+            let fits_columns =
+                row.iter().zip(fields).all(|(text, column)| text.is_some() || column.data_type.nullable);
             if !old.is_key {
-                record_original(key.clone(), OriginalRow::Row(row));
-            } else if row.iter().zip(fields).all(|(text, column)| text.is_some() || column.data_type.nullable)
-            {
-                record_original(key.clone(), OriginalRow::Deleted(row));
+                num_bytes += self.record_original(table, &key, OriginalRow::Row(row));
+            } else if removes_key && fits_columns {
+                num_bytes += self.record_original(table, &key, OriginalRow::Deleted(row));
+            }
+            if removes_key {
+                self.record_removal(table, key, transaction);
             }
         }
 
-        let Some(new) = new else { return Ok(()) };
-        let new_key = key(new);
-        if is_insert || old_key.is_some_and(|old| old != new_key) {
-            record_original(new_key, OriginalRow::Absent);
-        } else if old.is_none() {
-            let (row, is_whole) = read(new, None)?;
-            record_original(
-                new_key,
-                if is_whole { OriginalRow::Row(row) } else { OriginalRow::Incomplete(row) },
-            );
+        let Some((new, key)) = new.zip(new_key) else { return Ok(num_bytes) };
+        if is_insert || removes_key {
+            num_bytes += self.record_original(table, &key, OriginalRow::Absent);
+        } else if old.is_none_or(|old| old.is_key) {
+            let (row, is_whole) = row_values(captured, new, old, fields.len())?;
+            let original = if is_whole { OriginalRow::Row(row) } else { OriginalRow::Incomplete(row) };
+            num_bytes += self.record_original(table, &key, original);
         }
-        Ok(())
+        Ok(num_bytes)
     }
+
+    /// Stores the row from before a key's first change. Returns the memory that this takes.
+    fn record_original(&mut self, table: &Table, key: &Key, original: OriginalRow) -> usize {
+        let Entry::Vacant(entry) = self.rows.entry(table.encode_key(key)) else { return 0 };
+        let key_bytes = entry.key().len();
+        match entry.insert(original) {
+            OriginalRow::Row(row) | OriginalRow::Incomplete(row) | OriginalRow::Deleted(row) => {
+                key_bytes + row_bytes(row)
+            }
+            OriginalRow::Absent => key_bytes + 64,
+        }
+    }
+
+    fn record_removal(&mut self, table: &Table, key: Key, transaction: u32) {
+        let Some(original) = self.rows.get_mut(&table.encode_key(&key)) else { return };
+        match std::mem::replace(original, OriginalRow::Absent) {
+            OriginalRow::Absent => {}
+            original => self.removed.push(RemovedRow { key, original, transaction }),
+        }
+    }
+}
+
+/// A row's key. Values that are omitted as unchanged come from the old row.
+fn key_of(captured: &CapturedRelation, tuple: Tuple<'_>, old: Option<Tuple<'_>>) -> Key {
+    let text = |at: &usize| match (tuple.cells().nth(*at), old.and_then(|old| old.cells().nth(*at))) {
+        (Some(Cell::Text(text)), _) | (Some(Cell::Unchanged), Some(Cell::Text(text))) => {
+            String::from_utf8_lossy(text).into_owned()
+        }
+        _ => String::new(),
+    };
+    captured.key.iter().map(text).collect()
 }
 
 /// The approximate memory of a buffered row.
@@ -323,7 +362,6 @@ mod tests {
     fn original_row_is_derived_from_its_first_change() {
         let mut table = Table::new("public".into(), "t".into(), false);
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
-        table.last = Some(vec!["1".into()]);
         let row = |v, id| [Some(v), Some(id)];
 
         let changes = [
@@ -337,35 +375,41 @@ mod tests {
         ];
 
         let undo = undo_for(Mode::All, &table, &changes);
-        let found: Vec<(Vec<u8>, OriginalRow)> = undo.rows.into_iter().collect();
         let expected = [
+            ("1", OriginalRow::Absent),
             ("2", OriginalRow::Absent),
-            ("3", OriginalRow::Row(row_values(["3", "a"]))),
+            ("3", OriginalRow::Absent),
             ("4", OriginalRow::Absent),
             ("5", OriginalRow::Row(row_values(["5", "n"]))),
             ("6", OriginalRow::Incomplete(vec![Some(b"6"[..].into()), None])),
         ];
-        assert_eq!(found, expected.map(|(id, original)| (table.sort_key(&[id]), original)));
+        let expected = expected.map(|(id, original)| (table.encode_key(&[id]), original));
+        assert_eq!(undo.rows, OriginalRows::from_iter(expected));
+        assert_eq!(
+            removed_rows(undo),
+            [row_values(["3", "a"]), row_values(["1", "a"])].map(OriginalRow::Row)
+        );
+    }
+
+    fn removed_rows(undo: TableUndo) -> Vec<OriginalRow> {
+        undo.removed.into_iter().map(|row| row.original).collect()
     }
 
     #[test]
-    fn each_unread_range_gets_the_original_rows_of_its_keys() {
-        let key = |id: &str| vec![id.to_owned()];
+    fn deferrable_key_that_is_taken_over_is_not_removed() {
         let mut table = Table::new("public".into(), "t".into(), false);
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
-        table.split(&["1", "3", "6"].map(key), 3);
-        table.advance_range(Some(&key("3")), Some(key("1")));
-        table.advance_range(Some(&key("6")), None);
+        table.deferrable_since = Some((0, 0));
+        let row = |v, id| [Some(v), Some(id)];
 
-        let deletes = ["1", "2", "3", "4", "6", "7"].map(|id| delete(3, &[Some("a"), Some(id)]));
-        let mut undo = undo_for(Mode::All, &table, &deletes);
-        let mut found = Vec::new();
-        for range in table.unread_ranges() {
-            let taken = undo.take_until(range.until.map(|until| table.sort_key(&until)));
-            found.push(Vec::from_iter(taken.rows.into_values()));
-        }
-        let original = |id| OriginalRow::Row(row_values([id, "a"]));
-        assert_eq!(found, [vec![original("2"), original("3")], vec![original("7")]]);
+        let changes = [
+            update(3, Some(&row("a", "1")), &row("a", "2")),
+            update(3, Some(&row("b", "2")), &row("b", "3")),
+        ];
+        let undo = undo_for(Mode::All, &table, &changes);
+        assert_eq!(undo.rows[&table.encode_key(&["2"])], OriginalRow::Row(row_values(["2", "b"])));
+        assert_eq!(undo.rows[&table.encode_key(&["3"])], OriginalRow::Absent);
+        assert_eq!(removed_rows(undo), [OriginalRow::Row(row_values(["1", "a"]))]);
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Counts a table's rows, unless row security hides some.
+    /// Counts a table's rows.
     fn recount(
         &self,
         connection: &mut Connection,
@@ -88,11 +88,7 @@ impl Settings {
         } else {
             "BEGIN ISOLATION LEVEL READ COMMITTED".to_owned()
         };
-        let query = format!(
-            "{begin}; SET LOCAL statement_timeout = 0; \
-             SELECT count(*), txid_current_snapshot() FROM {target} HAVING NOT row_security_active({}::oid)",
-            table.oid
-        );
+        let query = format!("{begin}; SELECT count(*), txid_current_snapshot() FROM {target}");
 
         let mut recount = None;
         if let Some([Some(count), Some(visible)]) =

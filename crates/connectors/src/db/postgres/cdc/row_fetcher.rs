@@ -10,14 +10,26 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
+use super::catalog::TableDefinition;
+use super::relations::WalCaptureSpec;
 use super::stream::Stream;
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::ReaderSignals;
-use crate::db::postgres::client::Connection;
+use crate::db::postgres::client::{Connection, literal, quoted};
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A longer wait for a transaction raises a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
+
+/// The query for the projected columns of the row with this key.
+pub(super) fn row_query(table: &TableDefinition, spec: &WalCaptureSpec, key: &[&[u8]]) -> String {
+    let names: Vec<String> = spec.projection.columns.iter().map(|column| quoted(&column.name)).collect();
+    let comparisons = spec.key.iter().zip(key);
+    let comparisons = comparisons
+        .map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
+    let condition = comparisons.collect::<Vec<_>>().join(" AND ");
+    format!("SELECT {} FROM {} WHERE {condition}", names.join(", "), table.scan_target())
+}
 
 pub(super) struct RowFetcher<'a> {
     signals: &'a ReaderSignals,
@@ -49,9 +61,8 @@ impl<'a> RowFetcher<'a> {
             self.visible = Some(self.await_visible(settings, transaction, stream)?);
         }
 
-        let query = format!("{}; {query}", settings.output_settings("LOCAL"));
         let rows = self.with_connection(settings, |connection| {
-            connection.query(&query).map_err(settings.operation_error("cannot re-read a row"))
+            connection.query(query).map_err(settings.operation_error("cannot re-read a row"))
         })?;
         Ok(rows.into_iter().next())
     }

@@ -1,5 +1,5 @@
-//! Checks the prerequisites of logical replication: the server, the tables and the slot. Each
-//! problem is reported with its remedy.
+//! Checks that the tables can be captured, and that the slot can resume. Each problem is reported with its
+//! remedy.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use super::identity::Server;
 use super::membership::placeholder_root;
 use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::{Progress, Table, TransactionSnapshot};
-use super::relations::{Mode, no_old_rows_message};
-use super::{PostgresStartupMode, Settings};
+use super::relations::{Mode, key_outside_identity_message, no_old_rows_message};
+use super::{IGNORE_INHERITING_OPTION, Settings};
 use crate::db::DatabaseError;
-use crate::db::postgres::client::Connection;
+use crate::db::postgres::client::{Connection, quoted};
 
 pub(super) const UNDEFINED_TABLE: &str = "42P01";
 
@@ -31,28 +31,11 @@ impl Settings {
 
     pub(super) fn operation_error(&self, what: &str) -> impl Fn(DatabaseError) -> OperatorError + use<> {
         let what = format!("{}: {what}", self.endpoint());
-        let rereads_catalog = self.start != PostgresStartupMode::Snapshot;
         move |mut failure| {
             // Retry if a partition was dropped or renamed concurrently. The next attempt rereads the catalog.
-            failure.is_transient |= rereads_catalog && failure.is(UNDEFINED_TABLE);
+            failure.is_transient |= failure.is(UNDEFINED_TABLE);
             failure.during(&what)
         }
-    }
-
-    pub(super) fn open(&self) -> OperatorResult<Connection> {
-        Connection::open(&self.address).map_err(self.operation_error("cannot connect"))
-    }
-
-    pub(super) fn check_wal_level(&self, connection: &mut Connection) -> OperatorResult<()> {
-        let level =
-            connection.query("SHOW wal_level").map_err(self.operation_error("cannot query 'wal_level'"))?;
-        if first_value(&level) != Some("logical") {
-            return Err(self.fatal_error(
-                "logical replication is not enabled. Run ALTER SYSTEM SET wal_level = logical, and \
-                 restart the server",
-            ));
-        }
-        Ok(())
     }
 
     /// Checks the tables of a new member, and returns its progress without a position.
@@ -60,9 +43,12 @@ impl Settings {
         let tables = self.captured_tables(catalog)?;
         for table in catalog.leaves().chain(catalog.streamed_tables().filter(|table| table.is_partitioned)) {
             self.check_logged(table)?;
+            self.projected_columns(table)?;
             self.check_identity(table)?;
             self.check_row_filter(table)?;
-            self.projected_columns(table)?;
+        }
+        if !self.spec.skips_snapshot {
+            catalog.streamed_tables().try_for_each(|table| self.check_row_security(table))?;
         }
         Ok(Progress {
             tables,
@@ -101,10 +87,34 @@ impl Settings {
         if table.is_logged {
             return Ok(());
         }
+        let kind = if table.parent.is_some() { "partition" } else { "table" };
         Err(self.fatal_error(format!(
-            "partition {table} is unlogged or foreign, so the WAL lacks its changes. Run ALTER TABLE … SET \
-             LOGGED, or match only the other partitions in 'table-name'"
+            "{kind} {table} is unlogged or foreign, so the WAL lacks its changes. Run ALTER TABLE … SET \
+             LOGGED, or match only the other {kind}s in 'table-name'"
         )))
+    }
+
+    /// Rejects the snapshot of a table whose policies hide rows from the user.
+    pub(super) fn check_row_security(&self, table: &TableDefinition) -> OperatorResult<()> {
+        if !table.has_row_security {
+            return Ok(());
+        }
+        Err(self.fatal_error(format!(
+            "cannot read table {table}, because row-level security may hide some of its rows. Run ALTER ROLE {} \
+             BYPASSRLS",
+            quoted(&self.address.user)
+        )))
+    }
+
+    /// Reports inheriting tables that are not captured. A query of the table in PostgreSQL includes their rows.
+    pub(super) fn check_inheritance(&self, table: &TableDefinition) -> OperatorResult<()> {
+        if !table.has_unmatched_children || self.ignores_inheriting_tables {
+            return Ok(());
+        }
+        self.report_divergence(format!(
+            "the rows of tables that inherit from {table} are not captured (match those tables with a pattern in \
+             'table-name', or set '{IGNORE_INHERITING_OPTION}' = 'true')"
+        ))
     }
 
     fn check_identity(&self, table: &TableDefinition) -> OperatorResult<()> {
@@ -112,7 +122,11 @@ impl Settings {
         match self.spec.mode {
             Mode::All if !table.has_full_identity => Err(self.fatal_error(no_old_rows_message(&table_label))),
             Mode::Upsert if !table.has_identity() => Err(self.fatal_error(no_identity_message(&table_label))),
-            _ => Ok(()),
+            Mode::Upsert => match self.spec.key.iter().find(|name| !table.logs_old_value(name)) {
+                Some(name) => Err(self.fatal_error(key_outside_identity_message(&table_label, name))),
+                None => Ok(()),
+            },
+            Mode::All => Ok(()),
         }
     }
 
@@ -211,7 +225,8 @@ impl Settings {
 fn no_identity_message(table_label: &str) -> String {
     format!(
         "{table_label}: the table has no replica identity, so deleted rows cannot be identified. Add a \
-         PRIMARY KEY that is not DEFERRABLE, or run ALTER TABLE … REPLICA IDENTITY FULL"
+         PRIMARY KEY that is not DEFERRABLE, or run ALTER TABLE … REPLICA IDENTITY USING INDEX … with a unique \
+         index of NOT NULL columns, or ALTER TABLE … REPLICA IDENTITY FULL"
     )
 }
 

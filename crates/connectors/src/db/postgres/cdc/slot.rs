@@ -135,10 +135,6 @@ impl Settings {
         altered.map(drop).map_err(self.operation_error("cannot enable failover for the slot"))
     }
 
-    pub(super) fn open_replication(&self) -> OperatorResult<Connection> {
-        Connection::open_replication(&self.address).map_err(self.operation_error("cannot connect"))
-    }
-
     /// Creates the slot, and returns its start LSN.
     pub(super) fn create_slot(&self, connection: &mut Connection, server: &Server) -> OperatorResult<Lsn> {
         let command = create_command(&self.slot, self.failover && server.version >= MIN_VERSION_FOR_FAILOVER);

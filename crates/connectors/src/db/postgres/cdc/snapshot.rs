@@ -13,9 +13,12 @@ use streamkeeper_diagnostics::warn;
 
 use super::PostgresStartupMode;
 use super::attempt::{Attempt, AttemptResult, Interruption};
+use super::catalog_query::Catalogs;
+use super::key_order::sample_query;
 use super::orphaned_slots::claim_statement;
-use super::progress::{Key, Table};
-use super::range_scan::{RangeScan, ScannedRows, sample_query};
+use super::pgoutput::Lsn;
+use super::progress::{EmittedRemovals, Key, Table};
+use super::range_scan::{RangeScan, ScannedRows, SnapshotRows};
 use super::rewind::{Rewind, TableUndo, Undos};
 use super::setup::first_value;
 use super::shared_progress::SharedProgress;
@@ -33,8 +36,9 @@ const MIN_RANGE_BYTES: u64 = 1 << 20;
 /// How much of a table is read to choose its ranges.
 const SAMPLE_BYTES: f64 = 2e6;
 
-const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; \
-                     SET LOCAL idle_in_transaction_session_timeout = 0";
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+/// Makes each scan follow the key's index. Otherwise the server may read and sort the whole table for each range.
+const SCAN_SETTINGS: &str = "SET LOCAL enable_sort = off; SET LOCAL max_parallel_workers_per_gather = 0";
 
 /// A member's index, and the next rows of one of its tables.
 type ScanEvent = (usize, OperatorResult<ScannedRows>);
@@ -69,35 +73,36 @@ impl Attempt<'_> {
         let database = self.database();
         let failed = database.operation_error("cannot read the tables");
         let exported = connection.query(&format!("{BEGIN}; SELECT pg_export_snapshot()")).map_err(&failed)?;
-        let mut begin = format!(
-            "{BEGIN}; SET TRANSACTION SNAPSHOT {}; {}",
-            literal(first_value(&exported).unwrap_or_default()),
-            database.output_settings("LOCAL")
-        );
+        let snapshot_id = literal(first_value(&exported).unwrap_or_default());
+        let begin = format!("{BEGIN}; SET TRANSACTION SNAPSHOT {snapshot_id}; {SCAN_SETTINGS}");
+        let catalogs = self.query_catalogs(&mut connection, members.iter().copied(), emitted)?;
+        members.retain(|member| !catalogs.has_changed(*member, emitted));
+
         let mut undos = Undos::new();
+        let mut removals = EmittedRemovals { visible: catalogs.visible.clone(), lsn: 0 };
         if database.start != PostgresStartupMode::Snapshot {
-            // The WAL ignores row-level security, so make the server reject a user who would see only some
-            // rows.
-            begin.push_str("; SET LOCAL row_security = off");
             if !database.is_slot_temporary {
                 connection.query(&claim_statement(&database.slot)).map_err(&failed)?;
             }
-
-            let catalogs = self.query_catalogs(&mut connection, members.iter().copied(), emitted)?;
-            members.retain(|member| !catalogs.has_changed(*member, emitted));
-            undos = self.rewind(&members, catalogs.visible, emitted)?;
+            removals.lsn = database.write_marker(&mut database.open()?)?;
+            undos = self.rewind(&members, catalogs.visible.clone(), removals.lsn, emitted)?;
         }
 
         // Read referenced tables first, because a sink may have the same foreign keys.
         let references = query_references(&mut connection).map_err(&failed)?;
-        let mut scans = self.plan_scans(&members, undos, emitted);
+        let mut scans = self.plan_scans(&members, undos, &catalogs, emitted)?;
         let tables = Vec::from_iter(scans.iter().map(|scan| scan.table.oid));
         let levels = references.levels(&tables);
         // Checkpoints wait for a table without a key, so a concurrent scan could not store its progress.
         let round_of = |scan: &RangeScan<'_>| (levels[&scan.table.oid], scan.table.key.is_empty());
         for round in BTreeSet::from_iter(scans.iter().map(round_of)) {
-            let of_round = scans.extract_if(.., |scan| round_of(scan) == round);
-            self.run_scans(of_round.collect(), &begin, emitted)?;
+            let mut of_round = Vec::from_iter(scans.extract_if(.., |scan| round_of(scan) == round));
+            for scan in &mut of_round {
+                if !self.emit_removed_rows(scan, &removals, emitted)? {
+                    return Ok(false);
+                }
+            }
+            self.run_scans(of_round, &begin, emitted)?;
         }
         connection.query("COMMIT").map_err(&failed)?;
         Ok(self.unread_members(emitted).is_empty())
@@ -139,11 +144,10 @@ impl Attempt<'_> {
             for table in progress.tables.iter_mut().filter(|table| table.can_split()) {
                 let bytes = sizes.get(&u64::from(table.oid)).copied().unwrap_or_default();
                 let range_count = self.scan_parallelism().min((bytes / MIN_RANGE_BYTES) as usize);
-                if range_count < 2 {
-                    continue;
-                }
+                let definition = progress.catalog.table(table.oid);
+                let Some(definition) = definition.filter(|_| range_count > 1) else { continue };
 
-                match connection.query(&sample_query(table, &progress.catalog, SAMPLE_BYTES / bytes as f64)) {
+                match connection.query(&sample_query(definition, &table.key, SAMPLE_BYTES / bytes as f64)) {
                     Ok(rows) => {
                         let keys: Vec<Key> =
                             rows.into_iter().filter_map(|row| row.into_iter().collect()).collect();
@@ -160,17 +164,17 @@ impl Attempt<'_> {
     }
 
     /// Computes how each unread table at its member's position differs from the snapshot that was just taken.
+    /// `end` is a WAL position after that snapshot's transactions.
     fn rewind(
         &self,
         members: &BTreeSet<usize>,
         visible: VisibleTransactions,
+        end: Lsn,
         emitted: &mut SharedProgress,
     ) -> AttemptResult<Undos> {
         let Some(from) = members.iter().map(|member| emitted.position(*member)).min() else {
             return Ok(Undos::new());
         };
-        let database = self.database();
-        let end = database.write_marker(&mut database.open()?)?;
 
         let mut rewind = Rewind::new(self.specs(), emitted.resolve_all(), members, visible);
         let mut stream = self.open_stream(from)?;
@@ -192,32 +196,64 @@ impl Attempt<'_> {
         Ok(rewind.finish())
     }
 
-    fn plan_scans(
-        &self,
+    fn plan_scans<'a>(
+        &'a self,
         members: &BTreeSet<usize>,
         mut undos: Undos,
+        catalogs: &'a Catalogs,
         emitted: &SharedProgress,
-    ) -> Vec<RangeScan<'_>> {
+    ) -> OperatorResult<Vec<RangeScan<'a>>> {
         let mut scans = Vec::new();
         for &member in members {
-            let progress = emitted.member(member);
-            for (at, table) in progress.tables.iter().enumerate().filter(|(_, table)| table.needs_snapshot())
-            {
-                let mut undo: TableUndo = undos.remove(&(member, at)).unwrap_or_default();
+            let settings = &self.members[member];
+            let tables = emitted.member(member).tables.iter().enumerate();
+            for (at, table) in tables.filter(|(_, table)| table.needs_snapshot()) {
+                let definition = catalogs.by_member[&member].table(table.oid);
+                let definition =
+                    definition.ok_or_else(|| settings.fatal_error(format!("there is no table {table}")))?;
+                let TableUndo { rows, mut removed, mut counts } =
+                    undos.remove(&(member, at)).unwrap_or_default();
+                let originals = Arc::new(rows);
                 for range in table.unread_ranges() {
                     scans.push(RangeScan {
                         member,
-                        settings: &self.members[member],
-                        catalog: Arc::clone(&progress.catalog),
+                        settings,
                         table_index: at,
                         table: table.clone(),
-                        undo: undo.take_until(range.until.as_ref().map(|until| table.sort_key(until))),
+                        definition,
                         range,
+                        originals: Arc::clone(&originals),
+                        counts: std::mem::take(&mut counts),
+                        removed: std::mem::take(&mut removed),
                     });
                 }
             }
         }
-        scans
+        Ok(scans)
+    }
+
+    /// Emits a table's removed rows at once, so that a checkpoint has all or none. Returns false if DDL has
+    /// intervened.
+    fn emit_removed_rows(
+        &self,
+        scan: &mut RangeScan<'_>,
+        removals: &EmittedRemovals,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<bool> {
+        let batches = match scan.take_removed_rows() {
+            Ok(batches) => batches,
+            Err(error) if self.has_new_ddl(scan.member, emitted)? => {
+                tracing::debug!("{error}, after DDL");
+                return Ok(false);
+            }
+            Err(error) => return Err(Interruption::MemberFailed(scan.member, error)),
+        };
+        if !batches.is_empty() {
+            self.emit_rows(scan.member, scan.table_index, batches, emitted, |table| {
+                table.emitted_removals = Some(removals.clone());
+            })?;
+        }
+        Ok(true)
     }
 
     fn run_scans(
@@ -258,7 +294,11 @@ impl Attempt<'_> {
 
             for (member, scanned) in events {
                 match scanned {
-                    Ok(rows) => self.emit_scanned(member, rows, emitted)?,
+                    Ok(ScannedRows { table_index, until, last, rows }) => {
+                        self.emit_rows(member, table_index, vec![rows], emitted, |table| {
+                            table.advance_range(until.as_ref(), last);
+                        })?;
+                    }
                     Err(error) if self.has_new_ddl(member, emitted)? => tracing::debug!("{error}, after DDL"),
                     Err(error) => return Err(Interruption::MemberFailed(member, error)),
                 }
@@ -267,27 +307,31 @@ impl Attempt<'_> {
         })
     }
 
-    fn emit_scanned(
+    /// Sends rows of a table together with its progress, which `advance` updates.
+    fn emit_rows(
         &self,
         member: usize,
-        rows: ScannedRows,
+        table_index: usize,
+        parts: Vec<SnapshotRows>,
         emitted: &mut SharedProgress,
+        advance: impl FnOnce(&mut Table),
     ) -> AttemptResult<()> {
         let mut progress = emitted.resolve(member);
-        let table = &mut progress.tables[rows.table_index];
-        table.count_rows(rows.insert_count as i64, rows.checksum);
-        table.withheld_keys.extend(rows.bad_keys);
-        table.advance_range(rows.until.as_ref(), rows.last);
+        let table = &mut progress.tables[table_index];
+        let mut batches = Vec::new();
+        for rows in parts {
+            table.count_rows(rows.insert_count as i64, rows.checksum);
+            table.withheld_keys.extend(rows.bad_keys);
+            batches.extend(rows.batch.map(|batch| (member, batch)));
+        }
+        advance(table);
         emitted.store(member, progress);
-        self.send(Vec::from_iter(rows.batch.map(|batch| (member, batch))), emitted)
+        self.send(batches, emitted)
     }
 
     fn has_new_ddl(&self, member: usize, progress: &SharedProgress) -> OperatorResult<bool> {
-        let database = self.database();
-        if database.start == PostgresStartupMode::Snapshot {
-            return Ok(false);
-        }
-        Ok(self.query_catalogs(&mut database.open()?, [member], progress)?.has_changed(member, progress))
+        let catalogs = self.query_catalogs(&mut self.database().open()?, [member], progress)?;
+        Ok(catalogs.has_changed(member, progress))
     }
 }
 

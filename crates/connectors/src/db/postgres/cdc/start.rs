@@ -7,7 +7,6 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::PostgresStartupMode;
 use super::attempt::{Attempt, AttemptResult};
-use super::catalog::Catalog;
 use super::identity::Server;
 use super::pgoutput::Lsn;
 use super::progress::Progress;
@@ -31,18 +30,6 @@ enum SlotPosition {
 }
 
 impl Attempt<'_> {
-    /// Lists the tables in `snapshot` mode, which needs no publication and no slot.
-    pub(super) fn start_bounded(&self, connection: &mut Connection) -> OperatorResult<SharedProgress> {
-        let mut members = vec![Progress::default(); self.members.len()];
-        let catalogs =
-            self.query_catalogs(connection, self.all_members(), &SharedProgress::new(members.clone()))?;
-        for (member, catalog) in catalogs.by_member {
-            let unpublished = Catalog { publication: None, tables: catalog.tables.clone() };
-            members[member].tables = self.members[member].captured_tables(&unpublished)?;
-        }
-        Ok(SharedProgress::new(members))
-    }
-
     pub(super) fn start_new_members(
         &self,
         connection: &mut Connection,
@@ -55,7 +42,6 @@ impl Attempt<'_> {
             return Ok(());
         }
         let database = self.database();
-        database.check_wal_level(connection)?;
 
         let mut members = emitted.resolve_all();
         let catalogs = self.query_catalogs(connection, new.iter().copied(), emitted)?;

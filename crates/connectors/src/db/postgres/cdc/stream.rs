@@ -23,7 +23,7 @@ use crate::db::cdc::RESNAPSHOT;
 use crate::db::cdc::ReaderSignals;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// How long to wait for a previous consumer to release the slot, or for the server to accept connections.
+/// How long to wait for a previous consumer to release the slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum interval between status updates. The server disconnects after `wal_sender_timeout`, usually one
 /// minute.
@@ -33,6 +33,8 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_PROBE_DELAY: Duration = Duration::from_secs(60);
 /// The minimum interval between probes, and the timeout of each.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// How often to check that the reader cannot be a synchronous standby.
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A server that requests this many status updates without sending new WAL is waiting to shut down.
 const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
 /// How long to wait for a message before doing other work.
@@ -63,6 +65,7 @@ pub(super) struct Stream<'a> {
     status_sent_at: Instant,
     received_at: Instant,
     probed_at: Instant,
+    standby_checked_at: Instant,
     /// The process id of the server's WAL sender.
     sender_pid: String,
     /// The LSN of the server's last status request, and the number of requests at that LSN.
@@ -92,8 +95,7 @@ impl<'a> Stream<'a> {
                 Some(owner) => owner,
                 None => settings.open_replication()?,
             };
-            let sender_pid = connection
-                .query(&format!("SELECT pg_backend_pid(); {}", settings.output_settings("SESSION")));
+            let sender_pid = connection.query("SELECT pg_backend_pid()");
             let sender_pid = sender_pid.map_err(settings.operation_error("cannot stream the WAL"))?;
             match connection.follow(&command, POLL_TIMEOUT) {
                 Ok(()) => {
@@ -109,6 +111,7 @@ impl<'a> Stream<'a> {
                         status_sent_at: now,
                         received_at: now,
                         probed_at: now,
+                        standby_checked_at: now,
                         sender_pid: first_value(&sender_pid).unwrap_or_default().to_owned(),
                         status_requests: (0, 0),
                     });
@@ -187,12 +190,9 @@ impl<'a> Stream<'a> {
     fn probe(&mut self) -> OperatorResult<()> {
         self.probed_at = Instant::now();
         let settings = self.settings;
-        let mut address = self.settings.address.clone();
-        address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
         let query =
             format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}", literal(&self.slot));
-        let result = Connection::open(&address).and_then(|mut connection| connection.query(&query));
-        let reason = match result {
+        let reason = match self.query_aside(&query) {
             Ok(rows) if first_value(&rows) == Some(&self.sender_pid) => return Ok(()),
             Ok(_) => "the server closed the replication stream".to_owned(),
             Err(failure) if SHUTDOWN_CODES.iter().any(|code| failure.is(code)) => {
@@ -207,6 +207,31 @@ impl<'a> Stream<'a> {
         Err(OperatorError::recoverable(format!("{}: {reason}", settings.endpoint())))
     }
 
+    /// Fails if `synchronous_standby_names` has come to match the reader. The server never waits for a client
+    /// that has confirmed no position.
+    fn check_standby_names(&mut self) -> OperatorResult<()> {
+        if self.confirmed == 0 || self.standby_checked_at.elapsed() < STANDBY_CHECK_INTERVAL {
+            return Ok(());
+        }
+        let rows = self.query_aside("SHOW synchronous_standby_names");
+        self.standby_checked_at = Instant::now();
+        match rows {
+            Ok(rows) => self.settings.check_standby_names(first_value(&rows).unwrap_or_default()),
+            // The stream itself detects an unavailable server.
+            Err(failure) => {
+                tracing::debug!("cannot query synchronous_standby_names: {}", failure.message);
+                Ok(())
+            }
+        }
+    }
+
+    /// Runs a query over a short-lived connection, which cannot delay a shutdown.
+    fn query_aside(&self, query: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        let mut address = self.settings.address.clone();
+        address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
+        Connection::open(&address)?.query(query)
+    }
+
     /// Whether [`Stream::next`] can return an event without blocking.
     pub(super) fn has_more(&self) -> OperatorResult<bool> {
         self.connection.has_message().map_err(|failure| self.settings.stream_error(failure))
@@ -214,6 +239,7 @@ impl<'a> Stream<'a> {
 
     /// Sends a status update if one is due, or if there is a new LSN to confirm.
     pub(super) fn keep_alive(&mut self) -> OperatorResult<()> {
+        self.check_standby_names()?;
         let is_due = self.status_sent_at.elapsed() > STATUS_INTERVAL
             || self.signals.confirmed_position.load(Ordering::Relaxed) > self.confirmed;
         if is_due { self.send_status(true) } else { Ok(()) }
@@ -231,6 +257,7 @@ impl<'a> Stream<'a> {
             // No checkpoint can be restored from this slot.
             self.confirmed = self.confirmed.max(self.read_lsn);
         }
+        self.check_standby_names()?;
         self.status_sent_at = Instant::now();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = now.saturating_sub(Duration::from_secs(POSTGRES_EPOCH_SECONDS)).as_micros() as u64;
@@ -271,20 +298,5 @@ impl Settings {
             self.slot,
             reader.as_deref().unwrap_or("another consumer")
         )
-    }
-
-    /// Opens a connection, retrying while the server is starting up or shutting down.
-    pub(super) fn connect(&self, signals: &ReaderSignals) -> OperatorResult<Connection> {
-        let started = Instant::now();
-        loop {
-            match Connection::open(&self.address) {
-                Err(failure)
-                    if failure.is("57P03") && started.elapsed() < SLOT_TIMEOUT && !signals.is_closed() =>
-                {
-                    std::thread::sleep(Duration::from_millis(200));
-                }
-                opened => return opened.map_err(self.operation_error("cannot connect")),
-            }
-        }
     }
 }

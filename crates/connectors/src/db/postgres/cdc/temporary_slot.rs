@@ -37,12 +37,10 @@ impl TemporarySlot {
     }
 
     fn connect(settings: &Settings) -> OperatorResult<Self> {
-        let failed = settings.operation_error("cannot connect");
-        let mut connection = Connection::open_replication(&settings.address).map_err(&failed)?;
-        // The connection is idle for as long as a snapshot takes.
-        let query = "SELECT pg_backend_pid(), set_config(name, '0', false) FROM pg_settings \
-                     WHERE name IN ('idle_session_timeout', 'idle_in_transaction_session_timeout')";
-        let rows = connection.query(query).map_err(&failed)?;
+        let mut connection = settings.open_replication()?;
+        let rows = connection
+            .query("SELECT pg_backend_pid()")
+            .map_err(settings.operation_error("cannot connect"))?;
         let name = format!("streamkeeper_temporary_{}", first_value(&rows).unwrap_or_default());
         Ok(Self { name, connection })
     }
