@@ -386,6 +386,7 @@ UNLOGGED_CHANGES = {
 def test_change_that_the_binlog_lacks_fails_the_job_but_harmless_statements_do_not(runner, directory, cleanup, change):
     database, table = runner.database, f"lacking_{change}"
     database.ask(f"CREATE TABLE {table} (id int PRIMARY KEY, v decimal(10, 2)); CREATE TABLE sums_{change} (total decimal(20, 2))")
+    database.ask(f"GRANT TRIGGER ON sums_{change} TO cdc@'127.0.0.1'")
     script = database.log(f"{table}2?", "id INT, v DECIMAL(10, 2)", {"scan.startup.mode": "latest-offset"})
     script += "CREATE TABLE output (id INT, v DECIMAL(10, 2)) WITH ('connector' = 'print'); INSERT INTO output SELECT * FROM log;"
     job = Job(runner.binary, KEYS.format(directory=directory) + script, directory)

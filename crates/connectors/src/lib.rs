@@ -58,5 +58,5 @@ pub mod upsert;
 pub mod zookeeper;
 
 #[cfg(feature = "db")]
-pub use db::mysql::cdc::offline::decode_binlog;
+pub use db::mysql::cdc::{check_prerequisites as check_mysql_cdc_prerequisites, offline::decode_binlog};
 pub use filesystem::lines::FileSource;

@@ -14,7 +14,7 @@ use super::layout::is_same_column_name;
 use super::progress::{SnapshotProgress, Tables, quoted};
 use super::server::Server;
 use super::statements::Statement;
-use super::tokenizer::{TokenCursor, tokenize};
+use super::tokenizer::TokenCursor;
 use crate::db::cdc::RESNAPSHOT;
 
 impl Settings {
@@ -72,13 +72,12 @@ impl BinlogCaptureSpec {
         before: &Tables,
         tables: &mut Arc<Tables>,
     ) -> OperatorResult<()> {
-        let tokens = tokenize(statement.text, statement.syntax, usize::MAX);
         let Tables { read, null_columns, awaited_columns, .. } = Arc::make_mut(tables);
         // Stop treating a column as all NULL if it is gone, or if this statement may have filled it, as
         // MODIFY … NOT NULL does.
         null_columns.retain(|(name, column)| {
             read.iter().any(|table| table.name == *name && table.layout.find(column).is_some())
-                && !clauses_naming(TokenCursor(&tokens), column).any(fills_rows)
+                && !clauses_naming(statement.words(), column).any(fills_rows)
         });
 
         for table in read.iter() {
@@ -90,7 +89,7 @@ impl BinlogCaptureSpec {
             for column in table.layout.columns.iter().filter(|column| old.layout.find(&column.name).is_none())
             {
                 let entry = (table.name.clone(), column.name.to_lowercase());
-                let clauses = || clauses_naming(TokenCursor(&tokens), &column.name);
+                let clauses = || clauses_naming(statement.words(), &column.name);
                 let is_null = clauses().next().is_some() && !clauses().any(fills_rows);
                 let was_awaited = awaited_columns.remove(&entry);
 
@@ -113,7 +112,7 @@ impl BinlogCaptureSpec {
 /// The comma-separated clauses of a statement that name `column`, other than in `AFTER column`.
 fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator<Item = TokenCursor<'a>> {
     statement.split_at_commas().into_iter().filter(move |clause| {
-        let mut tokens = suffixes(*clause).take_while(|rest| !{ *rest }.take("AFTER"));
+        let mut tokens = clause.suffixes().take_while(|rest| !{ *rest }.take("AFTER"));
         tokens.any(|mut rest| rest.name().is_some_and(|name| is_same_column_name(name, column)))
     })
 }
@@ -122,13 +121,9 @@ fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator
 fn fills_rows(clause: TokenCursor<'_>) -> bool {
     const FILLING_KEYWORDS: [&str; 8] =
         ["NOT NULL", "DEFAULT", "AS", "AUTO_INCREMENT", "SERIAL", "PRIMARY", "CHANGE", "RENAME"];
-    let has = |word: &str| suffixes(clause).any(|mut rest| rest.take(word));
+    let has = |word: &str| clause.suffixes().any(|mut rest| rest.take(word));
 
     // Without explicit_defaults_for_timestamp, a TIMESTAMP is NOT NULL.
     (has("TIMESTAMP") && !has("NULL"))
-        || suffixes(clause).any(|mut rest| !rest.take("DEFAULT NULL") && rest.take_any(&FILLING_KEYWORDS))
-}
-
-fn suffixes(tokens: TokenCursor<'_>) -> impl Iterator<Item = TokenCursor<'_>> {
-    (0..tokens.0.len()).map(move |at| TokenCursor(&tokens.0[at..]))
+        || clause.suffixes().any(|mut rest| !rest.take("DEFAULT NULL") && rest.take_any(&FILLING_KEYWORDS))
 }

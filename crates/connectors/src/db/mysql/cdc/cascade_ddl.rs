@@ -219,7 +219,6 @@ impl Cascades {
             TableChange::Altered(name, tokens) => {
                 self.alter_table(name, TokenCursor(tokens), tables, catalog)
             }
-            TableChange::RowsOmitted(name) => self.report_statement(name, divergence),
         }
     }
 
@@ -256,15 +255,6 @@ impl Cascades {
             return self.drop_table(name, tables);
         }
         self.drop_nodes(tables, |node| unusable.contains(&node.id))
-    }
-
-    fn report_statement(&self, table: &Name, divergence: DivergenceMode) -> OperatorResult<()> {
-        if !self.graph.nodes.iter().any(|node| !node.is_leaf() && node.table == *table) {
-            return Ok(());
-        }
-        divergence.report(format_args!(
-            "a session whose binlog_format is not ROW has changed table {table}, whose changes cascade"
-        ))
     }
 }
 

@@ -247,7 +247,7 @@ impl CascadeGraph {
                 let mut definition = server.current_definition(&table.name)?;
                 let is_withheld = self.withholds(&table.name);
                 if is_withheld && definition.key.is_empty() && !definition.layout.columns.is_empty() {
-                    definition.key = server.query_key_columns(&table.name)?;
+                    definition.key = server.query_ordered_key(&table.name)?;
                 }
                 if is_withheld || !definition.foreign_keys.is_empty() {
                     let is_late = table.read != SnapshotProgress::Nothing;
@@ -339,7 +339,7 @@ fn find_obstacle(table: &Name, server: &mut Server) -> OperatorResult<Option<&'s
     if !server.may_read(table)? {
         return Ok(Some("the user may not read that table: grant SELECT on it"));
     }
-    if server.find_unlogged([table])?.is_some() {
+    if server.binlog_filter()?.excludes(&table.database) {
         return Ok(Some("the binlog excludes that table: change --binlog-do-db or --binlog-ignore-db"));
     }
     Ok(None)

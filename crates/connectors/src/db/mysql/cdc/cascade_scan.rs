@@ -191,7 +191,13 @@ impl ChangeEmitter {
 
         let node = cascades.graph.node(id);
         let projection = node.projection(Arc::clone(&node.layout), server)?;
-        let mut scan = TableScan { projection, output, after: Vec::new(), chunk_rows };
+        let mut scan = TableScan {
+            projection,
+            output,
+            after: Vec::new(),
+            chunk_rows,
+            is_single_query: node.key.is_empty(),
+        };
         if let ScanProgress::Reading(pass) = &node.scan {
             scan.after.clone_from(&pass.last_key);
             scan.projection.conditions = pass.conditions.iter().cloned().collect();

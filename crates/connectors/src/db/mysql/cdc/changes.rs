@@ -17,8 +17,9 @@ use super::failure::{ReadResult, for_each_output};
 use super::pattern::TableRouter;
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::{OutputProgress, PositionsAhead, ReaderProgress};
+use super::statement_writes::StatementWrite;
 use super::statements::{Catalog, Statement, decode_text};
-use super::tokenizer::{Token, tokenize};
+use super::tokenizer::Token;
 use super::transactions::{Step, Transactions};
 use super::window::KeyComparator;
 use crate::db::cdc::TableStore;
@@ -35,6 +36,8 @@ pub(super) struct Changes {
     pub(super) busy_outputs: Vec<usize>,
     /// The assumed layouts that must be validated before the next step decodes rows with them.
     pub(super) first_uses: Vec<FirstUse>,
+    /// The statement of the latest step, which must be checked before the next step.
+    pub(super) pending_statement: Option<PendingStatement>,
     ahead: PositionsAhead,
     transaction: Transaction,
     pub(super) fill: BufferFill,
@@ -47,6 +50,13 @@ pub(super) struct FirstUse {
     pub(super) output: usize,
     /// The table's index among the output's captured tables.
     pub(super) table: usize,
+}
+
+pub(super) struct PendingStatement {
+    /// `None` for DDL and harmless commands.
+    pub(super) write: Option<StatementWrite>,
+    /// The outputs that have not read the statement before.
+    pub(super) readers: Vec<usize>,
 }
 
 /// The transaction that is being dispatched.
@@ -124,6 +134,7 @@ impl Changes {
             router,
             busy_outputs: Vec::from_iter(0..outputs.len()),
             first_uses: Vec::new(),
+            pending_statement: None,
             outputs,
             ahead,
             transaction: Transaction::default(),
@@ -134,8 +145,18 @@ impl Changes {
 
     /// Converts one event to rows. Returns false if the caller must first pass another binlog event to `log`.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> ReadResult<bool> {
-        let Self { log, router, outputs, busy_outputs, first_uses, ahead, transaction, fill, event_time } =
-            self;
+        let Self {
+            log,
+            router,
+            outputs,
+            busy_outputs,
+            first_uses,
+            pending_statement,
+            ahead,
+            transaction,
+            fill,
+            event_time,
+        } = self;
         let (event, file) = match log.next()? {
             None => {
                 ahead.remove_reached(&log.at);
@@ -167,7 +188,8 @@ impl Changes {
                     }
                 }
                 let at = Offset { file: file.to_owned(), bytes: event.end.into() };
-                apply_statement(&query, at, outputs, readers, server)?;
+                let write = apply_statement(&query, at, outputs, readers.clone(), server)?;
+                *pending_statement = Some(PendingStatement { write, readers });
             }
             Body::Table(map) => {
                 let route = router.outputs(map.database, map.table);
@@ -278,14 +300,14 @@ impl Changes {
     }
 }
 
-/// Applies a statement to the outputs `readers`.
+/// Applies a statement's DDL to the outputs `readers`, and returns what it may have written.
 fn apply_statement(
     query: &Query<'_>,
     at: Offset,
     outputs: &mut [ChangeEmitter],
     mut readers: Vec<usize>,
     server: &mut (impl Catalog + KeyComparator),
-) -> ReadResult<()> {
+) -> ReadResult<Option<StatementWrite>> {
     let text = decode_text(query, server)?;
     let database = String::from_utf8_lossy(query.database);
     let statement = Statement::new(query, &text, &database, at, server);
@@ -293,9 +315,9 @@ fn apply_statement(
     // Otherwise each output would parse every statement, and checkpoint the layouts of unrelated tables.
     if outputs.len() > 1 {
         let mut words = BTreeSet::new();
-        for token in tokenize(&text, statement.syntax, usize::MAX) {
+        for token in statement.words().0 {
             if let Token::Word(word) | Token::Quoted(word) = token {
-                words.insert(if server.lowercases_names() { word.to_lowercase() } else { word });
+                words.insert(statement.fold_case(word));
             }
         }
         readers.retain(|output| words.iter().any(|word| outputs[*output].is_affected_by(word)));
@@ -304,7 +326,8 @@ fn apply_statement(
     for_each_output(readers, |output| {
         outputs[output].resolve_changes(server)?;
         outputs[output].apply_ddl(&statement, server)
-    })
+    })?;
+    Ok(StatementWrite::parse(&statement))
 }
 
 #[cfg(test)]

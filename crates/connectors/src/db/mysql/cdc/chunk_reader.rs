@@ -26,6 +26,8 @@ pub(super) struct TableScan {
     /// The last key that was emitted. Empty before the first chunk.
     pub(super) after: Key,
     pub(super) chunk_rows: usize,
+    /// Whether the table is read without chunks, because no index has the order of its key.
+    pub(super) is_single_query: bool,
 }
 
 pub(super) struct Chunk {

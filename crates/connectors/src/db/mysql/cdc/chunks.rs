@@ -1,5 +1,5 @@
 //! The incremental snapshot: reads tables in chunks, in key order, while the binlog is streamed. It takes no
-//! locks and keeps no transaction open.
+//! locks and keeps no transaction open. A table that no index can split into chunks is read with a single query.
 //!
 //! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after
 //! any chunk, and every emitted change refers to a row that was already emitted.
@@ -23,8 +23,8 @@ use super::cascade_scan::ScanTarget;
 use super::chunk_reader::{Chunk, MAX_CHUNK_BYTES, TableScan, fetch_chunks};
 use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, reader_closed_error};
-use super::progress::{KeyColumn, Name, SnapshotProgress};
-use super::server::Server;
+use super::progress::{Name, SnapshotProgress};
+use super::server::{Server, TableKey};
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::references::References;
 use crate::db::values::TextRows;
@@ -155,7 +155,7 @@ impl Session<'_> {
         self.send_after(batches)
     }
 
-    /// Starts an output's window, and prepares its scan. A table without a key is read at once instead.
+    /// Starts an output's window, and prepares its scan. A table without an ordered key is read at once instead.
     fn open_window(&mut self, cursor: &mut Cursor) -> ReadResult<()> {
         let emitter = &mut self.changes.outputs[cursor.output];
         debug_assert!(!emitter.window.has_unresolved());
@@ -181,8 +181,8 @@ impl Session<'_> {
 
         let Some(scan) = scan else { return Ok(()) };
         cursor.count_attempt(&scan.projection.name);
-        if scan.projection.order.is_empty() {
-            return self.read_keyless_table(cursor, &scan);
+        if scan.is_single_query {
+            return self.read_whole_table(cursor, &scan);
         }
         cursor.scan = Some(scan);
         Ok(())
@@ -191,7 +191,7 @@ impl Session<'_> {
     /// Prepares a table's scan, unless DDL intervenes.
     fn open_table(&mut self, cursor: &Cursor, table: usize) -> ReadResult<Option<TableScan>> {
         let name = &self.changes.outputs[cursor.output].tables.read[table].name;
-        let key = self.server.query_key_columns(name);
+        let key = self.server.query_key(name);
         if key.as_ref().is_err_and(|error| !error.is_recoverable()) {
             self.catch_up()?;
         }
@@ -214,7 +214,8 @@ impl Session<'_> {
     }
 
     /// Prepares a table to be read in the order of `key`.
-    fn plan_scan(&mut self, cursor: &Cursor, index: usize, key: &[KeyColumn]) -> OperatorResult<TableScan> {
+    fn plan_scan(&mut self, cursor: &Cursor, index: usize, key: &TableKey) -> OperatorResult<TableScan> {
+        let TableKey { columns: key, is_ordered } = key;
         let emitter = &mut self.changes.outputs[cursor.output];
         let table = &emitter.tables.read[index];
         let mut after = Vec::new();
@@ -230,12 +231,13 @@ impl Session<'_> {
             }
             _ if key.is_empty() => emitter.set_snapshot_progress(index, SnapshotProgress::Nothing),
             _ => emitter
-                .set_snapshot_progress(index, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() }),
+                .set_snapshot_progress(index, SnapshotProgress::UpTo { key: key.clone(), last: Vec::new() }),
         }
 
         Ok(TableScan {
             projection: emitter.projection(&emitter.tables.read[index], &mut self.server)?,
             output: Arc::clone(&emitter.spec.projection),
+            is_single_query: !is_ordered && after.is_empty(),
             after,
             chunk_rows: self.outputs[cursor.output].chunk_rows,
         })
@@ -331,14 +333,16 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Reads a keyless table with a single query, unless the binlog shows a concurrent change to the table.
-    fn read_keyless_table(&mut self, cursor: &mut Cursor, scan: &TableScan) -> ReadResult<()> {
+    /// Reads a table with a single query. Concurrent changes are merged by key; without one, they end the attempt.
+    fn read_whole_table(&mut self, cursor: &mut Cursor, scan: &TableScan) -> ReadResult<()> {
         let name = &scan.projection.name;
         let what = format!("cannot read table {name}");
         let has_log = self.stream.is_some();
         let mut is_unchanged = true;
         if has_log {
-            if let ScanTarget::Table(table) = cursor.target {
+            if let ScanTarget::Table(table) = cursor.target
+                && scan.projection.order.is_empty()
+            {
                 self.changes.outputs[cursor.output].window.keyless_table = Some(table);
             }
             self.wait_for_visibility()?;
@@ -372,6 +376,9 @@ impl Session<'_> {
                 emitter.set_node_progress(node, ScanProgress::Reading(ScanPass::default()))
             }
         }
+        let window = std::mem::take(&mut emitter.window);
+        debug_assert!(!window.has_unresolved());
+        let mut key = Vec::new();
         // The query occupies its connection, while an index may have to look up collations.
         let mut catalog = server.with_new_connection();
 
@@ -381,7 +388,7 @@ impl Session<'_> {
                 && let Some((cascades, mut output)) = emitter.cascade_parts(&mut catalog)
             {
                 cascades.add_scanned_row(node, row.row(), &mut output)?;
-            } else {
+            } else if !window.has_changed(projection, row.row(), &mut key) {
                 projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
             }
             row.clear();
@@ -398,7 +405,7 @@ impl Session<'_> {
         };
 
         let columns = &projection.source_columns;
-        let query = projection.range_query(columns, &[], &[]);
+        let query = projection.table_query(columns);
         let mut result: OperatorResult<()> = Ok(());
         server.select(&projection.name, columns, &query, &mut TextRows::default(), |row| {
             result = emit_row(row);
@@ -407,6 +414,9 @@ impl Session<'_> {
         result?;
 
         let emitter = &mut changes.outputs[cursor.output];
+        for row in window.into_changed_rows(None, server)? {
+            projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
+        }
         match cursor.target {
             ScanTarget::Table(table) => emitter.set_snapshot_progress(table, SnapshotProgress::All),
             ScanTarget::Node(node) => emitter.set_node_progress(node, ScanProgress::Complete),

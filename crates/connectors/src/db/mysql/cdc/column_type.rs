@@ -4,8 +4,9 @@
 //! range, but it rounds fractional digits and trims spaces in any mode.
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
+use super::foreign_keys::names_in;
 use super::layout::{Column, Kind, TableLayout, is_same_column_name, redefines_rows};
 use super::tokenizer::TokenCursor;
 
@@ -19,6 +20,9 @@ pub(super) struct ColumnType {
     is_nullable: bool,
     is_auto_increment: bool,
     is_generated: bool,
+    /// The words of a generated column's expression, in lower case. They include the columns that it reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    inputs: Vec<String>,
 }
 
 impl ColumnType {
@@ -31,6 +35,11 @@ impl ColumnType {
             is_nullable: !(is_auto_increment || has("NOT NULL") || has("PRIMARY")),
             is_auto_increment,
             is_generated: has("AS"),
+            inputs: attributes
+                .after("AS")
+                .and_then(|mut rest| rest.take_parenthesized())
+                .map(names_in)
+                .unwrap_or_default(),
         }
     }
 
@@ -46,6 +55,10 @@ impl ColumnType {
             "int" | "integer" | "int4" => 4,
             _ => 8,
         }
+    }
+
+    fn is_boolean(&self) -> bool {
+        self.name.starts_with("bool") || (self.integer_bytes() == 1 && self.argument(0) == Some(1))
     }
 
     fn scale(&self) -> u32 {
@@ -82,6 +95,20 @@ impl ColumnType {
             }
         }
     }
+}
+
+/// Whether two definitions differ at most in attributes such as the default, the comment or nullability.
+fn has_same_type(old: &Column, new: &Column) -> bool {
+    let (Some(from), Some(to)) = (&old.column_type, &new.column_type) else { return false };
+    old.kind == new.kind
+        && match old.kind {
+            // The server adds display widths and resolves aliases. Only `tinyint(1)` has a meaning.
+            Kind::Signed | Kind::Unsigned => {
+                from.integer_bytes() == to.integer_bytes() && from.is_boolean() == to.is_boolean()
+            }
+            Kind::Decimal => from.scale() == to.scale() && from.integer_digits() == to.integer_digits(),
+            _ => from.name == to.name && from.arguments == to.arguments,
+        }
 }
 
 /// Whether a column that is redefined from `old` to `new` has the same values, as `field` reads them.
@@ -134,16 +161,72 @@ pub(super) struct Redefinition<'a> {
 }
 
 impl Redefinition<'_> {
+    /// The clauses that drop, rename or redefine a column.
+    fn clauses_about(&self, field: &Field) -> impl Iterator<Item = TokenCursor<'_>> {
+        self.clauses.iter().copied().filter(move |clause| {
+            !{ *clause }.take("DROP PRIMARY") && redefines_rows(*clause, std::slice::from_ref(field))
+        })
+    }
+
+    /// Whether the statement drops the primary key, or may remove one of `fields` or give it another type.
+    pub(super) fn changes_schema(&self, fields: &[Field]) -> bool {
+        let keeps_type = |field: &Field| {
+            let columns = self
+                .layouts
+                .and_then(|(before, after)| before.column(&field.name).zip(after.column(&field.name)));
+            columns.is_some_and(|(old, new)| old.name == new.name && has_same_type(old, new))
+        };
+        self.clauses.iter().any(|clause| { *clause }.take("DROP PRIMARY"))
+            || fields.iter().any(|field| {
+                self.clauses_about(field).any(|clause| !keeps_name(clause) || !keeps_type(field))
+            })
+    }
+
     /// Whether the existing rows may have other values of `field` afterwards.
     pub(super) fn may_change(&self, field: &Field) -> bool {
-        let is_about_field = |clause: &TokenCursor<'_>| {
-            !{ *clause }.take("DROP PRIMARY") && redefines_rows(*clause, std::slice::from_ref(field))
+        self.may_convert(field) || self.may_replace_nulls(field) || self.may_recompute(field)
+    }
+
+    /// Whether a new primary key makes the column NOT NULL, without rejecting its NULLs.
+    fn may_replace_nulls(&self, field: &Field) -> bool {
+        let lists_field = |clause: &TokenCursor<'_>| {
+            let key = clause.after("PRIMARY KEY").filter(|_| { *clause }.take("ADD"));
+            key.is_some_and(|key| names_in(key).contains(&field.name.to_lowercase()))
         };
-        let mut clauses = self.clauses.iter().copied().filter(is_about_field);
+        let column = self.layouts.and_then(|(before, _)| before.column(&field.name));
+        let is_nullable =
+            column.and_then(|column| column.column_type.as_ref()).is_none_or(|old| old.is_nullable);
+        let rejects_nulls = self.is_strict && column.is_some_and(|column| column.kind != Kind::Timestamp);
+        is_nullable && !rejects_nulls && self.clauses.iter().any(lists_field)
+    }
+
+    /// Whether the column is generated from a column that is redefined. Even a wider type or another collation can
+    /// change the result.
+    fn may_recompute(&self, field: &Field) -> bool {
+        let Some((before, _)) = self.layouts else { return false };
+        let mut reached = vec![field.name.to_lowercase()];
+        let mut next = 0;
+        while let Some(name) = reached.get(next) {
+            let column_type = before.column(name).and_then(|column| column.column_type.as_ref());
+            for input in column_type.iter().flat_map(|column_type| &column_type.inputs) {
+                if before.find(input).is_some() && !reached.contains(input) {
+                    reached.push(input.clone());
+                }
+            }
+            next += 1;
+        }
+        reached[1..]
+            .iter()
+            .any(|input| self.clauses_about(&Field::new(input, DataType::string())).next().is_some())
+    }
+
+    fn may_convert(&self, field: &Field) -> bool {
+        let mut clauses = self.clauses_about(field);
         let Some((before, after)) = self.layouts else { return clauses.next().is_some() };
         // Without the column, the job fails at the table's next change.
-        let Some((old, new)) = before.find(&field.name).zip(after.find(&field.name)) else { return false };
-        let (old, new) = (&before.columns[old], &after.columns[new]);
+        let Some((old, new)) = before.column(&field.name).zip(after.column(&field.name)) else {
+            return false;
+        };
 
         clauses.any(|mut clause| {
             if clause.take("CONVERT TO") {

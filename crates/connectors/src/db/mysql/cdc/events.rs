@@ -134,7 +134,9 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
 
 fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
     Some(match code {
-        2 => Body::Query(decode_query(body)?),
+        2 => Body::Query(decode_query(body, 0)?),
+        // LOAD DATA in statement format also has a file id, the position of the file's name, and a flag.
+        18 => Body::Query(decode_query(body, 13)?),
         ROTATE_EVENT => {
             let offset = body.number(8)?;
             Body::Rotate(body.0, offset)
@@ -237,11 +239,12 @@ fn read_varint(body: &mut Reader<'_>) -> Option<u64> {
     }
 }
 
-fn decode_query(mut body: Reader<'_>) -> Option<Query<'_>> {
+fn decode_query(mut body: Reader<'_>, extra_header_bytes: usize) -> Option<Query<'_>> {
     body.take(8)?;
     let length = body.number(1)? as usize;
     body.take(2)?;
     let settings = body.number(2)? as usize;
+    body.take(extra_header_bytes)?;
     let mut settings = Reader(body.take(settings)?);
     let database = &body.take(length + 1)?[..length];
     let mut query = Query { database, text: body.0, sql_mode: 0, collation: None, server_collation: None };

@@ -11,12 +11,14 @@ use super::binlog_position::{Gtids, encode_gtid_set};
 use super::cascades::Cascades;
 use super::changes::Changes;
 use super::emitter::ChangeEmitter;
-use super::failure::{ReadFailure, ReadResult};
+use super::failure::{ReadFailure, ReadResult, for_each_output};
+use super::indirect_writes::Indirections;
 use super::lookahead::Lookahead;
+use super::prerequisites::{CHECK_INTERVAL, check_server_of};
 use super::progress::{BinlogPosition, Progress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
-use super::setup::{check_variables, prepare_outputs};
+use super::setup::prepare_outputs;
 use super::{MySqlStartupMode, Settings};
 use crate::db::cdc::{ChangeSender, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
@@ -43,7 +45,11 @@ pub(super) struct Session<'a> {
     /// Whether a cascade graph has definitions that await their confirmation.
     pub(super) has_new_definitions: bool,
     pub(super) lookahead: Option<Lookahead>,
+    /// The catalog against which statement-based writes are checked, until the next DDL.
+    pub(super) indirections: Option<Indirections>,
     sent_at: Instant,
+    /// When the prerequisites were last checked.
+    checked_at: Instant,
 }
 
 /// Opens a connection that streams the binlog from `from`.
@@ -97,11 +103,8 @@ impl<'a> Session<'a> {
         sender: &'a ChangeSender<ReaderProgress>,
     ) -> ReadResult<Self> {
         let Settings { address, startup_mode, .. } = &outputs[0];
-        let has_log = *startup_mode != MySqlStartupMode::Snapshot;
+        let has_log = startup_mode.reads_binlog();
         let mut server = Server::open(address)?;
-        if has_log {
-            check_variables(&server)?;
-        }
 
         let mut progress: Vec<Progress> =
             (0..outputs.len()).map(|output| emitted.of_output(output)).collect();
@@ -161,7 +164,9 @@ impl<'a> Session<'a> {
             needs_discovery: true,
             has_new_definitions: false,
             lookahead: None,
+            indirections: None,
             sent_at: Instant::now(),
+            checked_at: Instant::now(),
         })
     }
 
@@ -174,7 +179,6 @@ impl<'a> Session<'a> {
             while self.has_new_definitions {
                 self.read_tables()?;
             }
-            self.server.disconnect();
             self.read_event()?;
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
             if (is_idle && !self.changes.fill.is_empty()) || self.sent_at.elapsed() > EMIT_INTERVAL {
@@ -233,6 +237,7 @@ impl<'a> Session<'a> {
 
         let transactions_before = self.changes.log.count;
         while self.changes.step(&mut self.server)? {
+            self.check_statement()?;
             self.validate_assumed_layouts()?;
             self.run_cascades()?;
             if self.changes.fill.is_full() {
@@ -266,6 +271,22 @@ impl<'a> Session<'a> {
         }
         self.sent_at = Instant::now();
         let is_sent = self.sender.send_with_writes(batches, self.changes.stage_writes(), self.emitted);
-        if is_sent { Ok(()) } else { Err(reader_closed_error().into()) }
+        if !is_sent {
+            return Err(reader_closed_error().into());
+        }
+
+        if self.stream.is_some() && self.checked_at.elapsed() >= CHECK_INTERVAL {
+            self.check_prerequisites()?;
+        }
+        Ok(())
+    }
+
+    fn check_prerequisites(&mut self) -> ReadResult<()> {
+        self.server.read_variables()?;
+        let state = check_server_of(self.outputs, &mut self.server)?;
+        self.checked_at = Instant::now();
+        for_each_output(0..self.outputs.len(), |output| {
+            self.outputs[output].check_state(&self.emitted.outputs[output].progress, &state, &self.server)
+        })
     }
 }

@@ -75,7 +75,8 @@ fn parse_generated_column(mut words: TokenCursor<'_>) -> Option<(String, Vec<Str
     Some((name, names_in(words.after("GENERATED ALWAYS AS")?.take_parenthesized()?)))
 }
 
-fn names_in(words: TokenCursor<'_>) -> Vec<String> {
+/// The words and quoted tokens, in lower case.
+pub(super) fn names_in(words: TokenCursor<'_>) -> Vec<String> {
     let name = |token: &Token| match token {
         Token::Word(name) | Token::Quoted(name) => Some(name.to_lowercase()),
         Token::Symbol(_) => None,

@@ -84,7 +84,7 @@ pub(super) fn redefines_rows(mut clause: TokenCursor<'_>, columns: &[Field]) -> 
 }
 
 /// Consumes an optional COLUMN keyword after ADD or DROP, and returns whether the clause refers to a column.
-fn take_column_keyword(clause: &mut TokenCursor<'_>) -> bool {
+pub(super) fn take_column_keyword(clause: &mut TokenCursor<'_>) -> bool {
     clause.take("COLUMN") || !clause.take_any(NON_COLUMN_KEYWORDS)
 }
 
@@ -118,6 +118,10 @@ impl TableLayout {
     /// The index of the column `name`, compared case-insensitively.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| is_same_column_name(&column.name, name))
+    }
+
+    pub(super) fn column(&self, name: &str) -> Option<&Column> {
+        self.find(name).map(|index| &self.columns[index])
     }
 
     /// Applies the clauses of an ALTER TABLE. Call [`Self::with_resolved_charsets`] on the result. Returns

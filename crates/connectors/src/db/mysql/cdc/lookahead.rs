@@ -1,11 +1,12 @@
 //! Validates an assumed layout before it decodes a row, by scanning the binlog for DDL up to the position at
 //! which the layout was fetched. Otherwise the sink would get wrong values until the reader meets that DDL.
+//! The same scan validates the catalog against which [statement-based writes](super::indirect_writes) are checked.
 //!
 //! Invariants:
 //! - Unless the lookahead is disabled, no row is decoded with an assumed layout: a validated one is no longer assumed.
 //! - One attempt scans no part of the binlog twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -15,11 +16,12 @@ use super::changes::FirstUse;
 use super::events::{Body, Event, Query};
 use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, open, reader_closed_error};
+use super::harmless::replaces_program;
 use super::layout::changes_columns;
 use super::pattern::{NamePattern, Pattern, TableRouter};
 use super::progress::{BinlogPosition, Name, Table};
 use super::statements::{Catalog, DdlApplier, Statement, TableChange, decode_text};
-use super::tokenizer::{TokenCursor, tokenize};
+use super::tokenizer::TokenCursor;
 use super::transactions::{Step, Transactions};
 use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
 use crate::spool::Spool;
@@ -28,32 +30,43 @@ use crate::spool::Spool;
 enum Redefined {
     Table(Name),
     Database(String),
+    /// A table or view, captured or not, that has lost its name, and with it any triggers.
+    Removed(Name),
+    /// Any trigger, view or function.
+    Programs,
 }
 
 /// The DDL between the reader's position and `end`.
 pub(super) struct Lookahead {
     end: BinlogPosition,
-    /// The end offsets of the transactions that redefine each captured table or database.
+    /// The end offsets of the transactions that redefine each object.
     redefinitions: BTreeMap<Redefined, Vec<Offset>>,
 }
 
 impl Lookahead {
-    /// The last redefinition of a table after `start`, up to `end`.
-    fn last_redefinition(&self, table: &Name, start: &Offset, end: &Offset) -> Option<&Offset> {
-        let objects = [Redefined::Table(table.clone()), Redefined::Database(table.database.clone())];
-        let offsets = objects.iter().filter_map(|object| self.redefinitions.get(object)).flatten();
+    /// The last redefinition of one of `objects` after `start`, up to `end`.
+    fn last_redefinition(
+        &self,
+        objects: impl IntoIterator<Item = Redefined>,
+        start: &Offset,
+        end: &Offset,
+    ) -> Option<&Offset> {
+        let offsets = objects.into_iter().filter_map(|object| self.redefinitions.get(&object)).flatten();
         offsets
             .filter(|at| !start.is_at_or_after(at) && end.is_at_or_after(at))
             .max_by_key(|at| at.to_number())
     }
 }
 
-/// The objects whose names may stand for other columns after a statement.
+/// The objects whose names may stand for other columns or programs after a statement.
 fn redefined_by(query: &Query<'_>, catalog: &mut dyn Catalog) -> OperatorResult<Vec<Redefined>> {
     let text = decode_text(query, catalog)?;
     let database = String::from_utf8_lossy(query.database);
     let statement = Statement::new(query, &text, &database, Offset::default(), catalog);
-    let is_drop = TokenCursor(&tokenize(&text, statement.syntax, 1)).take("DROP");
+    if replaces_program(statement.words()) {
+        return Ok(vec![Redefined::Programs]);
+    }
+    let is_drop = statement.words().take("DROP");
 
     // Without captured tables, applying a statement only lists its changes.
     let nothing = || NamePattern::Exact(String::new());
@@ -70,17 +83,23 @@ fn redefined_by(query: &Query<'_>, catalog: &mut dyn Catalog) -> OperatorResult<
     };
     applier.apply()?;
 
-    let redefined = applier.changes.into_iter().filter_map(|change| match change {
-        TableChange::Altered(name, clauses) => {
-            let has_new_columns = TokenCursor(&clauses).split_at_commas().into_iter().any(changes_columns);
-            has_new_columns.then_some(Redefined::Table(name))
+    let mut redefined = Vec::new();
+    for change in applier.changes {
+        match change {
+            TableChange::Altered(name, clauses) => {
+                let has_new_columns =
+                    TokenCursor(&clauses).split_at_commas().into_iter().any(changes_columns);
+                redefined.extend(has_new_columns.then_some(Redefined::Table(name)));
+            }
+            TableChange::Replaced(_) if !is_drop => {}
+            TableChange::Created(name, _) | TableChange::Renamed(name, _) | TableChange::Replaced(name) => {
+                redefined.extend([Redefined::Table(name.clone()), Redefined::Removed(name)]);
+            }
+            TableChange::DatabaseDropped(name) => redefined.push(Redefined::Database(name)),
+            TableChange::CreatedIfAbsent(_) => {}
         }
-        TableChange::Created(name, _) | TableChange::Renamed(name, _) => Some(Redefined::Table(name)),
-        TableChange::Replaced(name) if is_drop => Some(Redefined::Table(name)),
-        TableChange::DatabaseDropped(name) => Some(Redefined::Database(name)),
-        TableChange::Replaced(_) | TableChange::CreatedIfAbsent(_) | TableChange::RowsOmitted(_) => None,
-    });
-    Ok(redefined.collect())
+    }
+    Ok(redefined)
 }
 
 fn unknown_columns_error(table: &Name, redefined_at: &Offset) -> OperatorError {
@@ -99,7 +118,8 @@ impl Session<'_> {
             let start = self.changes.log.transaction_end();
             if let Some(assumed) = assumed.filter(|assumed| !start.is_at_or_after(&assumed.at)) {
                 let lookahead = self.look_ahead_to(&assumed.at)?;
-                if let Some(at) = lookahead.last_redefinition(&name, &start, &assumed.at) {
+                let objects = [Redefined::Table(name.clone()), Redefined::Database(name.database.clone())];
+                if let Some(at) = lookahead.last_redefinition(objects, &start, &assumed.at) {
                     return Err(ReadFailure::of_output(output)(unknown_columns_error(&name, at)));
                 }
             }
@@ -108,6 +128,24 @@ impl Session<'_> {
             Arc::make_mut(&mut self.changes.outputs[output].tables).read[table].assumed = None;
         }
         Ok(())
+    }
+
+    /// The last DDL between the current transaction and `end` that may have removed a trigger, view or function that
+    /// a statement with these names has used.
+    pub(super) fn find_later_removal(
+        &mut self,
+        names: &BTreeSet<Name>,
+        end: &Offset,
+    ) -> OperatorResult<Option<Offset>> {
+        let start = self.changes.log.transaction_end();
+        if start.is_at_or_after(end) {
+            return Ok(None);
+        }
+        let objects = names
+            .iter()
+            .flat_map(|name| [Redefined::Removed(name.clone()), Redefined::Database(name.database.clone())]);
+        let lookahead = self.look_ahead_to(end)?;
+        Ok(lookahead.last_redefinition(objects.chain([Redefined::Programs]), &start, end).cloned())
     }
 
     fn look_ahead_to(&mut self, end: &Offset) -> OperatorResult<&Lookahead> {
@@ -152,7 +190,7 @@ impl Session<'_> {
                     redefined.extend(redefined_by(&query, &mut self.server)?);
                 }
             }
-            for object in redefined.into_iter().filter(|object| self.is_captured(object)) {
+            for object in redefined.into_iter().filter(|object| self.is_needed(object)) {
                 lookahead.redefinitions.entry(object).or_default().push(log.at.offset.clone());
             }
         }
@@ -160,10 +198,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn is_captured(&self, object: &Redefined) -> bool {
-        self.outputs.iter().any(|output| match object {
-            Redefined::Table(name) => output.spec.pattern.matches_table(&name.database, &name.table),
-            Redefined::Database(name) => output.spec.pattern.database.is_match(name),
-        })
+    fn is_needed(&self, object: &Redefined) -> bool {
+        let Redefined::Table(name) = object else { return true };
+        self.outputs.iter().any(|output| output.spec.pattern.matches_table(&name.database, &name.table))
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! - `reader`: reads one binlog for several SQL tables, its *outputs*; `pattern`: their tables; `failure`: their
 //!   errors; `reader_progress`: their positions
-//! - `setup`: prerequisites and the start position; `server`: queries to the server
+//! - `prerequisites`: the server's settings; `setup`: the start position; `server`: queries to the server
 //! - `follow`: streams the binlog, and reads snapshot `chunks` between its transactions; `window`: changes
 //!   during a chunk; `progress`, `binlog_position`: the checkpointed position; `chunk_reader`: parallel queries
 //! - `events`: binlog events; `compression`: compressed ones; `transactions`: filters committed transactions,
@@ -12,6 +12,8 @@
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
 //!   read; `lookahead`: validates the columns that were fetched from the server
+//! - `harmless`: the statements that change no rows; `statement_writes`: all others; `indirect_writes`: the
+//!   outputs that they can reach
 //! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
 //! - `cascades`: derives the changes of `foreign_keys`, from the tables in `cascade_graph` and their rows in
 //!   `cascade_index`, compared by `collations`; `cascade_events`, `cascade_scan` and `cascade_ddl` feed it, and
@@ -41,6 +43,8 @@ mod events;
 mod failure;
 mod follow;
 mod foreign_keys;
+mod harmless;
+mod indirect_writes;
 pub(crate) mod inference;
 mod json;
 mod layout;
@@ -49,12 +53,14 @@ pub(crate) mod offline;
 mod options;
 mod packed;
 mod pattern;
+mod prerequisites;
 mod progress;
 mod projection;
 mod reader;
 mod reader_progress;
 mod server;
 mod setup;
+mod statement_writes;
 mod statements;
 mod table_map;
 mod tokenizer;
@@ -147,6 +153,12 @@ enum MySqlStartupMode {
     /// milliseconds.
     Earliest(Option<i64>),
     At(BinlogPosition),
+}
+
+impl MySqlStartupMode {
+    fn reads_binlog(&self) -> bool {
+        *self != Self::Snapshot
+    }
 }
 
 /// The parsed options of a `mysql-cdc` table.
@@ -261,6 +273,19 @@ fn log_position(options: &OptionMap) -> OperatorResult<u64> {
     let address = address("", &Options::new("", CONNECTOR.name, options))
         .map_err(|error| OperatorError::fatal(error.to_string()))?;
     Ok(Server::open(&address)?.binlog_end()?.to_number())
+}
+
+/// Checks the server of a `mysql-cdc` table with these options, as a job does when it starts.
+///
+/// # Errors
+/// When the server cannot be reached, or its binlog would lack changes of the table.
+pub fn check_prerequisites(options: &OptionMap) -> OperatorResult<()> {
+    let options = Options::new("", CONNECTOR.name, options);
+    let invalid = |error: ConnectorError| OperatorError::fatal(error.to_string());
+    let pattern = table_pattern(&options).map_err(invalid)?;
+    let reads_binlog = startup_mode(&options).map_err(invalid)?.reads_binlog();
+    let mut server = Server::open(&address("", &options).map_err(invalid)?)?;
+    prerequisites::check_server(std::iter::once(&pattern), reads_binlog, &mut server).map(drop)
 }
 
 /// Compiles a required option into a case-insensitive regular expression that matches whole names.

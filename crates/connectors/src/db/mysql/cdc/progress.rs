@@ -31,6 +31,10 @@ pub(super) struct Progress {
     /// The server's time zone when the job started. It never changes afterwards, because a retraction must
     /// match the row that was emitted.
     pub(super) zone: String,
+    /// On a server that does not log replicated changes: the GTIDs that it had applied as a replica. If they change,
+    /// the binlog lacks those transactions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) replica_position: Option<String>,
     pub(super) at: BinlogPosition,
     /// The number of changes already emitted from a partly emitted transaction after `at`. It counts the
     /// changes of all tables that match the patterns.
@@ -210,7 +214,7 @@ pub(super) enum SnapshotProgress {
         key: Vec<KeyColumn>,
         last: Vec<Vec<u8>>,
     },
-    /// An unknown subset of the rows of a keyless table.
+    /// An unknown subset of the rows of a table that is read with a single query.
     Some,
     All,
 }

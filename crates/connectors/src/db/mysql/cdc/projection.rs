@@ -37,6 +37,15 @@ pub(super) struct TableProjection {
     pub(super) conditions: Vec<String>,
 }
 
+/// For each column, the index of an earlier one with the same source. A query selects only the first, although a key
+/// column is listed up to three times.
+pub(super) fn find_repetitions(columns: &[ProjectedColumn]) -> Vec<Option<usize>> {
+    let earlier = |(index, column): (usize, &ProjectedColumn)| {
+        columns[..index].iter().position(|other| other.at == column.at)
+    };
+    columns.iter().enumerate().map(earlier).collect()
+}
+
 impl TableProjection {
     /// Resolves the projected `fields` and the declared `key` against the table's layout.
     ///
@@ -106,6 +115,14 @@ impl TableProjection {
         if key.is_empty() { String::new() } else { format!(", row with {}", key.join(", ")) }
     }
 
+    /// The query for all rows, in any order.
+    pub(super) fn table_query(&self, columns: &[ProjectedColumn]) -> String {
+        let distinct = columns.iter().zip(find_repetitions(columns)).filter(|(_, earlier)| earlier.is_none());
+        let selected: Vec<String> = distinct.map(|(column, _)| column.select_sql()).collect();
+        let selected = if selected.is_empty() { "1".to_owned() } else { selected.join(", ") };
+        format!("SELECT {selected} FROM {}", self.name.quoted())
+    }
+
     /// The query for the rows whose key is greater than `after` and at most `end`, in key order. An empty key
     /// is no bound.
     pub(super) fn range_query(
@@ -114,13 +131,8 @@ impl TableProjection {
         after: &[Vec<u8>],
         end: &[Vec<u8>],
     ) -> String {
-        let selected: Vec<String> = columns.iter().map(ProjectedColumn::select_sql).collect();
-        let selected = if selected.is_empty() { "1".to_owned() } else { selected.join(", ") };
-        let query = format!("SELECT {selected} FROM {}", self.name.quoted());
-        if self.order.is_empty() {
-            return query;
-        }
-
+        debug_assert!(!self.order.is_empty());
+        let query = self.table_query(columns);
         let names: Vec<String> = self.order.iter().map(|column| quoted(&column.name)).collect();
         // Compare the key column by column, because a row comparison would not use the index.
         let compare = |key: &[Vec<u8>], operator: &str, last_operator: &str| {
@@ -211,14 +223,21 @@ impl ProjectedColumn {
     }
 
     fn select_sql(&self) -> String {
-        if self.at.is_none() {
-            return "NULL".to_owned();
+        match &self.reader.kind {
+            _ if self.at.is_none() => "NULL".to_owned(),
+            // `append` removes the padding of ZEROFILL, which spares the server an expression.
+            Kind::Unsigned | Kind::Decimal => quoted(&self.name),
+            kind => kind.select_sql(quoted(&self.name)),
         }
-        self.reader.kind.select_sql(quoted(&self.name))
     }
 
     /// Appends a value from a query, normalized to the text that the binlog decoder produces.
-    pub(super) fn append(&self, text: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn append(&self, mut text: &[u8], out: &mut Vec<u8>) {
+        if matches!(self.reader.kind, Kind::Unsigned | Kind::Decimal) {
+            while let [b'0', b'0'..=b'9', ..] = text {
+                text = &text[1..];
+            }
+        }
         let float = if self.reader.kind == Kind::Float { parse_f64(text) } else { None };
         match float {
             Some(number) => write_f64(number, out),

@@ -7,10 +7,11 @@ use streamkeeper_types::ConnectorError;
 
 use super::failure::ReadFailure;
 use super::follow::Session;
+use super::prerequisites::check_server_of;
 use super::progress::{Progress, SnapshotProgress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, endpoint};
-use super::setup::{check_variables, end_position};
+use super::setup::end_position;
 use super::{MySqlStartupMode, Settings, parse_settings};
 use crate::db::cdc::{CdcProjection, ChangeLogReader, ChangeSender, DivergenceMode};
 
@@ -61,7 +62,7 @@ impl ChangeLogReader for BinlogReader {
         }
 
         let mut server = Server::open(&self.outputs[0].address)?;
-        check_variables(&server)?;
+        check_server_of(&self.outputs, &mut server)?;
         let at = end_position(&mut server)?;
         Ok(Some(Progress { at, start_server: Some(server.identity().to_owned()), ..Progress::default() }))
     }

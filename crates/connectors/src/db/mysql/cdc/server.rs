@@ -9,7 +9,7 @@ use super::binlog_position::Offset;
 use super::foreign_keys::{ForeignKey, parse_foreign_keys};
 use super::layout::{Column, Kind, TableLayout, is_same_column_name};
 use super::progress::{KeyColumn, Name, quoted};
-use super::projection::ProjectedColumn;
+use super::projection::{ProjectedColumn, find_repetitions};
 use super::statements::Catalog;
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use super::window::KeyComparator;
@@ -26,7 +26,7 @@ const ACCESS_DENIED: &str = "42000";
 const MAX_QUERY_BYTES: usize = 256 << 10;
 
 const VARIABLES: &str = "'binlog_format', 'binlog_row_image', 'binlog_row_value_options', 'gtid_mode', 'log_bin', \
-    'log_slave_updates', 'log_replica_updates', 'lower_case_table_names', 'read_only', 'server_id', 'server_uuid', \
+    'log_slave_updates', 'log_replica_updates', 'lower_case_table_names', 'wsrep_on', 'server_id', 'server_uuid', \
     'version', 'innodb_native_foreign_keys'";
 /// The server variable that makes SHOW CREATE TABLE include MySQL's generated invisible primary key, which
 /// the binlog always has.
@@ -37,9 +37,96 @@ const SHOW_GENERATED_KEY: &str = "show_gipk_in_create_table_and_information_sche
 pub(super) struct TableDefinition {
     pub(super) layout: TableLayout,
     pub(super) foreign_keys: Vec<ForeignKey>,
-    /// The [key](Server::query_key_columns) of a table with cascading keys.
+    /// The [key](Server::query_ordered_key) of a table with cascading keys.
     pub(super) key: Vec<KeyColumn>,
     pub(super) has_primary_key: bool,
+}
+
+/// A table or view in the server's catalog.
+pub(super) struct ListedTable {
+    pub(super) name: Name,
+    /// The `TABLE_TYPE`, such as `BASE TABLE`.
+    pub(super) kind: String,
+    pub(super) engine: String,
+}
+
+impl ListedTable {
+    pub(super) fn is_view(&self) -> bool {
+        self.kind.ends_with("VIEW")
+    }
+}
+
+/// The key that identifies a table's rows in its snapshot.
+#[derive(Default)]
+pub(super) struct TableKey {
+    /// Empty if the table has no key.
+    pub(super) columns: Vec<KeyColumn>,
+    /// Whether the index can return a range of keys in order. Otherwise each chunk would scan the table.
+    pub(super) is_ordered: bool,
+}
+
+/// The server's `Binlog_Do_DB` and `Binlog_Ignore_DB` lists.
+pub(super) struct BinlogFilter {
+    included: String,
+    excluded: String,
+}
+
+impl BinlogFilter {
+    pub(super) fn is_empty(&self) -> bool {
+        self.included.is_empty() && self.excluded.is_empty()
+    }
+
+    pub(super) fn excludes(&self, database: &str) -> bool {
+        let lists_database = |list: &str| list.split(',').any(|listed| listed == database);
+        if self.included.is_empty() {
+            lists_database(&self.excluded)
+        } else {
+            !lists_database(&self.included)
+        }
+    }
+}
+
+/// One column of an index, as SHOW INDEX lists it.
+struct IndexPart {
+    index: String,
+    /// Empty for an expression.
+    column: String,
+    /// Whether the index is unique, and this column is NOT NULL.
+    is_identifying: bool,
+    is_descending: bool,
+    /// Whether the optimizer can use the index for the order of the whole column.
+    is_sorted: bool,
+}
+
+impl IndexPart {
+    fn parse(row: [String; 14], is_mariadb: bool) -> Self {
+        let [
+            _,
+            non_unique,
+            index,
+            _,
+            column,
+            direction,
+            _,
+            prefix_length,
+            _,
+            nullable,
+            kind,
+            _,
+            _,
+            visibility,
+        ] = row;
+        // The last column is MySQL's `Visible`, or MariaDB's `Ignored`.
+        let is_hidden = visibility == if is_mariadb { "YES" } else { "NO" };
+        let is_sorted = kind == "BTREE" && prefix_length.is_empty() && !is_hidden;
+        Self {
+            index,
+            column,
+            is_identifying: non_unique == "0" && nullable.is_empty(),
+            is_descending: direction == "D",
+            is_sorted,
+        }
+    }
 }
 
 pub(super) struct Server {
@@ -81,19 +168,20 @@ impl Server {
 
     pub(super) fn open(address: &Address) -> OperatorResult<Self> {
         let mut server = Self::unconnected(address);
-        let query =
-            format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ({VARIABLES}, '{SHOW_GENERATED_KEY}')");
-        server.variables = server
-            .query_rows("cannot connect", &query)?
-            .into_iter()
-            .map(|[name, value]| (name, value))
-            .collect();
+        server.read_variables()?;
         if !server.variable(SHOW_GENERATED_KEY).is_empty() {
             let setting = format!("{SHOW_GENERATED_KEY} = ON");
             server.execute("cannot connect", &format!("SET {setting}"))?;
             server.address.settings.push(setting);
         }
         Ok(server)
+    }
+
+    pub(super) fn read_variables(&mut self) -> OperatorResult<()> {
+        let query =
+            format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ({VARIABLES}, '{SHOW_GENERATED_KEY}')");
+        self.variables = self.query_rows("cannot connect", &query)?.into_iter().map(Into::into).collect();
+        Ok(())
     }
 
     /// The value of one of [`VARIABLES`]; empty if the server does not have it.
@@ -106,6 +194,11 @@ impl Server {
         let mut numbers =
             self.variable("version").split('.').map(|number| number.parse().unwrap_or_default());
         (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default())
+    }
+
+    /// Whether the server has replaced the statements that are named after MASTER and SLAVE.
+    pub(super) fn has_renamed_statements(&self) -> bool {
+        !self.is_mariadb() && self.version() >= (8, 2)
     }
 
     /// The server's unique id.
@@ -127,11 +220,6 @@ impl Server {
             );
         }
         failure.during(format_args!("MySQL at {}: {what}", endpoint(&self.address)))
-    }
-
-    /// Closes the connection before a long idle period, during which the network might drop it.
-    pub(super) fn disconnect(&mut self) {
-        self.connection = None;
     }
 
     fn connection(&mut self) -> Result<&mut Connection, DatabaseError> {
@@ -194,9 +282,17 @@ impl Server {
         texts: &mut TextRows,
         mut on_row: impl FnMut(&mut TextRows) -> bool,
     ) -> OperatorResult<()> {
+        let repetitions = find_repetitions(columns);
         let mut run_query = |connection: &mut Connection| {
-            connection.run(query.as_bytes(), &mut |row| {
-                for (value, source) in row.zip(columns) {
+            connection.run(query.as_bytes(), &mut |mut row| {
+                let row_start = texts.values.len();
+                for (source, repetition) in columns.iter().zip(&repetitions) {
+                    if let Some(earlier) = repetition {
+                        texts.values.push(texts.values[row_start + earlier].clone());
+                        continue;
+                    }
+
+                    let value = row.next().flatten();
                     let begin = texts.bytes.len();
                     if let Some(Value::Text(text)) = value {
                         source.append(text, &mut texts.bytes);
@@ -210,25 +306,29 @@ impl Server {
         done.map_err(|failure| self.operation_error(&format!("cannot read table {table}"), failure))
     }
 
-    /// The binlog's end offset, and the server's `Binlog_Do_DB` and `Binlog_Ignore_DB` lists.
-    fn binlog_status(&mut self) -> OperatorResult<(Offset, String, String)> {
-        let is_renamed = !self.is_mariadb() && self.version() >= (8, 2);
-        let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
-        let [file, bytes, included_databases, excluded_databases] =
+    /// The binlog's end offset and filter.
+    fn binlog_status(&mut self) -> OperatorResult<(Offset, BinlogFilter)> {
+        let query =
+            if self.has_renamed_statements() { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
+        let [file, bytes, included, excluded] =
             self.query_row("cannot query the current binlog position", query)?;
-        Ok((Offset { file, bytes: self.parse_number(&bytes)? }, included_databases, excluded_databases))
+        Ok((Offset { file, bytes: self.parse_number(&bytes)? }, BinlogFilter { included, excluded }))
     }
 
-    /// The first of these tables whose database the binlog excludes.
-    pub(super) fn find_unlogged<'a>(
-        &mut self,
-        tables: impl IntoIterator<Item = &'a Name>,
-    ) -> OperatorResult<Option<&'a Name>> {
-        let (_, included, excluded) = self.binlog_status()?;
-        Ok(tables.into_iter().find(|name| {
-            let lists_database = |list: &str| list.split(',').any(|database| database == name.database);
-            if included.is_empty() { lists_database(&excluded) } else { !lists_database(&included) }
-        }))
+    pub(super) fn binlog_filter(&mut self) -> OperatorResult<BinlogFilter> {
+        Ok(self.binlog_status()?.1)
+    }
+
+    /// All tables and views that the user can see, sorted by name.
+    pub(super) fn list_tables(&mut self) -> OperatorResult<Vec<ListedTable>> {
+        let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE, ENGINE FROM information_schema.TABLES ORDER BY 1, 2";
+        let rows = self.query_rows("cannot list tables", query)?.into_iter();
+        let table = |[database, table, kind, engine]: [String; 4]| ListedTable {
+            name: Name { database, table },
+            kind,
+            engine,
+        };
+        Ok(rows.map(table).collect())
     }
 
     /// The current end of the binlog. Every change that a query has seen precedes it.
@@ -294,7 +394,7 @@ impl Server {
             return Ok(definition);
         }
 
-        definition.key = self.query_key_columns(name)?;
+        definition.key = self.query_ordered_key(name)?;
         let query = format!("SHOW FULL COLUMNS FROM {}", name.quoted());
         for [column, data_type, collation] in
             self.query_rows(&format!("cannot inspect table {name}"), &query)?
@@ -362,22 +462,41 @@ impl Server {
         Ok(())
     }
 
-    /// A table's primary key, or else a unique key of NOT NULL columns. Empty if it has neither.
-    pub(super) fn query_key_columns(&mut self, name: &Name) -> OperatorResult<Vec<KeyColumn>> {
+    /// A table's primary key, or else a unique key of NOT NULL columns.
+    pub(super) fn query_key(&mut self, name: &Name) -> OperatorResult<TableKey> {
         let what = format!("cannot inspect table {name}");
-        let parts: Vec<[String; 11]> =
-            self.query_rows(&what, &format!("SHOW INDEX FROM {}", name.quoted()))?;
+        let rows = self.query_rows(&what, &format!("SHOW INDEX FROM {}", name.quoted()))?;
+        let parts = Vec::from_iter(rows.into_iter().map(|row| IndexPart::parse(row, self.is_mariadb())));
         let columns: Vec<[String; 3]> =
             self.query_rows(&what, &format!("SHOW FULL COLUMNS FROM {}", name.quoted()))?;
-        let column = |[_, non_unique, _, _, name, _, _, _, _, is_nullable, kind]: &[String; 11]| {
-            let [_, _, collation] = columns.iter().find(|[column, ..]| column == name)?;
-            let collation = Some(collation.clone()).filter(|collation| !collation.is_empty());
-            (non_unique == "0" && is_nullable.is_empty() && kind == "BTREE")
-                .then(|| KeyColumn { name: name.clone(), collation })
+        let definition = |part: &IndexPart| columns.iter().find(|[column, ..]| *column == part.column);
+
+        let key_column = |part: &IndexPart| {
+            let [name, _, collation] = definition(part).filter(|_| part.is_identifying)?;
+            Some(KeyColumn {
+                name: name.clone(),
+                collation: (!collation.is_empty()).then(|| collation.clone()),
+            })
         };
-        // Take the first usable index; SHOW INDEX lists the primary key first.
-        let mut keys = parts.chunk_by(|one, other| one[2] == other[2]);
-        Ok(keys.find_map(|key| key.iter().map(column).collect()).unwrap_or_default())
+        let key = |parts: &[IndexPart]| {
+            // The server compares the numbers of labels without the index.
+            let starts_with_labels = definition(&parts[0]).is_some_and(|[_, data_type, _]| {
+                data_type.starts_with("enum") || data_type.starts_with("set")
+            });
+            let is_sorted = |part: &IndexPart| part.is_sorted && part.is_descending == parts[0].is_descending;
+            Some(TableKey {
+                columns: parts.iter().map(key_column).collect::<Option<_>>()?,
+                is_ordered: !starts_with_labels && parts.iter().all(is_sorted),
+            })
+        };
+        // SHOW INDEX lists the clustered index first.
+        Ok(parts.chunk_by(|one, other| one.index == other.index).find_map(key).unwrap_or_default())
+    }
+
+    /// The columns of a table's [key](Self::query_key) if it can be read in chunks, or else none.
+    pub(super) fn query_ordered_key(&mut self, name: &Name) -> OperatorResult<Vec<KeyColumn>> {
+        let key = self.query_key(name)?;
+        Ok(if key.is_ordered { key.columns } else { Vec::new() })
     }
 }
 

@@ -1,5 +1,4 @@
-//! Checks the prerequisites of MySQL CDC and reports how to meet them, determines the start position, and
-//! verifies that a restored job can resume.
+//! Finds the tables and the start position of a new output, and verifies that a restored one can resume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,72 +7,43 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
-use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::{Gtid, Gtids, Offset};
 use super::failure::{ReadResult, for_each_output};
+use super::harmless::stores_own_rows;
 use super::layout::Kind;
 use super::options::CASCADES;
+use super::prerequisites::{ServerState, check_server_of};
 use super::progress::{
     AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables, quoted,
 };
 use super::projection::TableProjection;
-use super::server::{Server, literal};
+use super::server::{ListedTable, Server, literal};
 use super::statements::Catalog;
 use super::{MySqlStartupMode, Settings};
 use crate::db::cdc::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT};
-use crate::db::mysql::values::zone::ServerZone;
 
 /// Maximum attempts to read all table schemas without a concurrent schema change.
 const MAX_SCHEMA_ATTEMPTS: u32 = 100;
-
-/// The required values of server variables, where the server has them.
-const REQUIRED_VARIABLES: [(&str, &str); 4] = [
-    ("log_bin", "ON"),
-    ("binlog_format", "ROW"),
-    ("binlog_row_image", "FULL"),
-    ("binlog_row_value_options", ""),
-];
 
 /// How many seconds to wait for a promoted replica to catch up with the transactions already read from its
 /// primary.
 const CATCH_UP_SECONDS: u64 = 5;
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Rejects a server whose binlog does not record all changes as full row images.
-pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
-    let is_wrong = |(name, value): &&(&str, &str)| !["", value].contains(&server.variable(name));
-    let advice = |(name, value): &(&str, &str)| match *name {
-        "log_bin" => "start it with --log-bin".to_owned(),
-        _ => format!("run SET GLOBAL {name} = '{value}' (it is {})", server.variable(name)),
-    };
-    let advice: Vec<String> = REQUIRED_VARIABLES.iter().filter(is_wrong).map(advice).collect();
-    if advice.is_empty() {
-        return Ok(());
-    }
-    Err(server.fatal_error(format!(
-        "the binlog settings do not support CDC: {}. Also add the settings to the server's \
-         configuration; open sessions keep their old values",
-        advice.join("; ")
-    )))
-}
-
 /// The server's tables and databases, which are listed once for all outputs.
 struct Listing {
-    /// The database, name and type of each table.
-    tables: Vec<[String; 3]>,
+    tables: Vec<ListedTable>,
     /// The name and default character set of each database.
     databases: Vec<[String; 2]>,
 }
 
 impl Listing {
     fn query(server: &mut Server) -> OperatorResult<Self> {
-        let tables = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES \
-                      WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
         let databases = "SELECT SCHEMA_NAME, DEFAULT_CHARACTER_SET_NAME FROM information_schema.SCHEMATA";
         Ok(Self {
-            tables: server.query_rows("cannot list tables", tables)?,
+            tables: server.list_tables()?.into_iter().filter(|table| !table.is_view()).collect(),
             databases: server.query_rows("cannot list databases", databases)?,
         })
     }
@@ -86,20 +56,20 @@ pub(super) fn prepare_outputs(
     server: &mut Server,
 ) -> ReadResult<()> {
     let new: Vec<usize> = (0..outputs.len()).filter(|output| !progress[*output].has_started()).collect();
-    let listing = start_outputs(outputs, &new, progress, server)?;
+    let state = check_server_of(outputs, server)?;
+    let listing = start_outputs(outputs, &new, progress, &state, server)?;
 
-    if outputs[0].startup_mode != MySqlStartupMode::Snapshot {
-        let tables = new.iter().flat_map(|output| &progress[*output].tables.read);
-        if !new.is_empty() {
-            check_logged(&tables.map(|table| &table.name).collect(), server)?;
-        }
+    if outputs[0].startup_mode.reads_binlog() {
         for group in progress.chunk_by(|one, other| one.at == other.at && one.server == other.server) {
             check_position(&group[0].at, group[0].server != server.identity(), server)?;
             group.iter().try_for_each(|progress| check_interrupted(progress, server))?;
         }
     }
     for_each_output(0..outputs.len(), |output| {
-        outputs[output].resume(&mut progress[output], &listing, server)
+        let progress = &mut progress[output];
+        outputs[output].check_state(progress, &state, server)?;
+        progress.replica_position = state.replica_position();
+        outputs[output].resume(progress, &listing, server)
     })
 }
 
@@ -109,9 +79,10 @@ fn start_outputs(
     outputs: &[Settings],
     new: &[usize],
     progress: &mut [Progress],
+    state: &ServerState,
     server: &mut Server,
 ) -> ReadResult<Listing> {
-    let has_log = outputs[0].startup_mode != MySqlStartupMode::Snapshot;
+    let has_log = outputs[0].startup_mode.reads_binlog();
     let mut unsettled: BTreeMap<usize, Option<Vec<Table>>> =
         new.iter().map(|output| (*output, None)).collect();
     let mut at = BinlogPosition::default();
@@ -124,7 +95,7 @@ fn start_outputs(
                 unsettled.insert(output, Some(tables));
                 return Ok(());
             }
-            outputs[output].start(&mut progress[output], tables, &at, &listing, server)
+            outputs[output].start(&mut progress[output], tables, &at, &listing, state, server)
         })?;
         if unsettled.is_empty() {
             return Ok(listing);
@@ -148,6 +119,7 @@ impl Settings {
         mut tables: Vec<Table>,
         at: &BinlogPosition,
         listing: &Listing,
+        state: &ServerState,
         server: &mut Server,
     ) -> OperatorResult<()> {
         if tables.is_empty() {
@@ -183,7 +155,7 @@ impl Settings {
                 };
         }
 
-        let zone = self.inspect_tables(&tables, server)?;
+        self.inspect_tables(&tables, server)?;
         let mut database_charsets = BTreeMap::new();
         if earlier_start.is_none() {
             let matching =
@@ -191,26 +163,47 @@ impl Settings {
             database_charsets = matching.cloned().map(Into::into).collect();
         }
 
+        let tables = Tables { read: tables, database_charsets, ..Tables::default() };
+        if self.zone.is_none() && self.converts_times(&tables) {
+            self.require_zone_rules(state, server)?;
+        }
         *progress = Progress {
             server: progress.start_server.take().unwrap_or_else(|| server.identity().to_owned()),
             names: self.names.clone(),
-            zone,
+            zone: state.zone.zone.to_string(),
             at: earlier_start.unwrap_or_else(|| at.clone()),
-            tables: Arc::new(Tables { read: tables, database_charsets, ..Tables::default() }),
+            tables: Arc::new(tables),
             ..Progress::default()
         };
         Ok(())
     }
 
+    /// The tables that match the patterns. Rejects one whose row events do not describe its contents.
     fn matching_names(&self, listing: &Listing, server: &Server) -> OperatorResult<Vec<Name>> {
-        let is_match = |[database, table, _]: &&[String; 3]| self.spec.pattern.matches_table(database, table);
-        let rows: Vec<[String; 3]> = listing.tables.iter().filter(is_match).cloned().collect();
-        if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
-            return Err(
-                server.fatal_error(format!("{database}.{table} is {kind}: only base tables can be captured"))
-            );
+        let mut names = Vec::new();
+        for ListedTable { name, kind, engine } in &listing.tables {
+            if !self.spec.pattern.matches_table(&name.database, &name.table) {
+                continue;
+            }
+            if kind != "BASE TABLE" {
+                return Err(server.fatal_error(format!("{name} is {kind}: only base tables can be captured")));
+            }
+
+            // The engine is unknown if the server cannot open the table. Reading it then reports the cause.
+            if self.startup_mode.reads_binlog() && !engine.is_empty() && !stores_own_rows(engine) {
+                let cause = format!(
+                    "table {name} has the engine {engine}, whose contents can differ from its binlog"
+                );
+                if self.spec.divergence != DivergenceMode::Warn {
+                    return Err(server.fatal_error(format!(
+                        "{cause}: convert it to InnoDB, or accept that with '{DIVERGENCE_MODE}' = 'warn'"
+                    )));
+                }
+                notice::warn(WarningKind::Chosen(DIVERGENCE_MODE), cause);
+            }
+            names.push(name.clone());
         }
-        Ok(rows.into_iter().map(|[database, table, _]| Name { database, table }).collect())
+        Ok(names)
     }
 
     fn discover_tables(&self, listing: &Listing, server: &mut Server) -> OperatorResult<Vec<Table>> {
@@ -227,32 +220,17 @@ impl Settings {
         Ok(tables)
     }
 
-    /// Validates the tables, and returns the server's time zone.
-    fn inspect_tables(&self, tables: &[Table], server: &mut Server) -> OperatorResult<String> {
-        let mut needs_zone = false;
+    /// Checks that the tables' columns can be read.
+    fn inspect_tables(&self, tables: &[Table], server: &mut Server) -> OperatorResult<()> {
+        let columns = &self.spec.projection.columns;
         for table in tables {
-            let columns = &self.spec.projection.columns;
             let projection =
                 TableProjection::new(table, columns, &self.spec.key, &BTreeSet::new(), Zone::UTC, server)?;
-            needs_zone |= projection.source_columns.iter().zip(columns).any(|(source, column)| {
-                let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
-                source.reader.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
-            });
             for (source, column) in projection.source_columns.iter().zip(columns) {
                 check_labels(&table.name, &column.name, &source.reader.kind, server)?;
             }
         }
-
-        let row: [String; 3] =
-            server.query_row("cannot query the time zone", &ServerZone::query("@@global.time_zone"))?;
-        let server_zone = ServerZone::parse(&row)
-            .ok_or_else(|| server.fatal_error(format!("unknown server time zone {}", row[0])))?;
-        if needs_zone && self.zone.is_none() {
-            server_zone
-                .require_rules(&self.names, "'server-time-zone'")
-                .map_err(|cause| server.fatal_error(cause))?;
-        }
-        Ok(server_zone.zone.to_string())
+        Ok(())
     }
 
     /// Updates `progress` to match the server, the patterns and the columns.
@@ -278,12 +256,12 @@ impl Settings {
         tables.retain(|table| self.spec.pattern.matches_table(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal_error(format!(
-                "cannot resume the partial snapshot of table {}, which has no key. \
-                 {RESNAPSHOT}; a PRIMARY KEY avoids this",
+                "cannot resume the partial snapshot of table {}, which has no key in whose order it can be read. \
+                 {RESNAPSHOT}; a PRIMARY KEY of whole columns avoids this",
                 table.name
             )));
         }
-        if self.startup_mode != MySqlStartupMode::Snapshot {
+        if self.startup_mode.reads_binlog() {
             self.add_new_tables(tables, listing, server)?;
         }
         self.check_added_columns(Arc::make_mut(&mut progress.tables), server)
@@ -347,25 +325,6 @@ pub(super) fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition
         None
     };
     Ok(BinlogPosition { offset: server.binlog_end()?, gtids, ..BinlogPosition::default() })
-}
-
-/// Checks for settings that keep changes to these tables out of the binlog.
-fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult<()> {
-    if let Some(name) = server.find_unlogged(tables.iter().copied())? {
-        return Err(server.fatal_error(format!(
-            "table {name} is excluded from the binlog: change --binlog-do-db or --binlog-ignore-db"
-        )));
-    }
-
-    let lacks_replicated =
-        ["log_slave_updates", "log_replica_updates"].iter().any(|name| server.variable(name) == "OFF");
-    if lacks_replicated && server.variable("read_only") != "OFF" {
-        return Err(server.fatal_error(
-            "the server is a read-only replica that does not write replicated changes to its binlog: \
-         start it with --log-slave-updates",
-        ));
-    }
-    Ok(())
 }
 
 /// MySQL's catalog shows an emoji in an ENUM or SET label as `?`, and only a row can reveal the real label. Rejects

@@ -10,7 +10,8 @@ use streamkeeper_types::schema::Field;
 use super::binlog_position::Offset;
 use super::column_type::Redefinition;
 use super::events::Query;
-use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset, redefines_rows};
+use super::harmless::{find_unlisted_clause, leading_keywords, unsupported_property};
+use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset};
 use super::options::IDENTICAL_COPIES;
 use super::pattern::Pattern;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
@@ -41,10 +42,11 @@ pub(super) trait Catalog {
 
 /// A statement from the binlog.
 pub(super) struct Statement<'a> {
-    pub(super) text: &'a str,
+    tokens: Vec<Token>,
     /// The default database for unqualified names.
     pub(super) database: &'a str,
     pub(super) syntax: Syntax,
+    lowercases_names: bool,
     /// The default collation of a new database.
     pub(super) server_collation: Option<u16>,
     /// The statement's end offset.
@@ -54,13 +56,48 @@ pub(super) struct Statement<'a> {
 impl<'a> Statement<'a> {
     pub(super) fn new(
         query: &Query<'_>,
-        text: &'a str,
+        text: &str,
         database: &'a str,
         at: Offset,
         catalog: &dyn Catalog,
     ) -> Self {
         let syntax = Syntax { sql_mode: query.sql_mode, is_mariadb: catalog.is_mariadb() };
-        Self { text, database, syntax, server_collation: query.server_collation, at }
+        Self {
+            tokens: tokenize(text, syntax, usize::MAX),
+            database,
+            syntax,
+            lowercases_names: catalog.lowercases_names(),
+            server_collation: query.server_collation,
+            at,
+        }
+    }
+
+    /// The statement's tokens, without MariaDB's prefix SET STATEMENT.
+    pub(super) fn words(&self) -> TokenCursor<'_> {
+        let mut words = TokenCursor(&self.tokens);
+        if words.take("SET STATEMENT") {
+            while !words.take("FOR") && words.skip() {}
+        }
+        words
+    }
+
+    pub(super) fn fold_case(&self, name: &str) -> String {
+        if self.lowercases_names { name.to_lowercase() } else { name.to_owned() }
+    }
+
+    pub(super) fn name_in(&self, database: &str, table: &str) -> Name {
+        Name { database: self.fold_case(database), table: self.fold_case(table) }
+    }
+
+    pub(super) fn parse_table_name(&self, words: &mut TokenCursor<'_>) -> Option<Name> {
+        // `.t` is a table of the current database.
+        words.take_symbol('.');
+        let first = words.name()?;
+        Some(if words.take_symbol('.') {
+            self.name_in(first, words.name()?)
+        } else {
+            self.name_in(self.database, first)
+        })
     }
 }
 
@@ -90,8 +127,6 @@ pub(super) enum TableChange {
     /// ALTER TABLE, with its clauses.
     Altered(Name, Vec<Token>),
     DatabaseDropped(String),
-    /// DML that is logged as a statement may have written the table.
-    RowsOmitted(Name),
 }
 
 /// A divergence after which the job still captures the table, so that reading it again can repair the output.
@@ -100,7 +135,7 @@ pub(super) struct Rewrite {
     pub(super) cause: String,
 }
 
-/// Applies one statement to the tracked tables.
+/// Applies one statement to the tracked tables, unless it is a [write](super::statement_writes).
 pub(super) struct DdlApplier<'a> {
     pub(super) statement: &'a Statement<'a>,
     pub(super) pattern: &'a Pattern,
@@ -119,15 +154,8 @@ pub(super) struct DdlApplier<'a> {
 
 impl DdlApplier<'_> {
     pub(super) fn apply(&mut self) -> OperatorResult<()> {
-        let Statement { text, syntax, .. } = *self.statement;
-        let all = tokenize(text, syntax, usize::MAX);
-        let mut words = TokenCursor(&all);
-        if words.take("SET STATEMENT") {
-            while !words.take("FOR") && words.skip() {}
-        }
-        if let Some(targets) = dml_targets(words) {
-            self.report_statement_based_dml(targets)?;
-        } else if words.take_any(&["CREATE TABLE", "CREATE OR REPLACE TABLE"]) {
+        let mut words = self.statement.words();
+        if words.take_any(&["CREATE TABLE", "CREATE OR REPLACE TABLE"]) {
             self.create_table(words)?;
         } else if words.take_any(&["CREATE DATABASE", "CREATE SCHEMA"]) {
             self.create_database(words)?;
@@ -145,26 +173,29 @@ impl DdlApplier<'_> {
         } else if words.take_any(&["RENAME TABLE", "RENAME TABLES"]) {
             words.take("IF EXISTS");
             let pair = |mut pair: TokenCursor<'_>| {
-                let from = self.parse_table_name(&mut pair)?;
+                let from = self.statement.parse_table_name(&mut pair)?;
                 while !pair.take("TO") && pair.skip() {}
-                Some((from, self.parse_table_name(&mut pair)?))
+                Some((from, self.statement.parse_table_name(&mut pair)?))
             };
             let pairs = words.split_at_commas().into_iter().filter_map(pair).collect();
             self.rename_tables(pairs)?;
         } else if words.take_any(&["DROP TABLE", "DROP TABLES"]) {
             words.take("IF EXISTS");
-            let names: Vec<Name> =
-                words.split_at_commas().iter_mut().filter_map(|name| self.parse_table_name(name)).collect();
+            let names: Vec<Name> = words
+                .split_at_commas()
+                .iter_mut()
+                .filter_map(|name| self.statement.parse_table_name(name))
+                .collect();
             self.drop_tables(|name| names.contains(name))?;
             self.changes.extend(names.into_iter().map(TableChange::Replaced));
         } else if { words }.take("DROP INDEX") {
-            let name = words.after("ON").and_then(|mut rest| self.parse_table_name(&mut rest));
+            let name = words.after("ON").and_then(|mut rest| self.statement.parse_table_name(&mut rest));
             self.changes.extend(name.map(|name| TableChange::Altered(name, words.0.to_vec())));
         } else if words.take_any(&["DROP DATABASE", "DROP SCHEMA"]) {
             words.take("IF EXISTS");
             self.drop_database(words)?;
         } else if words.take_any(&["TRUNCATE TABLE", "TRUNCATE"]) {
-            let name = self.parse_table_name(&mut words);
+            let name = self.statement.parse_table_name(&mut words);
             self.changes.extend(name.clone().map(TableChange::Replaced));
             if let Some(name) = name.filter(|name| self.find_captured_table(name).is_some()) {
                 self.report_unretracted(&name, "truncated")?;
@@ -179,39 +210,6 @@ impl DdlApplier<'_> {
         self.divergence.report(format_args!(
             "table {table} was {change}, and the binlog does not contain the removed rows"
         ))
-    }
-
-    fn report_statement_based_dml(&mut self, mut targets: TokenCursor<'_>) -> OperatorResult<()> {
-        while !targets.0.is_empty() {
-            let mut rest = targets;
-            let Some(name) = self.parse_table_name(&mut rest) else {
-                targets.0 = &targets.0[1..];
-                continue;
-            };
-            targets = rest;
-
-            if self.find_captured_table(&name).is_some() {
-                self.divergence.report(format_args!(
-                    "a session whose binlog_format is not ROW has changed table {name}: the binlog has the statement, \
-                     but not the rows"
-                ))?;
-            }
-            self.changes.push(TableChange::RowsOmitted(name));
-        }
-        Ok(())
-    }
-
-    fn fold_case(&self, name: &str) -> String {
-        if self.catalog.lowercases_names() { name.to_lowercase() } else { name.to_owned() }
-    }
-
-    fn parse_table_name(&self, words: &mut TokenCursor<'_>) -> Option<Name> {
-        // `.t` is a table of the current database.
-        words.take_symbol('.');
-        let first = words.name()?;
-        let (database, table) =
-            if words.take_symbol('.') { (first, words.name()?) } else { (self.statement.database, first) };
-        Some(Name { database: self.fold_case(database), table: self.fold_case(table) })
     }
 
     fn find_captured_table(&self, name: &Name) -> Option<usize> {
@@ -281,7 +279,7 @@ impl DdlApplier<'_> {
     }
 
     fn set_database_charset(&mut self, database: &str, charset: &str) -> OperatorResult<()> {
-        let database = self.fold_case(database);
+        let database = self.statement.fold_case(database);
         if self.pattern.database.is_match(&database) {
             let charset = match (charset, self.statement.server_collation) {
                 (DEFAULT_CHARSET, Some(collation)) => self.catalog.charset_of_collation(collation)?,
@@ -294,7 +292,7 @@ impl DdlApplier<'_> {
     }
 
     fn drop_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
-        let Some(database) = words.name().map(|name| self.fold_case(name)) else { return Ok(()) };
+        let Some(database) = words.name().map(|name| self.statement.fold_case(name)) else { return Ok(()) };
         Arc::make_mut(self.tables).database_charsets.remove(&database);
         self.changes.push(TableChange::DatabaseDropped(database.clone()));
         self.drop_tables(|name| name.database == database)
@@ -330,7 +328,7 @@ impl DdlApplier<'_> {
 
     fn create_table(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         let may_exist = words.take("IF NOT EXISTS");
-        let Some(name) = self.parse_table_name(&mut words) else { return Ok(()) };
+        let Some(name) = self.statement.parse_table_name(&mut words) else { return Ok(()) };
         // Ignore IF NOT EXISTS unless the table is known to be absent, because MySQL logs the statement
         // either way. Absence is known only for names that match the pattern.
         let is_known_absent = self.pattern.matches_table(&name.database, &name.table)
@@ -343,11 +341,20 @@ impl DdlApplier<'_> {
 
         let mut inner = { words }.take_parenthesized().unwrap_or(words);
         let layout = match inner.take("LIKE") {
-            true => self.parse_table_name(&mut inner).and_then(|like_table| self.layout(&like_table)),
+            true => {
+                self.statement.parse_table_name(&mut inner).and_then(|like_table| self.layout(&like_table))
+            }
             false => self.resolve_charset(TableLayout::parse_create_table(words), &name.database)?,
         };
         if self.remove_table(&name)?.is_some_and(|table| !self.has_later_layout(&table)) {
             self.report_unretracted(&name, "replaced")?;
+        }
+        if self.pattern.matches_table(&name.database, &name.table)
+            && let Some(property) = unsupported_property(words)
+        {
+            self.divergence.report(format_args!(
+                "the new table {name} has {property}, with which its contents can differ from its binlog"
+            ))?;
         }
         // A new table needs no snapshot, because all its rows are in the binlog.
         self.add_table(name, layout, SnapshotProgress::All)
@@ -355,14 +362,14 @@ impl DdlApplier<'_> {
 
     fn alter_table(&mut self, mut words: TokenCursor<'_>, may_delete_rows: bool) -> OperatorResult<()> {
         words.take("IF EXISTS");
-        let Some(name) = self.parse_table_name(&mut words) else { return Ok(()) };
+        let Some(name) = self.statement.parse_table_name(&mut words) else { return Ok(()) };
         if words.take("WAIT") {
             words.skip();
         }
         words.take("NOWAIT");
         self.changes.push(TableChange::Altered(name.clone(), words.0.to_vec()));
         let clauses = words.split_at_commas();
-        self.report_moved_rows(&name, &clauses, may_delete_rows)?;
+        self.report_moved_rows(&name, words, may_delete_rows)?;
         if let Some(at) = self.find_captured_table(&name) {
             self.alter_captured(at, &clauses)?;
             self.affected_tables.push(name.clone());
@@ -380,7 +387,7 @@ impl DdlApplier<'_> {
                 return None;
             }
             clause.take_any(&["TO", "AS"]);
-            self.parse_table_name(&mut clause)
+            self.statement.parse_table_name(&mut clause)
         };
         match clauses.into_iter().find_map(new_name) {
             Some(to) => self.rename_tables(vec![(name, to)]),
@@ -388,35 +395,28 @@ impl DdlApplier<'_> {
         }
     }
 
-    /// Reports an ALTER TABLE that may add or remove rows of a captured table, because the binlog lacks those
-    /// rows.
+    /// Reports an ALTER TABLE that is not known to keep the rows of a captured table. `words` are its clauses.
     fn report_moved_rows(
         &mut self,
         name: &Name,
-        clauses: &[TokenCursor<'_>],
+        words: TokenCursor<'_>,
         may_delete_rows: bool,
     ) -> OperatorResult<()> {
-        const ROW_MOVING_CLAUSES: [&str; 7] = [
-            "DROP PARTITION",
-            "TRUNCATE PARTITION",
-            "EXCHANGE PARTITION",
-            "CONVERT PARTITION",
-            "CONVERT TABLE",
-            "IMPORT",
-            "DISCARD",
-        ];
+        let unlisted = find_unlisted_clause(words);
+        if unlisted.is_none() && !may_delete_rows {
+            return Ok(());
+        }
 
-        let moving = clauses.iter().find(|clause| { **clause }.take_any(&ROW_MOVING_CLAUSES));
-        let partner = moving.copied().and_then(|mut clause| {
-            while !clause.take("TABLE") && clause.skip() {}
-            self.parse_table_name(&mut clause)
-        });
-        let altered = (moving.is_some() || may_delete_rows).then(|| name.clone());
-        for name in altered.into_iter().chain(partner) {
+        let keywords = unlisted.map_or_else(|| "IGNORE".to_owned(), leading_keywords);
+        // A partition can be exchanged with another table, or converted to or from one.
+        let partner =
+            unlisted.and_then(|clause| self.statement.parse_table_name(&mut clause.after("TABLE")?));
+        for name in std::iter::once(name.clone()).chain(partner) {
             self.changes.push(TableChange::Replaced(name.clone()));
             if self.pattern.matches_table(&name.database, &name.table) {
                 self.divergence.report(format_args!(
-                    "ALTER TABLE may have added or removed rows of table {name}, which the binlog does not contain"
+                    "ALTER TABLE may have added or removed rows of table {name} (`{keywords}`), which the binlog does \
+                     not contain"
                 ))?;
                 self.affected_tables.push(name);
             }
@@ -426,16 +426,8 @@ impl DdlApplier<'_> {
 
     fn alter_captured(&mut self, at: usize, clauses: &[TokenCursor<'_>]) -> OperatorResult<()> {
         let table = self.tables.read[at].clone();
-        if self.divergence == DivergenceMode::Suspend
-            && clauses.iter().any(|clause| redefines_rows(*clause, self.columns))
-        {
-            self.divergence.report(format_args!(
-                "ALTER TABLE changed the key or a read column of table {}",
-                table.name
-            ))?;
-        }
         if self.has_later_layout(&table) {
-            self.check_values(&table, clauses, None);
+            self.check_values(&table, clauses, None)?;
             return if clauses.iter().copied().any(changes_columns) {
                 self.check_later_layout_unused(&table)
             } else {
@@ -445,7 +437,7 @@ impl DdlApplier<'_> {
 
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
         let altered = self.resolve_charset(altered, &table.name.database)?;
-        self.check_values(&table, clauses, altered.as_ref());
+        self.check_values(&table, clauses, altered.as_ref())?;
         let (layout, assumed) = match altered {
             Some(layout) => (layout, None),
             // Fall back to the server's current layout. It is correct unless the columns change again, which
@@ -462,12 +454,25 @@ impl DdlApplier<'_> {
 
     /// Records a rewrite if ALTER TABLE may have changed values that the job has emitted. `altered` is the new
     /// layout, if both it and the table's old one are known.
-    fn check_values(&mut self, table: &Table, clauses: &[TokenCursor<'_>], altered: Option<&TableLayout>) {
-        if table.read == SnapshotProgress::Nothing {
-            return;
-        }
+    fn check_values(
+        &mut self,
+        table: &Table,
+        clauses: &[TokenCursor<'_>],
+        altered: Option<&TableLayout>,
+    ) -> OperatorResult<()> {
         let layouts = altered.map(|altered| (&*table.layout, altered));
         let redefinition = Redefinition { clauses, layouts, is_strict: self.statement.syntax.is_strict() };
+        // A mirror must also give its target the new type or key.
+        if self.divergence == DivergenceMode::Suspend && redefinition.changes_schema(self.columns) {
+            return self.divergence.report(format_args!(
+                "ALTER TABLE changed the key or a read column of table {}",
+                table.name
+            ));
+        }
+        if table.read == SnapshotProgress::Nothing {
+            return Ok(());
+        }
+
         if let Some(field) = self.columns.iter().find(|field| redefinition.may_change(field)) {
             let cause = format!(
                 "ALTER TABLE may have changed the values of column `{}` in table {}, which the binlog does not contain",
@@ -475,6 +480,7 @@ impl DdlApplier<'_> {
             );
             self.rewrites.push(Rewrite { table: table.name.clone(), cause });
         }
+        Ok(())
     }
 
     /// Fails if rows before this statement were decoded with a layout from after it. The lookahead prevents
@@ -557,33 +563,6 @@ impl DdlApplier<'_> {
             }
         }
         Ok(())
-    }
-}
-
-/// The part of a DML statement that names the tables which it can write. `None` for other statements.
-fn dml_targets(mut words: TokenCursor<'_>) -> Option<TokenCursor<'_>> {
-    let ends: &[&str] = if words.take_any(&["INSERT", "REPLACE"]) {
-        &["SELECT", "WITH", "TABLE", "VALUES", "SET"]
-    } else if words.take("LOAD") {
-        words = words.after("INTO TABLE")?;
-        &["SET"]
-    } else if words.take("WITH") {
-        words = words.after("UPDATE").or(words.after("DELETE"))?;
-        &["SET", "WHERE"]
-    } else if words.take_any(&["UPDATE", "DELETE"]) {
-        &["SET", "WHERE"]
-    } else {
-        return None;
-    };
-
-    // The targets of INSERT and LOAD also end at their column list. In a join, parentheses can contain targets.
-    let has_column_list = !ends.contains(&"WHERE");
-    let mut rest = words;
-    loop {
-        let is_end = { rest }.take_any(ends) || (has_column_list && { rest }.take_symbol('('));
-        if is_end || !rest.skip() {
-            return Some(TokenCursor(&words.0[..words.0.len() - rest.0.len()]));
-        }
     }
 }
 

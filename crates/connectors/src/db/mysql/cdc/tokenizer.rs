@@ -173,6 +173,11 @@ impl<'a> TokenCursor<'a> {
         self.take_parenthesized().is_some() || self.0.split_off_first().is_some()
     }
 
+    /// A cursor at each token, also inside parentheses.
+    pub(super) fn suffixes(self) -> impl Iterator<Item = Self> {
+        (0..self.0.len()).map(move |start| Self(&self.0[start..]))
+    }
+
     /// Splits the tokens at commas outside parentheses.
     pub(super) fn split_at_commas(mut self) -> Vec<Self> {
         let mut items = Vec::new();

@@ -48,6 +48,8 @@ struct OpenTransaction {
     is_skipped: bool,
     has_rows: bool,
     has_statements: bool,
+    /// The length of the spool after the last statement that may have written rows.
+    write_end: u64,
     /// Whether [`Step::Begin`] was yielded.
     has_yielded_begin: bool,
     /// The end offset of the transaction's last event, once that event was read.
@@ -212,14 +214,14 @@ impl Transactions {
             open.end = Some(end);
         } else if text == b"ROLLBACK" {
             open.end = Some(end);
-            self.spool.clear();
+            self.roll_back(0, event, time)?;
         } else if let Some(name) = after("SAVEPOINT ") {
             open.savepoints.insert(name.to_ascii_lowercase(), buffered);
         } else if let Some(name) = after("ROLLBACK TO ") {
             // A savepoint that was set before the first change is not logged, so an unknown savepoint means
             // the start of the transaction.
             let length = open.savepoints.get(&name.to_ascii_lowercase()).copied().unwrap_or(0);
-            self.spool.truncate(length);
+            self.roll_back(length, event, time)?;
         } else if let Some(xid) = xid("XA END ") {
             open.xa = Some(XaPhase::Ended(xid));
         } else if let Some(xid) = xid("XA ROLLBACK ") {
@@ -232,6 +234,21 @@ impl Transactions {
             open.has_statements = true;
             open.end = open.is_single_statement.then_some(end);
             self.buffer(event, time)?;
+            // Even in row format, a transaction can contain the server's DROP TEMPORARY TABLE.
+            if after("DROP ").is_none() {
+                self.open(time).write_end = self.spool.len();
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the events after the first `length` bytes. A discarded statement may have written a table without
+    /// transactions, so the rollback `event` takes its place, as a statement that is not known to be harmless.
+    fn roll_back(&mut self, length: u64, event: &[u8], time: u32) -> OperatorResult<()> {
+        self.spool.truncate(length);
+        if self.open(time).write_end > length {
+            self.buffer(event, time)?;
+            self.open(time).write_end = self.spool.len();
         }
         Ok(())
     }

@@ -116,6 +116,15 @@ impl ChunkWindow {
         Ok(())
     }
 
+    /// Whether a row from a query has changed during the window. `key` is a reused buffer.
+    pub(super) fn has_changed(&self, projection: &TableProjection, row: Row<'_>, key: &mut Vec<u8>) -> bool {
+        if self.ahead_of_snapshot.is_empty() {
+            return false;
+        }
+        encode_key(projection, row, key);
+        self.ahead_of_snapshot.contains_key(key)
+    }
+
     /// Removes the rows that changed during the window from a chunk. `text` and `batch` have the same rows.
     pub(super) fn unchanged_rows(
         &self,
@@ -129,10 +138,9 @@ impl ChunkWindow {
         }
 
         let mut key = Vec::new();
-        let is_unchanged = text.rows(projection.source_columns.len()).map(|row| {
-            encode_key(projection, row, &mut key);
-            !self.ahead_of_snapshot.contains_key(&key)
-        });
+        let is_unchanged = text
+            .rows(projection.source_columns.len())
+            .map(|row| !self.has_changed(projection, row, &mut key));
         Ok(filter_record_batch(&batch, &BooleanArray::from(is_unchanged.collect::<Vec<_>>()))?)
     }
 

@@ -40,6 +40,17 @@ pub(in super::super) fn pattern() -> Pattern {
     }
 }
 
+pub(in super::super) fn statement(text: &str) -> Statement<'static> {
+    let query = Query {
+        database: b"shop",
+        text: text.as_bytes(),
+        sql_mode: 0,
+        collation: None,
+        server_collation: None,
+    };
+    Statement::new(&query, text, "shop", Offset { file: "bin.1".into(), bytes: 100 }, &MockCatalog)
+}
+
 fn apply(tables: &mut Arc<Tables>, statements: &str) -> OperatorResult<String> {
     apply_in_mode(tables, statements, DivergenceMode::Warn)
 }
@@ -50,11 +61,8 @@ fn apply_in_mode(
     divergence: DivergenceMode,
 ) -> OperatorResult<String> {
     for text in statements.split(';') {
-        let at = Offset { file: "bin.1".into(), bytes: 100 };
-        let statement =
-            &Statement { text, database: "shop", syntax: Syntax::default(), server_collation: None, at };
         let mut applier = DdlApplier {
-            statement,
+            statement: &statement(text),
             pattern: &pattern(),
             tables,
             catalog: &mut MockCatalog,
@@ -124,11 +132,12 @@ fn ddl_that_changes_rows_fails_the_job_in_fail_mode() {
         "RENAME TABLE t TO old",
         "ALTER TABLE t DROP PARTITION p0",
         "ALTER TABLE t MODIFY a tinyint",
-        "UPDATE t SET a = 1",
-        "UPDATE other JOIN (more, shop.t) ON TRUE SET a = 1",
-        "SET STATEMENT max_statement_time = 1 FOR INSERT IGNORE INTO `shop`.`t` (a) VALUES (1)",
-        "WITH old AS (SELECT 1) DELETE FROM t",
-        "LOAD DATA INFILE 'file' REPLACE INTO TABLE t",
+        "ALTER TABLE t ADD SYSTEM VERSIONING",
+        "ALTER TABLE t COMMENT 'x' ENGINE = BLACKHOLE",
+        "ALTER TABLE t REORGANIZE PARTITION p, q INTO (PARTITION p VALUES IN (1))",
+        "ALTER TABLE t ADD PRIMARY KEY (a)",
+        "ALTER TABLE t ADD INDEX (a), NOVELTY",
+        "CREATE TABLE t2 (a int) WITH SYSTEM VERSIONING",
         "ALTER TABLE other EXCHANGE PARTITION p0 WITH TABLE t",
     ] {
         assert!(apply(statement, DivergenceMode::Warn).is_ok(), "{statement}");
@@ -136,7 +145,7 @@ fn ddl_that_changes_rows_fails_the_job_in_fail_mode() {
         assert!(error.to_string().contains("--resnapshot"), "{error}");
     }
 
-    let harmless = "REPLACE INTO checksums (t) SELECT a FROM t; UPDATE other.t SET t = 1; DELETE FROM other WHERE a IN (SELECT a FROM t); \
+    let harmless = "ALTER TABLE t ADD INDEX (a), ENGINE InnoDB COMMENT = 'x', LOCK = NONE; ALTER TABLE t REBUILD PARTITION p, q; \
          ALTER TABLE t MODIFY a bigint; TRUNCATE other; CREATE TABLE _new LIKE t; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old";
     assert!(apply(harmless, DivergenceMode::Fail).is_ok());
 }
@@ -151,7 +160,13 @@ fn only_ddl_on_read_columns_or_the_key_suspends_a_table() {
     {
         assert!(suspends(clauses), "{clauses}");
     }
-    for clauses in ["ADD c int AFTER a", "DROP b", "DROP INDEX a", "ALTER a SET DEFAULT 1"] {
+    for clauses in [
+        "ADD c int AFTER a",
+        "DROP b",
+        "DROP INDEX a",
+        "ALTER a SET DEFAULT 1",
+        "MODIFY a integer COMMENT 'x'",
+    ] {
         assert!(!suspends(clauses), "{clauses}");
     }
 }
