@@ -41,6 +41,10 @@ pub(super) struct RestClient {
     pub(super) has_warned: OnceLock<()>,
 }
 
+fn is_plain_url(uri: &str, http: &Client) -> bool {
+    Server::new(uri, None, http.clone()).is_some_and(|server| server.url() == uri)
+}
+
 impl RestClient {
     pub(super) fn new(options: &OptionMap) -> Result<Self, String> {
         let get = |name: &str| options.get(name).map(|value| value.to_ascii_lowercase());
@@ -58,7 +62,7 @@ impl RestClient {
         let uri =
             options.get("uri").ok_or("the option 'uri' is missing: set it to the URL of the REST catalog")?;
         let http = Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
-        if Server::new(uri, None, http.clone()).is_none_or(|server| server.url() != uri) {
+        if !is_plain_url(uri, &http) {
             return Err("'uri' must be http://HOST:PORT/PATH or https://…, without credentials".to_owned());
         }
         s3_settings(options)?;
@@ -92,7 +96,25 @@ impl RestClient {
             .into_iter()
             .chain(self.user_options.clone())
             .chain(texts(&config["overrides"]));
-        Ok(self.effective_options.get_or_init(|| all.collect()))
+        let all: OptionMap = all.collect();
+
+        if let Some(uri) = all.get("uri") {
+            let loses_tls = self.uri.starts_with("https:") && !uri.starts_with("https:");
+            if loses_tls || !is_plain_url(uri, &self.http) {
+                return Err(OperatorError::fatal(format!(
+                    "the Iceberg catalog at {} overrides 'uri' with a URL that is invalid, has credentials or lacks \
+                     TLS: correct the catalog's configuration",
+                    self.uri
+                )));
+            }
+        }
+        Ok(self.effective_options.get_or_init(|| all))
+    }
+
+    /// The base URL of requests. The server's configuration can override that of the user.
+    fn effective_uri(&self) -> &str {
+        let configured = self.effective_options.get().and_then(|options| options.get("uri"));
+        configured.map_or(self.uri.as_str(), |uri| uri.trim_end_matches('/'))
     }
 
     /// Sends a request to a path below the catalog's prefix. `table_token` replaces the catalog's token.
@@ -105,7 +127,7 @@ impl RestClient {
     ) -> OperatorResult<BufferedResponse> {
         let prefix = self.configured()?.get("prefix").map(|prefix| prefix.trim_matches('/'));
         let prefix = prefix.filter(|prefix| !prefix.is_empty()).map(|prefix| format!("/{prefix}"));
-        let url = format!("{}/v1{}/{path}", self.uri, prefix.unwrap_or_default());
+        let url = format!("{}/v1{}/{path}", self.effective_uri(), prefix.unwrap_or_default());
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.send_authenticated(method, &url, &body, table_token)
     }
@@ -274,7 +296,9 @@ impl RestClient {
         let uri: Uri = url.parse().map_err(|error| invalid(&error))?;
         // Sign only catalog requests, so that a separate OAuth server does not receive the AWS session token.
         if let Some(signer) = &self.signer
-            && url.starts_with(&format!("{}/v1/", self.uri))
+            && [self.uri.as_str(), self.effective_uri()]
+                .iter()
+                .any(|base| url.starts_with(&format!("{base}/v1/")))
         {
             signer.sign(method, &uri, &mut headers, body)?;
         }

@@ -57,7 +57,8 @@ impl ExpiryOptions {
         }
 
         let Ok(policy) = self.policy(base) else { return true };
-        let cutoff_ms = SystemClock.now_ms().saturating_sub(policy.max_snapshot_age_ms);
+        let now_ms = SystemClock.now_ms();
+        let cutoff_ms = now_ms.saturating_sub(policy.max_snapshot_age_ms(&base.metadata, now_ms));
         base.is_partial
             || base
                 .metadata
@@ -69,8 +70,9 @@ impl ExpiryOptions {
 
     fn policy(&self, table: &Table) -> OperatorResult<RetentionPolicy> {
         let mut policy = RetentionPolicy::of(&table.metadata).map_err(|reason| table.fatal_error(reason))?;
-        policy.max_snapshot_age_ms =
-            self.max_age_seconds.map_or(policy.max_snapshot_age_ms, |s| i64::from(s) * 1_000);
+        if let Some(seconds) = self.max_age_seconds {
+            policy.set_max_snapshot_age(i64::from(seconds) * 1_000);
+        }
         policy.min_snapshots = self.retain_last.map_or(policy.min_snapshots, i64::from);
         Ok(policy)
     }

@@ -82,7 +82,10 @@ impl GrowthWarnings {
         if metadata_bytes >= METADATA_WARNING_BYTES.max(self.warned_bytes * 2) {
             self.warned_bytes = metadata_bytes;
             let remedy = match expires {
-                true => "shorten 'history.expire.max-snapshot-age-ms'".to_owned(),
+                true => {
+                    "shorten 'history.expire.max-snapshot-age-ms', set 'history.expire.max-history-bytes'"
+                        .to_owned()
+                }
                 false => format!("set '{}' = 'true'", expire::ENABLED),
             };
             notice::warn(

@@ -156,7 +156,7 @@ fn expire_snapshots(
     for (parameter, value) in arguments {
         match (*parameter, value) {
             ("older_than", ProcedureArgument::Timestamp(time_ms)) => {
-                policy.max_snapshot_age_ms = now_ms.saturating_sub(*time_ms).max(0)
+                policy.set_max_snapshot_age(now_ms.saturating_sub(*time_ms).max(0));
             }
             ("older_than", _) => return Err(invalid_argument(parameter, "a TIMESTAMP")),
             ("retain_last", ProcedureArgument::Integer(count @ 1..)) => policy.min_snapshots = *count,
