@@ -1,4 +1,7 @@
-"""Patterns, routes and transforms of pipeline files, and a runner that records what Flink CDC makes of them."""
+"""Patterns, routes and transforms of pipeline files, and a runner that records what Flink CDC 3.2 makes of them.
+
+Operators and the choice among rules have changed since. `flink_cdc_transforms` records them on the newest release.
+"""
 
 import json
 import subprocess
@@ -63,13 +66,10 @@ CASES = {
     "metadata": select("id, __namespace_name__ AS a, __schema_name__ AS b, __table_name__"),
     "arithmetic": select("id, n * 2 - 1 AS a, n / 2 AS b, n % 4 AS c, ABS(n) AS d"),
     "strings": select("id, LOWER(name) AS a, TRIM(name) AS b, CHAR_LENGTH(name) AS c, name || '!' AS d, REGEXP_REPLACE(name, 'l+', '_') AS e"),
-    "substr": select("id, SUBSTR(name, 1, 2) AS a"),
-    "concat of null": select("id, CONCAT(name, note) AS a"),
     "conditionals": select("id, CASE WHEN n > 7 THEN 'hi' ELSE 'lo' END AS a, IF(n > 0, 1, 0) AS b, COALESCE(note, 'none') AS c"),
     "casts": select("id, CAST(n AS VARCHAR) AS a, CAST(n AS BIGINT) AS b"),
     "date format": select("id, DATE_FORMAT(seen, 'yyyyMMdd') AS a"),
     "timestamp diff": select("id, TIMESTAMP_DIFF('DAY', TO_TIMESTAMP('2024-01-01 00:00:00'), seen) AS a"),
-    "comparison": where("n > 0 AND (id = 1 OR name <> 'Alice')"),
     "in and between": where("id IN (1, 2) AND n BETWEEN 0 AND 8"),
     "is null": where("note IS NULL"),
     "unequal to null": where("note <> 'x'"),
@@ -80,9 +80,6 @@ CASES = {
     "filter on computed column": transforms({"projection": "id, n * 2 AS m", "filter": "m > 15"}),
     "filter on redefined column": transforms({"projection": "id, n * 2 AS n", "filter": "n > 8"}),
     "primary keys": transforms({"projection": "id, n", "primary-keys": "n, id"}),
-    "disjoint rules": transforms({"projection": "id, 'a' AS c", "filter": "id = 1"}, {"projection": "id, 'b' AS c", "filter": "id = 3"}),
-    "overlapping rules": transforms({"projection": "id, 'a' AS c", "filter": "id < 3"}, {"projection": "id, 'b' AS c", "filter": "id > 1"}),
-    "rules without filters": transforms({"projection": "id, 'a' AS c"}, {"projection": "id, 'b' AS c"}),
     "transform before route": routes((r"\.*.s1", "ods.a")) | {
         "transform": [{"source-table": r"\.*.s1", "projection": r"\*, __schema_name__ AS db", "primary-keys": "db, id"}]},
 }

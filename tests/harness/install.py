@@ -120,6 +120,14 @@ def flink_cdc_composer() -> None:
     maven_classpath(home / "complete-3.2.0", home / "lib", *flink, "org.apache.flink:flink-cdc-runtime:3.2.0", "mysql:mysql-connector-java:8.0.28")
 
 
+def flink_cdc_runtime() -> None:
+    """The transform operator of the newest Flink CDC. Maven Central lacks the composer of this version."""
+    jdk()
+    home = FOREIGN / "flink-cdc-runtime"
+    maven_classpath(home / "complete-3.6.0", home / "3.6.0", *(f"org.apache.flink:flink-{name}" for name in (
+        "cdc-runtime:3.6.0-2.2", "cdc-common:3.6.0-2.2", "cdc-flink2-compat:3.6.0-2.2", "streaming-java:2.2.0", "table-runtime:2.2.0")))
+
+
 def schema_registry() -> None:
     jdk()
     home = FOREIGN / "registry"
@@ -368,6 +376,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "doris-jar": lambda: released_connector("doris", "org.apache.doris:flink-doris-connector-1.20:25.0.0"),
     "flink": flink,
     "flink-cdc-composer": flink_cdc_composer,
+    "flink-cdc-runtime": flink_cdc_runtime,
     "flink-gateway": flink_gateway,
     "flink-jdbc": flink_jdbc,
     "fluss": fluss,

@@ -36,7 +36,7 @@ mod filesystem;
 mod flush_size;
 mod full_cache;
 #[cfg(feature = "iceberg")]
-mod iceberg;
+pub mod iceberg;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 mod print;

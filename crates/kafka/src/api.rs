@@ -29,6 +29,7 @@ pub(crate) enum Api {
     EndTxn,
     DescribeConfigs,
     SaslAuthenticate,
+    IncrementalAlterConfigs,
     ListTransactions,
 }
 
@@ -67,6 +68,7 @@ impl Api {
             Self::EndTxn => (26, 0..=2),
             Self::DescribeConfigs => (32, 1..=2),
             Self::SaslAuthenticate => (36, 0..=1),
+            Self::IncrementalAlterConfigs => (44, 0..=0),
             Self::ListTransactions => (66, 0..=0),
         }
     }
@@ -90,7 +92,7 @@ impl Api {
     pub(crate) fn throttle_time(self, response: &Response) -> Result<Duration, Error> {
         let first_version = match self {
             Self::SaslHandshake | Self::SaslAuthenticate | Self::ApiVersions => return Ok(Duration::ZERO),
-            Self::ListTransactions => 0,
+            Self::IncrementalAlterConfigs | Self::ListTransactions => 0,
             Self::InitProducerId | Self::AddPartitionsToTxn | Self::EndTxn => 1,
             Self::FindCoordinator
             | Self::DeleteTopics

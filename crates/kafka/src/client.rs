@@ -8,7 +8,7 @@ use streamkeeper_diagnostics::warn;
 
 use crate::api::{Request, Response};
 use crate::connection::Connection;
-use crate::messages::{self, CommittedOffset, CoordinatorType, Topic};
+use crate::messages::{self, CommittedOffset, CoordinatorType, Topic, TopicConfig};
 use crate::records::ProducerId;
 use crate::settings::Settings;
 use crate::{Code, Error, TopicId, TopicPartition, unresponsive};
@@ -167,9 +167,32 @@ impl Client {
 
     /// Fetches one setting of a topic.
     pub(crate) fn topic_config(&mut self, topic: &str, key: &str) -> Result<Option<String>, Error> {
+        Ok(self.describe_config(topic, key)?.value)
+    }
+
+    fn describe_config(&mut self, topic: &str, key: &str) -> Result<TopicConfig, Error> {
         self.call_any_broker(|connection| {
             messages::decode_topic_config(&connection.call(messages::describe_topic_config(topic, key))?)
         })
+    }
+
+    /// Applies those of the settings that a topic inherits from the brokers with another value.
+    ///
+    /// # Errors
+    /// If the client lacks the topic's `DescribeConfigs` or `AlterConfigs` permission, or a request times out.
+    pub fn override_broker_defaults(&mut self, topic: &str, configs: &[(&str, &str)]) -> Result<(), Error> {
+        for (key, value) in configs {
+            let current = self.with_retries(|client| client.describe_config(topic, key))?;
+            if current.is_inherited && current.value.as_deref() != Some(*value) {
+                let set = |connection: &mut Connection| {
+                    messages::decode_set_topic_config(
+                        &connection.call(messages::set_topic_config(topic, key, value))?,
+                    )
+                };
+                self.with_retries(|client| client.call_any_broker(set))?;
+            }
+        }
+        Ok(())
     }
 
     /// Fetches the current metadata of the named topics, or of all topics.
@@ -298,9 +321,22 @@ impl Client {
     /// # Errors
     /// If the broker rejects the request, or it times out.
     pub fn create_topic(&mut self, name: &str, partitions: i32) -> Result<(), Error> {
+        self.create_topic_with_configs(name, partitions, &[])
+    }
+
+    /// Like [`Self::create_topic`], with settings that override those of the brokers.
+    ///
+    /// # Errors
+    /// If the broker rejects the request, or it times out.
+    pub fn create_topic_with_configs(
+        &mut self,
+        name: &str,
+        partitions: i32,
+        configs: &[(&str, &str)],
+    ) -> Result<(), Error> {
         let timeout = self.settings.request_timeout.as_millis() as i32;
         self.call_controller(
-            messages::create_topic(name, partitions, timeout),
+            messages::create_topic(name, partitions, configs, timeout),
             format!("create topic '{name}'"),
         )?;
         self.leaders(&[name.to_owned()]).map(drop)

@@ -109,6 +109,8 @@ impl Code {
     pub(crate) const RECORD_LIST_TOO_LARGE: Self = Self(18);
     pub(crate) const CLUSTER_AUTHORIZATION_FAILED: Self = Self(31);
     pub(crate) const INVALID_TIMESTAMP: Self = Self(32);
+    /// A topic cannot be created, because it exists.
+    pub const TOPIC_ALREADY_EXISTS: Self = Self(36);
     /// The transactional id has expired, or has another producer id.
     pub const INVALID_PRODUCER_ID_MAPPING: Self = Self(49);
     pub(crate) const CONCURRENT_TRANSACTIONS: Self = Self(51);

@@ -155,8 +155,14 @@ fn topic_metadata(reader: &mut Reader<'_>, version: i16) -> Result<Topic, Error>
 }
 
 /// Requests a new topic with the brokers' default replication factor.
-pub(crate) fn create_topic(name: &str, partitions: i32, timeout_ms: i32) -> Request<'static> {
-    let body = Writer::default().i32(1).text(name).i32(partitions).i16(-1).i32(0).i32(0);
+pub(crate) fn create_topic(
+    name: &str,
+    partitions: i32,
+    configs: &[(&str, &str)],
+    timeout_ms: i32,
+) -> Request<'static> {
+    let body = Writer::default().i32(1).text(name).i32(partitions).i16(-1).i32(0);
+    let body = body.list(configs.iter(), |out, (key, value)| out.text(key).text(value));
     Api::CreateTopics.request(body.i32(timeout_ms).bool(false))
 }
 
@@ -171,31 +177,58 @@ pub(crate) fn decode_topic_result(response: &Response) -> Result<Code, Error> {
     Ok(Code(reader.i16()?))
 }
 
+const TOPIC_RESOURCE: i8 = 2;
+
 /// Requests one setting of a topic.
 pub(crate) fn describe_topic_config(topic: &str, key: &str) -> Request<'static> {
-    const TOPIC_RESOURCE: i8 = 2;
     let resources = Writer::default().i32(1).i8(TOPIC_RESOURCE).text(topic).i32(1).text(key);
     Api::DescribeConfigs.request(resources.bool(false))
 }
 
-/// Decodes the value of the requested setting.
-pub(crate) fn decode_topic_config(response: &Response) -> Result<Option<String>, Error> {
-    let mut reader = Reader(&response.body);
-    let _throttle_ms = reader.i32()?;
+/// Returns a reader after the error code of a response about one topic's configuration.
+fn after_config_result<'a>(response: &'a Response, action: &str) -> Result<Reader<'a>, Error> {
+    let mut reader = after_throttle_time(response, 0)?;
     let _resource_count = reader.i32()?;
-    let code = Code(reader.i16()?);
-    if code != Code::NONE {
-        return Err(Error::rejected("describe the topic's configuration", code));
+    match Code(reader.i16()?) {
+        Code::NONE => Ok(reader),
+        code => Err(Error::rejected(format!("{action} the topic's configuration"), code)),
     }
+}
 
+/// One setting of a topic.
+#[derive(Default)]
+pub(crate) struct TopicConfig {
+    pub(crate) value: Option<String>,
+    /// Whether the topic has the value of the brokers, and none of its own.
+    pub(crate) is_inherited: bool,
+}
+
+/// Decodes the requested setting.
+pub(crate) fn decode_topic_config(response: &Response) -> Result<TopicConfig, Error> {
+    const TOPIC_SOURCE: i8 = 1;
+    let mut reader = after_config_result(response, "describe")?;
     let _message = reader.optional_text()?;
     let _resource_type = reader.i8()?;
     let _topic = reader.text()?;
     if reader.i32()? < 1 {
-        return Ok(None);
+        return Ok(TopicConfig::default());
     }
+
     let _key = reader.text()?;
-    Ok(reader.optional_text()?.map(str::to_owned))
+    let value = reader.optional_text()?.map(str::to_owned);
+    let _is_read_only = reader.i8()?;
+    Ok(TopicConfig { value, is_inherited: reader.i8()? != TOPIC_SOURCE })
+}
+
+/// Sets one setting of a topic, and leaves the others unchanged.
+pub(crate) fn set_topic_config(topic: &str, key: &str, value: &str) -> Request<'static> {
+    const SET_OPERATION: i8 = 0;
+    let resource = Writer::default().i32(1).i8(TOPIC_RESOURCE).text(topic);
+    Api::IncrementalAlterConfigs.request(resource.i32(1).text(key).i8(SET_OPERATION).text(value).bool(false))
+}
+
+pub(crate) fn decode_set_topic_config(response: &Response) -> Result<(), Error> {
+    after_config_result(response, "alter").map(drop)
 }
 
 type CodeAndOffset = (Code, i64);

@@ -31,6 +31,7 @@ use streamkeeper_formats::declared::{OptionSpec, ignored, text};
 use streamkeeper_iceberg_format as format;
 
 use self::read::{find_gap, statistics, table_source};
+pub use self::statements::has_data_files;
 pub(crate) use self::statements::open_catalog;
 use crate::full_cache;
 

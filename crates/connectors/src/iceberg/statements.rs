@@ -8,12 +8,13 @@ use streamkeeper_connector_api::catalog::{
     ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
 };
 use streamkeeper_connector_api::connector::OptionMap;
-use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 
 use super::catalog::{self, Catalog, History, MetadataChange, is_catalog_option};
 use super::definition::new_table;
 use super::format::evolution::SchemaUpdate;
+use super::format::metadata::MAIN;
 use super::format::partition::Transform;
 use super::format::update::{TableUpdate, Update};
 use super::read::metadata_tables::MetadataTable;
@@ -67,6 +68,17 @@ pub(crate) fn open_catalog(
     options.retain(|option, _| !matches!(option.as_str(), "type" | "property-version"));
     options.insert("connector".to_owned(), "iceberg".to_owned());
     Ok(Arc::new(IcebergCatalog { name: name.to_owned(), catalog, default_database, options }))
+}
+
+/// Whether the main branch of a catalog's table has data files. `options` are those of the table.
+pub fn has_data_files(
+    options: &OptionMap,
+    base_dir: &Path,
+    database: &str,
+    name: &str,
+) -> OperatorResult<bool> {
+    let catalog = catalog::create_catalog(options, base_dir).map_err(OperatorError::fatal)?;
+    catalog.load(database, name, History::Heads)?.map_or(Ok(false), |table| table.has_data_files(MAIN))
 }
 
 impl IcebergCatalog {

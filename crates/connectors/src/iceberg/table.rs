@@ -51,6 +51,12 @@ impl Table {
         ))
     }
 
+    /// Whether a branch has data files, even if deletes cover all their rows.
+    pub(super) fn has_data_files(&self, branch: &str) -> OperatorResult<bool> {
+        let Some(head) = self.branch_head(branch)? else { return Ok(false) };
+        Ok(self.manifests(head)?.iter().any(|manifest| !manifest.has_deletes && manifest.has_live_files()))
+    }
+
     /// The schema with this id if the table still has it, otherwise the current schema.
     pub(super) fn schema(&self, id: Option<i32>) -> &Schema {
         self.metadata.schemas.iter().find(|schema| Some(schema.id) == id).unwrap_or(&self.metadata.schema)

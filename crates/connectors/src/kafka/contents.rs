@@ -99,6 +99,25 @@ impl TopicContents {
 
     /// The offsets of the retained records, for each partition that has any.
     pub(super) fn retained_offsets(&self) -> OperatorResult<BTreeMap<TopicPartition, Range<i64>>> {
+        let mut offsets = self.offsets()?;
+        offsets.retain(|_, offsets| !offsets.is_empty());
+        Ok(offsets)
+    }
+
+    /// Fails if retention or a user has deleted records, whose rows the topic's consumers may still have.
+    pub(super) fn check_complete(&self) -> OperatorResult<()> {
+        match self.offsets()?.into_iter().find(|(_, offsets)| offsets.start > 0) {
+            None => Ok(()),
+            Some((partition, offsets)) => Err(OperatorError::fatal(format!(
+                "cannot replace the rows of topic '{}': {partition} has no records before offset {}, so their rows \
+                 cannot be retracted. Delete the topic or choose a new one, and restart its consumers with empty state",
+                self.topic, offsets.start
+            ))),
+        }
+    }
+
+    /// The start and the end offset of each partition.
+    pub(super) fn offsets(&self) -> OperatorResult<BTreeMap<TopicPartition, Range<i64>>> {
         let mut client = self.new_client();
         let partitions = client.partitions(std::slice::from_ref(&self.topic)).map_err(to_operator_error)?;
         let partitions = Vec::from_iter(partitions.into_iter().map(|partition| partition.place));
@@ -109,9 +128,7 @@ impl TopicContents {
         let mut offsets = BTreeMap::new();
         for (partition, end) in client.offsets(&partitions, OffsetQuery::Latest).map_err(to_operator_error)? {
             let start = starts.get(&partition).copied().unwrap_or(0);
-            if start < end {
-                offsets.insert(partition, start..end);
-            }
+            offsets.insert(partition, start..end);
         }
         Ok(offsets)
     }

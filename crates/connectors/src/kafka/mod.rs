@@ -11,7 +11,7 @@
 //!   `pending`: the committable; `resend`: repeats a transaction that has timed out;
 //!   `withheld`: the records that wait for a resnapshot outside a transaction
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
-//! - `admin`: creates topics; `inference`: the columns of a table that declares none
+//! - `admin`: creates and claims topics; `inference`: the columns of a table that declares none
 //! - `typed`: the source and sink of the typed API
 //!
 //! The protocol is implemented in the crate `streamkeeper-kafka`.
@@ -43,7 +43,8 @@ mod unacknowledged;
 mod upsert_buffer;
 mod withheld;
 
-pub use admin::TopicAdmin;
+pub use admin::{TopicAdmin, TopicClaim};
+pub use options::KEY_PARTITIONS_OPTION;
 pub(crate) use options::{CAPABILITIES, CONNECTOR, UPSERT_CAPABILITIES, UPSERT_CONNECTOR};
 pub use typed::{KafkaSink, KafkaSource};
 

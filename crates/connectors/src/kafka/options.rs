@@ -47,6 +47,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "scan.topic-partition-discovery.interval",
         "sink.buffer-flush.*",
         "sink.delivery-guarantee",
+        KEY_PARTITIONS_OPTION,
         COMMIT_IN_PARTS_OPTION,
         "sink.semantic",
         "sink.transactional-id-prefix",
@@ -134,6 +135,8 @@ fn read_to_end(options: &mut OptionMap) {
     options.insert("scan.bounded.mode".to_owned(), "latest-offset".to_owned());
 }
 
+/// The sink option that fixes the number of partitions over which keys are spread.
+pub const KEY_PARTITIONS_OPTION: &str = "sink.key-partitions";
 pub(super) const COMMIT_IN_PARTS_OPTION: &str = "sink.resnapshot.commit-in-parts";
 pub(super) const DEAD_LETTER_TOPIC_OPTION: &str = "scan.dead-letter.topic";
 
@@ -203,6 +206,11 @@ const PLAIN_OPTIONS: &[OptionSpec] = &[
     ),
     text("scan.startup.timestamp-millis", "none", "for `timestamp`"),
     text("scan.startup.specific-offsets", "none", "for `specific-offsets`"),
+    text(
+        KEY_PARTITIONS_OPTION,
+        "all",
+        "keys are hashed to this many partitions, so that they stay in order when partitions are added",
+    ),
     flag(
         COMMIT_IN_PARTS_OPTION,
         "`false`",

@@ -1,7 +1,8 @@
-//! Empties a topic of keyed change events, by appending a delete event for each row that it still has.
+//! Empties a topic of keyed change events, by appending a delete event for each of its rows.
 //!
 //! Invariant: a delete repeats the row of its key's last insert byte for byte, so a consumer that aggregates
-//! the changelog stays correct, even if the table's columns have changed since.
+//! the changelog stays correct, even if the table's columns have changed since. A topic that has lost
+//! records is rejected.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -55,6 +56,8 @@ pub(super) fn retract_all(
     topic: &TopicContents,
     mut write: impl FnMut(usize, &[u8], &[u8]) -> OperatorResult<()>,
 ) -> OperatorResult<()> {
+    topic.check_complete()?;
+
     // Fix the end first: the events written here are in an open transaction, which a later pass would wait for.
     let offsets = topic.retained_offsets()?;
     let hasher = RandomState::new();
@@ -82,6 +85,8 @@ pub(super) fn retract_all(
             }
             Ok(())
         })?;
+        // Records can also expire while they are read.
+        topic.check_complete()?;
 
         for (key, (partition, delete)) in rows {
             write(partition, &key, &delete)?;

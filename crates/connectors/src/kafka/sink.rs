@@ -4,6 +4,7 @@
 //! other open transaction uses. They become visible when `commit` commits the transaction, possibly in
 //! another process.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,6 +53,8 @@ pub(super) struct KafkaSink {
     pub(super) partitioner: Partitioner,
     /// What is hashed to choose the partition of a record without a key, so that a row's changes stay in order.
     pub(super) partition_key: Option<RecordPart>,
+    /// Limits keys to the first partitions, so that added partitions do not move them.
+    pub(super) key_partitions: Option<NonZeroUsize>,
     /// The transactional id prefix, if delivery is exactly-once.
     pub(super) transactional_id_prefix: Option<String>,
     /// The row-kind column, if there is one.
@@ -74,6 +77,11 @@ pub(super) struct KafkaSink {
 }
 
 impl KafkaSink {
+    /// Over how many of the topic's partitions keys are spread.
+    fn key_partition_count(&self, partition_count: usize) -> usize {
+        self.key_partitions.map_or(partition_count, |limit| limit.get().min(partition_count))
+    }
+
     /// What a new writer withholds until its first barrier, if anything.
     fn withheld_contents(&self, context: &OperatorContext) -> Option<Contents> {
         // A withheld record no longer has its row, so a broker's rejection could not make it a dead letter.
@@ -279,7 +287,9 @@ impl Writer {
         let partition_count = self.producer.partitions();
         let chosen = match self.sink.partitioner {
             Partitioner::Fixed => self.subtask % partition_count,
-            Partitioner::Default | Partitioner::RoundRobin => partition_of_key(key, partition_count),
+            Partitioner::Default | Partitioner::RoundRobin => {
+                partition_of_key(key, self.sink.key_partition_count(partition_count))
+            }
         };
         if chosen == partition {
             return Ok(());
@@ -463,6 +473,7 @@ impl Writer {
 
         let now = self.clock.now_ms();
         let partition_count = self.producer.partitions();
+        let key_partitions = self.sink.key_partition_count(partition_count);
         let fixed_partition = self.subtask % partition_count;
         if self.sink.partitioner == Partitioner::Default {
             self.next_partition = self.producer.sticky_partition(self.next_partition);
@@ -482,7 +493,7 @@ impl Writer {
             let key = if has_keys { hashed_key } else { None };
             let mut partition = match (self.sink.partitioner, hashed_key) {
                 (Partitioner::Fixed, _) => fixed_partition,
-                (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),
+                (Partitioner::Default, Some(key)) => partition_of_key(key, key_partitions),
                 (Partitioner::Default, None) => self.next_partition,
                 (Partitioner::RoundRobin, _) => {
                     self.next_partition =

@@ -13,7 +13,7 @@ use streamkeeper_types::ConnectorError;
 
 use super::client_settings::client_settings;
 use super::columns::{Columns, RecordPart};
-use super::options::{COMMIT_IN_PARTS_OPTION, parse_topics};
+use super::options::{COMMIT_IN_PARTS_OPTION, KEY_PARTITIONS_OPTION, parse_topics};
 use super::partitioner::Partitioner;
 use super::retractions;
 use super::sink::KafkaSink;
@@ -230,6 +230,7 @@ fn build_sink(
         columns,
         partitioner,
         partition_key,
+        key_partitions: if is_upsert { None } else { options.number(KEY_PARTITIONS_OPTION)? },
         transactional_id_prefix,
         row_kind_column: request.changelog.then_some(table.columns.len() + request.metadata.len()),
         timestamp_column: written_column("timestamp"),

@@ -4,6 +4,7 @@ use super::Rereads;
 use super::reconciliation::Reconciliation;
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::ownership::Claimant;
 use crate::expansion::target::{Target, targets};
 use crate::schema::{Column, SourceTable};
 
@@ -19,7 +20,10 @@ impl Reconciliation<'_> {
         let mut plan = Plan { targets: Vec::new(), problems: Vec::new() };
         for target in targets(self.definition, tables) {
             match target.and_then(|target| self.admit(target, is_edited)) {
-                Ok(target) => {
+                Ok(mut target) => {
+                    if let Some(owner) = self.previous.and_then(|previous| previous.owner.as_ref()) {
+                        target.owner.clone_from(owner);
+                    }
                     let problems = self.problems_of(&target, is_edited)?;
                     if problems.is_empty() {
                         plan.targets.push(target);
@@ -69,24 +73,27 @@ impl Reconciliation<'_> {
         };
 
         if let Some(stored) = &stored {
+            match self.check_owner(target, stored) {
+                Err(error) if error.kind != ErrorKind::Invalid => return Err(context(error)),
+                result => problems.extend(result.err()),
+            }
+
             let written = previous.map_or(&[][..], |previous| &previous.columns);
             let drops_columns = self.definition.rules.behavior.drops_columns();
             let storage_type = |column: &Column| self.system.storage_type(target, column);
-            problems.extend(self.check_owner(target, stored).err());
             problems.extend(alterations(target, stored, written, drops_columns, &storage_type).err());
         }
         Ok(problems.into_iter().map(context).collect())
     }
 
-    fn check_owner(&self, target: &Target<'_>, stored: &[StoredColumn]) -> Result<()> {
-        let is_foreign =
-            stored.iter().find_map(StoredColumn::owner).is_some_and(|owner| owner != target.owner);
-        if is_foreign && self.previous_state(target).is_none() && self.job.rereads != Rereads::All {
-            return Err(Error::invalid(
-                "a mirror with another name or source has created it, and each would delete the other's rows. Choose \
-                 another target, or take it over with --resnapshot",
-            ));
-        }
-        Ok(())
+    /// Rejects an existing target of another writer. Returns whether a mirror may have left rows in it.
+    pub(super) fn check_owner(&mut self, target: &Target<'_>, stored: &[StoredColumn]) -> Result<bool> {
+        let claimant = Claimant {
+            owner: &target.owner,
+            sink: self.definition.sink.kind,
+            has_written: self.previous_state(target).is_some(),
+            takes_over: self.job.rereads == Rereads::All,
+        };
+        claimant.check(&self.system.current_claim(target)?, stored)
     }
 }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_diagnostics::warn;
+
 use super::preflight::Plan;
 use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
 use crate::definition::{Definition, SchemaChangeBehavior};
@@ -271,12 +273,22 @@ impl<'a> Reconciliation<'a> {
     ) -> Result<TargetState> {
         let previous = self.previous_state(target);
         let written = previous.map_or(&[][..], |previous| &previous.columns);
-        let owner = stored.iter().flatten().find_map(StoredColumn::owner);
+        let has_earlier_rows = match &stored {
+            Some(stored) => self.check_owner(target, stored)?,
+            None => false,
+        };
 
         let has_lost_values = match &stored {
             None => self.system.create(target).map(|()| true)?,
             Some(stored) => self.alter(target, stored, written, problems)?,
         };
+        match self.system.claim(target) {
+            // The job has managed without this permission so far.
+            Err(error) if error.kind == ErrorKind::Invalid && previous.is_some() => {
+                warn!(NoEffect, "other mirrors cannot see the owner of the target {}: {error}", target.id);
+            }
+            result => result?,
+        }
 
         let is_requested = match &self.job.rereads {
             Rereads::None => false,
@@ -295,7 +307,7 @@ impl<'a> Reconciliation<'a> {
             // An earlier run, or an interrupted attempt to add the table, may leave rows that were deleted since.
             // The first snapshots of a pipeline replace nothing, so that they can resume after a failure.
             None if stored.is_none() => self.previous.is_some(),
-            None => owner.is_some(),
+            None => has_earlier_rows,
         };
 
         let mut next = previous.cloned().unwrap_or_default();
@@ -303,6 +315,9 @@ impl<'a> Reconciliation<'a> {
             next.reread(self.now_ms);
         }
         next.adopt(target, self.definition);
+        if previous.is_none_or(|previous| previous.query != next.query) {
+            warn_of_notes(target);
+        }
         Ok(next)
     }
 
@@ -341,6 +356,14 @@ impl<'a> Reconciliation<'a> {
             }
         }
         Ok(has_lost_values)
+    }
+}
+
+fn warn_of_notes(target: &Target<'_>) {
+    for shard in &target.shards {
+        for note in &shard.notes {
+            warn!(Chosen("transform"), "table {}: {note}", shard.table.id);
+        }
     }
 }
 

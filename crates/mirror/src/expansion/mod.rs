@@ -1,6 +1,7 @@
 //! Expands a pipeline into target tables and the SQL that fills them. Performs no I/O.
 //!
-//! - `transform`: a source table's projections and filters
+//! - `transform`: a source table's projections and filters; `semantics`: Flink CDC's operators in SQL
+//! - `ownership`: whether an existing target may be written
 //! - `target`: a target's columns, from its shards and `schema.change.behavior`
 //! - `names`: the limits on a target's names
 //! - `alteration`: the DDL that makes an existing table fit
@@ -13,8 +14,10 @@ pub(crate) mod alteration;
 pub(crate) mod dead_letters;
 pub(crate) mod interruptions;
 mod names;
+pub(crate) mod ownership;
 pub(crate) mod rereads;
 pub(crate) mod script;
+mod semantics;
 pub(crate) mod state;
 pub(crate) mod target;
 #[cfg(test)]

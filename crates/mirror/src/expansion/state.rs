@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest;
 use super::interruptions::Interruptions;
+use super::ownership::owner_id;
 use super::rereads::{PendingRereads, Queries};
 use super::target::Target;
 use crate::definition::{Definition, Engine};
@@ -27,6 +28,10 @@ const STABLE_PERIOD_MS: u64 = 30_000;
 pub struct State {
     /// A name that is unique to the pipeline, and valid for a replication slot.
     pub(crate) id: String,
+    /// The id with which the pipeline claims its targets. It outlasts a new name or address of the source. The
+    /// state of release 0.3.0 lacks it.
+    #[serde(default)]
+    pub(crate) owner: Option<String>,
     /// A digest of the definition's rules, which distinguishes the user's edits from schema changes.
     pub(crate) rules: String,
     /// A digest of each captured table's columns. It is recorded only under `exception`.
@@ -61,6 +66,9 @@ impl State {
         let interruptions = previous.map(|previous| previous.interruptions.clone()).unwrap_or_default();
         Self {
             id,
+            owner: Some(
+                previous.and_then(|previous| previous.owner.clone()).unwrap_or_else(|| owner_id(definition)),
+            ),
             rules: digest(&definition.rules),
             schemas: BTreeMap::new(),
             targets,

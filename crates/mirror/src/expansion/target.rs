@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use super::identifier;
 use super::names::name_problems;
+use super::ownership::owner_id;
 use super::transform::{Output, Shard};
-use super::{digest, identifier};
 use crate::definition::{Definition, Options, SchemaChangeBehavior, SinkKind};
 use crate::error::{Error, Result};
 use crate::schema::{Column, OriginalType, SourceTable, TableId, find_column};
@@ -16,7 +17,7 @@ use crate::schema::{Column, OriginalType, SourceTable, TableId, find_column};
 #[derive(Debug, Clone)]
 pub(crate) struct Target<'a> {
     pub(crate) id: TableId,
-    /// A digest of the pipeline's name and source, which marks the columns that it creates.
+    /// The id with which the pipeline claims the target, and marks the columns that it creates.
     pub(crate) owner: String,
     /// The columns that the job writes.
     pub(crate) columns: Vec<Column>,
@@ -92,10 +93,9 @@ impl<'a> Target<'a> {
 
         let mut properties = definition.sink.table_properties.clone();
         properties.extend(first.properties.clone());
-        let source = ["hostname", "port", "database-name"].map(|option| definition.source.option(option));
         let target = Self {
             id,
-            owner: digest(&(&definition.name, source)),
+            owner: owner_id(definition),
             columns,
             key: first.key.clone(),
             partition_keys: first.partition_keys.clone(),

@@ -1,15 +1,17 @@
 //! Translates the transforms of one source table into SQL.
 //!
-//! As in Flink CDC, a row takes the first matching rule whose filter it passes, and a filter sees the
-//! projection's columns before the table's.
+//! As in Flink CDC, a table takes only its first matching rule, and a filter sees the projection's columns
+//! before the table's.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{BinaryOperator, Expr, FunctionArguments, SelectItem, SetExpr, visit_expressions_mut};
+use sqlparser::ast::{Expr, SelectItem, SetExpr, visit_expressions_mut};
 use streamkeeper_sql::session::StatementResult;
 use streamkeeper_sql_parser::parser::{parse_expression, parse_query, quote, to_sql};
+use streamkeeper_types::schema::TypeKind;
 
+use super::semantics::{self, Context};
 use super::{identifier, plan};
 use crate::definition::{Definition, Located, Options, Transform};
 use crate::error::{Error, Result};
@@ -22,6 +24,7 @@ pub(crate) struct Expression {
     pub(crate) sql: String,
     /// The source columns that the expression reads.
     pub(crate) inputs: BTreeSet<String>,
+    notes: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -32,7 +35,11 @@ pub(crate) struct Output {
 
 impl Output {
     fn copy_of(column: &Column) -> Self {
-        let value = Expression { sql: identifier(&column.name), inputs: [column.name.clone()].into() };
+        let value = Expression {
+            sql: identifier(&column.name),
+            inputs: [column.name.clone()].into(),
+            notes: Vec::new(),
+        };
         Self { column: column.clone(), value }
     }
 }
@@ -56,6 +63,8 @@ pub(crate) struct Shard<'a> {
     pub(crate) partition_keys: Vec<String>,
     pub(crate) properties: Options,
     pub(crate) is_transformed: bool,
+    /// Where the transforms have other results than the user may expect.
+    pub(crate) notes: BTreeSet<String>,
 }
 
 impl<'a> Shard<'a> {
@@ -66,36 +75,71 @@ impl<'a> Shard<'a> {
 
         let scope = Scope { table, namespace: definition.source.namespace() };
         let transforms = definition.rules.transforms.iter();
-        let rules = Vec::from_iter(transforms.filter(|rule| rule.source.matches(scope.namespace, &table.id)));
-        let branches = scope.branches(&rules)?;
+        let mut rules = transforms.filter(|rule| rule.source.matches(scope.namespace, &table.id));
+        let rule = rules.next();
+        let branch = scope.branch(rule)?;
 
-        let declared_key = rules.iter().find_map(|rule| rule.primary_keys.as_ref());
+        let expressions = branch.outputs.iter().map(|output| &output.value).chain(&branch.conditions);
+        let mut notes =
+            BTreeSet::from_iter(expressions.flat_map(|expression| expression.notes.iter().cloned()));
+        if let Some(first) = rule {
+            for later in rules {
+                notes.extend(check_ignored_rule(first, later)?);
+            }
+        }
+
+        let declared_key = rule.and_then(|rule| rule.primary_keys.as_ref());
         let key = match declared_key {
-            Some(names) => column_list(names, &branches)?,
-            None => inherited_key(table, &branches[0])
-                .map_err(|error| error.at(rules.first().and_then(|rule| rule.projection.as_ref()?.line)))?,
+            Some(names) => column_list(names, &branch)?,
+            None => inherited_key(table, &branch)
+                .map_err(|error| error.at(rule.and_then(|rule| rule.projection.as_ref()?.line)))?,
         };
-        let partition_keys = match rules.iter().find_map(|rule| rule.partition_keys.as_ref()) {
-            Some(names) => column_list(names, &branches)?,
+        let partition_keys = match rule.and_then(|rule| rule.partition_keys.as_ref()) {
+            Some(names) => column_list(names, &branch)?,
             None => Vec::new(),
         };
-        let properties = rules.iter().rev().flat_map(|rule| rule.table_properties.clone()).collect();
         Ok(Self {
             table,
-            branches,
+            branches: vec![branch],
             key,
             has_declared_key: declared_key.is_some(),
             partition_keys,
-            properties,
-            is_transformed: rules.iter().any(|rule| rule.projection.is_some() || rule.filter.is_some()),
+            properties: rule.map(|rule| rule.table_properties.clone()).unwrap_or_default(),
+            is_transformed: rule.is_some_and(|rule| rule.projection.is_some() || rule.filter.is_some()),
+            notes,
         })
     }
 }
 
-fn column_list(list: &Located, branches: &[Branch]) -> Result<Vec<String>> {
+/// Returns a note if a later rule for the same table was meant to have an effect before Flink CDC 3.6, which
+/// passed filtered rows on. Fails if that rule can never apply to any table.
+fn check_ignored_rule(first: &Transform, later: &Transform) -> Result<Option<String>> {
+    let adds_settings = (first.primary_keys.is_none() && later.primary_keys.is_some())
+        || (first.partition_keys.is_none() && later.partition_keys.is_some())
+        || later.table_properties.keys().any(|name| !first.table_properties.contains_key(name));
+    if first.filter.is_none() && !adds_settings {
+        return Ok(None);
+    }
+
+    let pattern = later.source.to_string();
+    if pattern != first.source.to_string() {
+        return Ok(Some(format!(
+            "only its first matching transform applies, as in Flink CDC 3.6. The one for `{pattern}` neither gets \
+             its filtered rows nor sets its keys and options"
+        )));
+    }
+    let located = [&later.projection, &later.filter, &later.primary_keys, &later.partition_keys];
+    Err(Error::invalid(format!(
+        "there are several transforms for `{pattern}`, but only the first applies, as in Flink CDC 3.6. Combine \
+         them into one, with OR in the `filter` and CASE in the `projection`"
+    ))
+    .at(located.into_iter().flatten().find_map(|value| value.line)))
+}
+
+fn column_list(list: &Located, branch: &Branch) -> Result<Vec<String>> {
     let names = Vec::from_iter(list.text.split(',').map(|name| name.trim().trim_matches('`').to_owned()));
     for name in &names {
-        if branches.iter().any(|branch| branch.outputs.iter().all(|output| output.column.name != *name)) {
+        if branch.outputs.iter().all(|output| output.column.name != *name) {
             return Err(Error::invalid(format!("the projection has no column `{name}`")).at(list.line));
         }
     }
@@ -149,35 +193,20 @@ impl Scope<'_> {
         )))
     }
 
-    /// Returns at least one branch.
-    fn branches(&self, rules: &[&Transform]) -> Result<Vec<Branch>> {
-        if rules.is_empty() {
-            return Ok(vec![Branch { outputs: self.unprojected_columns()?, conditions: Vec::new() }]);
-        }
+    fn branch(&self, rule: Option<&Transform>) -> Result<Branch> {
+        let outputs = match rule.and_then(|rule| rule.projection.as_ref()) {
+            Some(Located { text, line }) => {
+                self.projection(text).map_err(|error| error.context("invalid `projection`").at(*line))?
+            }
+            None => self.unprojected_columns()?,
+        };
 
-        let mut branches = Vec::new();
-        let mut fails_earlier_filters = Vec::new();
-        for rule in rules {
-            let outputs = match &rule.projection {
-                Some(Located { text, line }) => {
-                    self.projection(text).map_err(|error| error.context("invalid `projection`").at(*line))?
-                }
-                None => self.unprojected_columns()?,
-            };
-            let mut conditions = fails_earlier_filters.clone();
-            let Some(Located { text, line }) = &rule.filter else {
-                branches.push(Branch { outputs, conditions });
-                break;
-            };
-
-            let filter =
-                self.filter(text, &outputs).map_err(|error| error.context("invalid `filter`").at(*line))?;
-            fails_earlier_filters
-                .push(Expression { sql: format!("{} IS NOT TRUE", filter.sql), ..filter.clone() });
-            conditions.push(filter);
-            branches.push(Branch { outputs, conditions });
+        let mut conditions = Vec::new();
+        if let Some(Located { text, line }) = rule.and_then(|rule| rule.filter.as_ref()) {
+            let filter = self.filter(text, &outputs);
+            conditions.push(filter.map_err(|error| error.context("invalid `filter`").at(*line))?);
         }
-        Ok(branches)
+        Ok(Branch { outputs, conditions })
     }
 
     fn projection(&self, text: &str) -> Result<Vec<Output>> {
@@ -204,7 +233,7 @@ impl Scope<'_> {
     }
 
     fn output(&self, name: String, expression: Expr) -> Result<Output> {
-        let value = self.translate(expression, &[])?;
+        let value = self.translate(expression, None)?;
         let column_type = match self.table.columns.iter().find(|column| identifier(&column.name) == value.sql)
         {
             Some(column) => column.column_type.clone(),
@@ -214,19 +243,35 @@ impl Scope<'_> {
     }
 
     fn filter(&self, text: &str, outputs: &[Output]) -> Result<Expression> {
-        let filter = self.translate(Expr::Nested(Box::new(parse(text)?)), outputs)?;
+        let filter = self.translate(Expr::Nested(Box::new(parse(text)?)), Some(outputs))?;
         if self.type_of(&filter)? != ColumnType::Boolean {
             return Err(Error::invalid("it must be a condition, such as `id > 0`"));
         }
         Ok(filter)
     }
 
-    fn translate(&self, mut expression: Expr, outputs: &[Output]) -> Result<Expression> {
+    /// `projection` has the columns that a filter sees before the table's, and is `None` for other expressions.
+    fn translate(&self, mut expression: Expr, projection: Option<&[Output]>) -> Result<Expression> {
+        let tested_nodes = semantics::tested_nodes(&expression, projection.is_some());
+        let original = to_sql(&expression);
+        let is_nullable = |name: &str| !self.table.key.iter().any(|key| key == name);
+        // The planner reports an invalid operand with the whole expression.
+        let type_of = |sql: &str| self.sql_type(sql).ok();
+
         let mut inputs = BTreeSet::new();
+        let mut notes = Vec::new();
         let mut rewrite = |node: &mut Expr| -> Result<()> {
             let replacement = match &*node {
-                Expr::Identifier(name) => self.resolve(&name.value, outputs, &mut inputs)?,
-                other => standard_form(other)?,
+                Expr::Identifier(name) => {
+                    self.resolve(&name.value, projection.unwrap_or_default(), &mut inputs)?
+                }
+                other => {
+                    let is_tested = tested_nodes.contains(&std::ptr::from_ref(other));
+                    let context = Context { is_tested, is_nullable: &is_nullable, type_of: &type_of };
+                    let rewrite = semantics::rewrite(other, &context)?;
+                    notes.extend(rewrite.as_ref().and_then(|rewrite| rewrite.note));
+                    rewrite.map(|rewrite| rewrite.sql)
+                }
             };
             if let Some(text) = replacement {
                 *node = parse(&text)?;
@@ -239,7 +284,9 @@ impl Scope<'_> {
         if let ControlFlow::Break(error) = visit_expressions_mut(&mut expression, visit) {
             return Err(error);
         }
-        Ok(Expression { sql: to_sql(&expression), inputs })
+
+        let describe = |note| format!("in `{original}`, {note}, as in Flink CDC 3.6 and unlike in SQL");
+        Ok(Expression { sql: to_sql(&expression), inputs, notes: notes.into_iter().map(describe).collect() })
     }
 
     /// The SQL for a name, or `None` if it is no column, like `CURRENT_DATE`.
@@ -275,22 +322,25 @@ impl Scope<'_> {
         Ok(Some(format!("CAST({literal} AS STRING)")))
     }
 
+    fn type_of(&self, Expression { sql, .. }: &Expression) -> Result<ColumnType> {
+        ColumnType::from_sql(&self.sql_type(sql)?)
+            .ok_or_else(|| Error::invalid(format!("a target cannot store the type of `{sql}`: CAST it")))
+    }
+
     /// Validates an expression with the SQL planner, and returns its type.
-    fn type_of(&self, expression: &Expression) -> Result<ColumnType> {
+    fn sql_type(&self, sql: &str) -> Result<TypeKind> {
         let declare =
             |column: &Column| format!("{} {}", identifier(&column.name), column.column_type.to_sql());
         let columns = Vec::from_iter(self.table.columns.iter().map(declare)).join(", ");
-        let sql = &expression.sql;
         let script =
             format!("CREATE TABLE t ({columns}) WITH ('connector' = 'datagen'); SELECT {sql}, * FROM t");
 
-        let Some(StatementResult::Job(job)) = plan(&script)? else {
-            return Err(Error::invalid(format!("`{sql}` is not an expression")));
+        let query = match plan(&script)? {
+            Some(StatementResult::Job(job)) => job.query,
+            _ => None,
         };
-        let column_type =
-            job.query.and_then(|query| ColumnType::from_sql(&query.columns.first()?.data_type.kind));
-        column_type
-            .ok_or_else(|| Error::invalid(format!("a target cannot store the type of `{sql}`: CAST it")))
+        let kind = query.and_then(|query| Some(query.columns.first()?.data_type.kind.clone()));
+        kind.ok_or_else(|| Error::invalid(format!("`{sql}` is not an expression")))
     }
 }
 
@@ -303,43 +353,4 @@ fn select_items(projection: &str) -> Result<Vec<SelectItem>> {
         SetExpr::Select(select) if select.distinct.is_none() => Ok(select.projection),
         _ => Err(Error::invalid("expected columns and expressions, separated by commas")),
     }
-}
-
-/// The Flink SQL for a construct that Flink CDC spells or evaluates differently.
-fn standard_form(node: &Expr) -> Result<Option<String>> {
-    Ok(match node {
-        Expr::BinaryOp { left, op: op @ (BinaryOperator::Eq | BinaryOperator::NotEq), right } => {
-            let test = if *op == BinaryOperator::Eq { "IS TRUE" } else { "IS NOT TRUE" };
-            Some(format!("(({} = {}) {test})", to_sql(&**left), to_sql(&**right)))
-        }
-        Expr::Like { negated, expr, pattern, escape_char: None, .. } => {
-            let pattern = to_sql(&**pattern);
-            if pattern.contains('%') {
-                return Err(Error::invalid(format!(
-                    "in a pipeline, LIKE searches for a regular expression, so % is no wildcard in {pattern}. Write \
-                     '^abc' for a prefix, or add ESCAPE '!' for SQL's LIKE"
-                )));
-            }
-            Some(format!("({}REGEXP({}, {pattern}))", if *negated { "NOT " } else { "" }, to_sql(&**expr)))
-        }
-        Expr::Function(call) if call.over.is_some() => {
-            return Err(Error::invalid("OVER is not supported in a transform"));
-        }
-        Expr::Function(call) if call.name.to_string().eq_ignore_ascii_case("TIMESTAMP_DIFF") => {
-            match &call.args {
-                FunctionArguments::List(list) if list.args.len() == 3 => {
-                    let [unit, from, to] = [0, 1, 2].map(|index| to_sql(&list.args[index]));
-                    Some(format!("TIMESTAMPDIFF({}, {from}, {to})", unit.trim_matches('\'')))
-                }
-                _ => None,
-            }
-        }
-        Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. } => {
-            return Err(Error::invalid("a subquery is not supported in a transform"));
-        }
-        Expr::CompoundIdentifier(_) => {
-            return Err(Error::invalid(format!("write `{node}` without its table")));
-        }
-        _ => None,
-    })
 }

@@ -1,23 +1,30 @@
 //! Creates and alters target tables in an Iceberg catalog.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use streamkeeper_connector_api::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
-use streamkeeper_connectors::catalog;
+use streamkeeper_connectors::{catalog, iceberg};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
+use crate::expansion::ownership::{Claim, OWNER_PROPERTY};
 use crate::expansion::target::Target;
-use crate::schema::Column;
+use crate::schema::{Column, TableId};
 
 /// A column with its comment.
 type CatalogColumn = (Field, Option<String>);
 
-pub(super) struct Iceberg(Arc<dyn ExternalCatalog>);
+pub(super) struct Iceberg {
+    catalog: Arc<dyn ExternalCatalog>,
+    directory: PathBuf,
+    /// The known owners, which save a request for each table.
+    owners: BTreeMap<TableId, String>,
+}
 
 /// Whether Iceberg changes a column's type in place. `from` is the type as the catalog reports it.
 fn is_promotion(from: &TypeKind, to: &TypeKind) -> bool {
@@ -38,11 +45,12 @@ impl Iceberg {
         let mut options = options.clone();
         options.insert("type".to_owned(), "iceberg".to_owned());
         let opened = catalog::open("sink", &options, directory).map_err(Error::invalid)?;
-        opened.map(Self).ok_or_else(|| Error::invalid("the sink's catalog stores no tables"))
+        let catalog = opened.ok_or_else(|| Error::invalid("the sink's catalog stores no tables"))?;
+        Ok(Self { catalog, directory: directory.to_owned(), owners: BTreeMap::new() })
     }
 
     fn load(&self, target: &Target<'_>) -> Result<Option<ExternalTable>> {
-        self.0.table(&target.id.schema, &target.id.name).map_err(Error::invalid)
+        self.catalog.table(&target.id.schema, &target.id.name).map_err(Error::invalid)
     }
 
     fn declaration(&self, target: &Target<'_>, column: &Column) -> CatalogColumn {
@@ -55,13 +63,16 @@ impl Iceberg {
     }
 
     fn apply(&self, target: &Target<'_>, change: ColumnChange<'_>) -> Result<()> {
-        self.0.alter_columns(&target.id.schema, &target.id.name, change).map_err(Error::invalid)
+        self.catalog.alter_columns(&target.id.schema, &target.id.name, change).map_err(Error::invalid)
     }
 }
 
 impl TargetSystem for Iceberg {
     fn describe(&mut self, target: &Target<'_>) -> Result<Option<Vec<StoredColumn>>> {
-        let Some(ExternalTable { columns, primary_key, .. }) = self.load(target)? else { return Ok(None) };
+        let Some(ExternalTable { columns, primary_key, mut options, .. }) = self.load(target)? else {
+            return Ok(None);
+        };
+        self.owners.extend(options.remove(OWNER_PROPERTY).map(|owner| (target.id.clone(), owner)));
         let stored = |(field, comment): CatalogColumn| StoredColumn {
             is_key: primary_key.contains(&field.name),
             name: field.name,
@@ -70,28 +81,55 @@ impl TargetSystem for Iceberg {
         Ok(Some(columns.into_iter().map(stored).collect()))
     }
 
+    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
+        if let Some(owner) = self.owners.get(&target.id) {
+            return Ok(Claim::By(owner.clone()));
+        }
+
+        let Some(ExternalTable { mut options, .. }) = self.load(target)? else { return Ok(Claim::Vacant) };
+        if let Some(owner) = options.remove(OWNER_PROPERTY) {
+            return Ok(Claim::By(owner));
+        }
+        let has_rows =
+            iceberg::has_data_files(&options, &self.directory, &target.id.schema, &target.id.name)?;
+        Ok(if has_rows { Claim::Occupied } else { Claim::Vacant })
+    }
+
+    fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {
+        if self.owners.get(&target.id) == Some(&target.owner) {
+            return Ok(());
+        }
+        let set = [(OWNER_PROPERTY.to_owned(), target.owner.clone())];
+        let change = Change::AlterOptions { name: &target.id.name, set: &set, reset: &[] };
+        self.catalog.change(&target.id.schema, change).map_err(Error::invalid)
+    }
+
     fn storage_type(&self, _: &Target<'_>, column: &Column) -> String {
         column.column_type.to_sql().to_string()
     }
 
     fn create(&mut self, target: &Target<'_>) -> Result<()> {
         let database = &target.id.schema;
-        if !self.0.has_database(database).map_err(Error::invalid)? {
-            self.0
+        if !self.catalog.has_database(database).map_err(Error::invalid)? {
+            self.catalog
                 .change(database, Change::CreateDatabase { comment: None, options: &[] })
                 .map_err(Error::invalid)?;
         }
 
+        let mut options = target.properties.clone();
+        options.insert(OWNER_PROPERTY.to_owned(), target.owner.clone());
         let table = ExternalTable {
             columns: target.columns.iter().map(|column| self.declaration(target, column)).collect(),
             primary_key: target.key.clone(),
             partition_keys: target.partition_keys.clone(),
             comment: None,
-            options: target.properties.clone(),
+            options,
         };
-        self.0
+        self.catalog
             .change(database, Change::CreateTable { name: &target.id.name, table: &table })
-            .map_err(Error::invalid)
+            .map_err(Error::invalid)?;
+        self.owners.insert(target.id.clone(), target.owner.clone());
+        Ok(())
     }
 
     fn alter(&mut self, target: &Target<'_>, alteration: &Alteration) -> Result<()> {

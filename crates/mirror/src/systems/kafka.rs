@@ -1,12 +1,13 @@
-//! Creates the topics of a Kafka sink. A topic has no schema, so it always fits its target.
+//! Creates and claims the topics of a Kafka sink. A topic has no schema, so it always fits its target.
 
-use streamkeeper_connectors::kafka::TopicAdmin;
+use streamkeeper_connectors::kafka::{KEY_PARTITIONS_OPTION, TopicAdmin};
 use streamkeeper_dataflow::OperatorError;
 
 use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn};
+use crate::expansion::ownership::Claim;
 use crate::expansion::target::Target;
 use crate::schema::Column;
 
@@ -23,7 +24,7 @@ impl From<OperatorError> for Error {
 
 impl Kafka {
     pub(super) fn open(options: &Options) -> Result<Self> {
-        let mut admin = TopicAdmin::new(options)?;
+        let mut admin = TopicAdmin::open(options)?;
         Ok(Self { topics: admin.topics()?, admin })
     }
 }
@@ -38,12 +39,27 @@ impl TargetSystem for Kafka {
         Ok(self.topics.contains(&target.id.dotted()).then(|| target.columns.iter().map(stored).collect()))
     }
 
+    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
+        let topic = target.id.dotted();
+        Ok(match self.admin.current_claim(&topic)? {
+            Some(claim) => Claim::By(claim.owner),
+            None if self.admin.was_written(&topic)? => Claim::Occupied,
+            None => Claim::Vacant,
+        })
+    }
+
+    fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {
+        let claim = self.admin.claim(&target.id.dotted(), &target.owner)?;
+        target.properties.insert(KEY_PARTITIONS_OPTION.to_owned(), claim.partitions.to_string());
+        Ok(())
+    }
+
     fn storage_type(&self, _: &Target<'_>, _: &Column) -> String {
         String::new()
     }
 
     fn create(&mut self, target: &Target<'_>) -> Result<()> {
-        Ok(self.admin.create(&target.id.dotted())?)
+        Ok(self.admin.create(&target.id.dotted(), &target.owner)?)
     }
 
     fn alter(&mut self, _: &Target<'_>, _: &Alteration) -> Result<()> {

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connector_api::jar::{HostedCatalog, JarChange, NewColumn, NewColumnSource, NewTable};
+use streamkeeper_connector_api::jar::{
+    CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, NewColumnSource, NewTable,
+};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_flink_connectors::{ColumnChange, ColumnSummary, JarCatalog, JarConnectors};
 use streamkeeper_types::schema::{DataType, Field};
@@ -11,6 +13,7 @@ use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
+use crate::expansion::ownership::{Claim, OWNER_PROPERTY};
 use crate::expansion::target::Target;
 use crate::schema::Column;
 
@@ -51,6 +54,26 @@ impl Paimon {
             comment: Some(column_comment(target, &self.storage_type(target, column))),
         }
     }
+
+    /// The target's definition with these options and its owner.
+    fn definition(&self, target: &Target<'_>, mut options: Options) -> NewTable {
+        options.insert(OWNER_PROPERTY.to_owned(), target.owner.clone());
+        NewTable {
+            columns: target.columns.iter().map(|column| self.declaration(target, column)).collect(),
+            watermark: None,
+            primary_key: Some(("PK".to_owned(), target.key.clone())),
+            partition_keys: target.partition_keys.clone(),
+            distribution: None,
+            options: options.into_iter().collect(),
+            comment: None,
+        }
+    }
+
+    fn stored_options(&mut self, target: &Target<'_>) -> Result<Options> {
+        let stored = self.catalog()?.object(&target.id.schema, &target.id.name).map_err(catalog_error)?;
+        let options = stored.into_iter().flat_map(|table| table.options);
+        Ok(options.filter(|(key, _)| !key.starts_with(CATALOG_OPTION_PREFIX)).collect())
+    }
 }
 
 impl TargetSystem for Paimon {
@@ -60,21 +83,26 @@ impl TargetSystem for Paimon {
         Ok(columns.map(|columns| columns.into_iter().map(stored).collect()))
     }
 
+    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
+        Ok(self.stored_options(target)?.remove(OWNER_PROPERTY).map_or(Claim::Vacant, Claim::By))
+    }
+
+    fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {
+        let options = self.stored_options(target)?;
+        if options.get(OWNER_PROPERTY) == Some(&target.owner) {
+            return Ok(());
+        }
+        let change =
+            JarChange::AlterOptions { name: &target.id.name, table: &self.definition(target, options) };
+        self.catalog()?.change(&target.id.schema, change).map_err(catalog_error)
+    }
+
     fn storage_type(&self, _: &Target<'_>, column: &Column) -> String {
         column.column_type.to_sql().to_string()
     }
 
     fn create(&mut self, target: &Target<'_>) -> Result<()> {
-        let table = NewTable {
-            columns: target.columns.iter().map(|column| self.declaration(target, column)).collect(),
-            watermark: None,
-            primary_key: Some(("PK".to_owned(), target.key.clone())),
-            partition_keys: target.partition_keys.clone(),
-            distribution: None,
-            options: target.properties.clone().into_iter().collect(),
-            comment: None,
-        };
-
+        let table = self.definition(target, target.properties.clone());
         let catalog = self.catalog()?;
         let database = &target.id.schema;
         if !catalog.has_database(database).map_err(catalog_error)? {

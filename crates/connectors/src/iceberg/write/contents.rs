@@ -66,11 +66,9 @@ pub(super) fn replacement_commit(
 }
 
 impl TableContents for IcebergCommitter {
-    /// Whether the branch has data files, even if deletes cover all their rows.
     fn has_rows(&self) -> OperatorResult<bool> {
         let Some(table) = self.target.table_ref.find()? else { return Ok(false) };
-        let Some(head) = table.branch_head(&self.target.branch)? else { return Ok(false) };
-        Ok(table.manifests(head)?.iter().any(|manifest| !manifest.has_deletes && manifest.has_live_files()))
+        table.has_data_files(&self.target.branch)
     }
 
     fn truncate(&self) -> OperatorResult<()> {
