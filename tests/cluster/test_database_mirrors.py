@@ -12,18 +12,12 @@ import pytest
 
 from harness.binlog_server import BinlogServer
 from harness.job_histories.rounds import configure
+from harness.mirrors.replication import configure_mysql
 from harness.mirrors.rounds import PARAMETERS, Round
 from harness.paths import FOREIGN
 from harness.postgres import Postgres
 
 pytestmark = pytest.mark.needs("postgres", "mariadb", "kafka")
-
-
-def configure_mysql(server):
-    """The server is never killed, so it needs no durability. MySQL's log writers spin while they wait."""
-    server.create_users()
-    if not server.is_mariadb:
-        server.ask("SET GLOBAL sync_binlog = 0, GLOBAL innodb_log_writer_threads = OFF")
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +54,8 @@ def broker(module_directory):
     def start():
         from harness.kafka import Broker
 
-        started = Broker(module_directory)
+        # With these defaults, a topic loses its records within seconds, as it would after a week.
+        started = Broker(module_directory, ["log.retention.ms=3000", "log.retention.check.interval.ms=1000", "log.initial.task.delay.ms=0"])
         cleanup.callback(started.stop)
         started.start()
         started.wait()

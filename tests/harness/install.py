@@ -29,6 +29,7 @@ OLD_FLINK_VERSION = "1.20.1"
 ICEBERG_VERSION = "1.10.1"
 HIVE_VERSIONS = {3: "3.1.3", 4: "4.0.1"}
 PGJDBC_VERSION = "42.7.15"
+DATABASE_DRIVERS = ("psycopg2-binary", "PyMySQL==1.1.1")
 CONNECTOR_JARS = FOREIGN / "connector-jars"
 # Creates a network namespace, for an unprivileged user inside a user namespace.
 UNSHARE = ["unshare", *([] if os.getuid() == 0 else ["--user", "--map-root-user"]), "--net"]
@@ -301,23 +302,24 @@ def dbt() -> None:
     raise Unavailable("dbt-flink-adapter needs Python 3.9 or 3.10")
 
 
-def dbt_postgres() -> None:
-    venv = FOREIGN / "dbt-postgres-venv"
-    if not (venv / "complete-1.9.1").exists():
+def virtual_environment(name: str, *packages: str) -> None:
+    """Installs a Python application into `NAME-venv`, apart from the tests' own packages."""
+    venv = FOREIGN / f"{name}-venv"
+    marker = venv / "complete"
+    if not marker.exists() or marker.read_text() != " ".join(packages):
         run(sys.executable, "-m", "venv", "--clear", venv)
-        # The latest dbt-core downloads its parser from GitHub during the installation.
-        run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", "dbt-core==1.10.23", "dbt-postgres==1.9.1")
-        (venv / "complete-1.9.1").touch()
+        run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", *packages)
+        marker.write_text(" ".join(packages))
+
+
+def dbt_postgres() -> None:
+    # The latest dbt-core downloads its parser from GitHub during the installation.
+    virtual_environment("dbt-postgres", "dbt-core==1.10.23", "dbt-postgres==1.9.1")
 
 
 def superset() -> None:
-    venv = FOREIGN / "superset-venv"
-    if not (venv / "complete-6.1.0").exists():
-        run(sys.executable, "-m", "venv", "--clear", venv)
-        # Superset imports `rich` and `cachetools` without requiring them, and fails with later versions of its caches.
-        packages = ["apache-superset==6.1.0", "psycopg2-binary", "rich", "cachetools", "flask-caching==2.3.1", "cachelib==0.13.0"]
-        run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", *packages)
-        (venv / "complete-6.1.0").touch()
+    # Superset imports `rich` and `cachetools` without requiring them, and fails with later versions of its caches.
+    virtual_environment("superset", "apache-superset==6.1.0", *DATABASE_DRIVERS, "rich", "cachetools", "flask-caching==2.3.1", "cachelib==0.13.0")
 
 
 def sqllogictest() -> None:
@@ -366,6 +368,7 @@ def netns() -> None:
 
 
 COMPONENTS: dict[str, Callable[[], None]] = {
+    "airflow": lambda: virtual_environment("airflow", "apache-airflow==3.4.1", *DATABASE_DRIVERS, "asyncpg", "aiomysql"),
     "azurite": azurite,
     "beam": lambda: beam(FLINK_VERSION, "apache-beam==2.61.0", "protobuf==5.29.5"),
     "bouncy-castle": lambda: maven_jar(FOREIGN / "hdfs/crypto", "org.bouncycastle:bcprov-jdk18on:1.78.1"),
@@ -422,6 +425,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "sqllogictest": sqllogictest,
     "starrocks-jar": lambda: released_connector("starrocks", "com.starrocks:flink-connector-starrocks:1.2.10_flink-1.19"),
     "superset": superset,
+    "wagtail": lambda: virtual_environment("wagtail", "wagtail==8.1.1", *DATABASE_DRIVERS),
     "zookeeper": lambda: run(KEEPER_SCRIPTS / "setup.sh", attempts=1),
 }
 

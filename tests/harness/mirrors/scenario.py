@@ -16,8 +16,11 @@ import pytest
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.commands import ENDED_STATES, error_of, output_of
 from harness.job_histories.history import HistoryError, Kill
+from harness.mirrors.circumstances import Circumstances
 from harness.mirrors.databases import DatabaseError, SqlDatabase, Target
-from harness.mirrors.workload import MERGED, TOTAL, TYPES, Table, Workload
+from harness.mirrors.replication import Pair
+from harness.mirrors.values import PORTABLE_TYPES
+from harness.mirrors.workload import MERGED, TOTAL, Table, Workload
 
 psycopg = pytest.importorskip("psycopg")
 yaml = pytest.importorskip("yaml")
@@ -36,18 +39,23 @@ DIFFERENCES_EXIT_CODE = 3
 
 
 def comparable(rows: list[dict], table: Table) -> Counter:
-    parsers = {name: TYPES[type_name].parse for name, type_name in table.types().items()}
+    parsers = {name: PORTABLE_TYPES[type_name].parse for name, type_name in table.types().items() if type_name in PORTABLE_TYPES}
     return Counter(tuple([(name, None if value is None else parsers.get(name, str)(str(value))) for name, value in sorted(row.items())]) for row in rows)
 
 
 class Scenario:
-    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: Target, foreign_key_share: float) -> None:
+    def __init__(self, seed: int, cluster: Cluster, source: SqlDatabase, target: Target, foreign_key_share: float,
+                 circumstances: Circumstances, pair: Pair | None) -> None:
         self.rng = random.Random(f"events {seed}")
         self.cluster = cluster
         self.source = source
         self.target = target
-        self.workload = Workload(seed, source, cluster.note, foreign_key_share)
+        self.circumstances = circumstances
+        self.pair = pair
+        self.workload = Workload(seed, source, cluster.note, foreign_key_share, circumstances)
         self.counts = Counter({f"into {target.kind}": 1, "with foreign keys": int(self.workload.has_foreign_keys)})
+        self.counts.update(f"with {name}" for name in circumstances.names)
+        self.failover_options = {"debezium.slot.failover": "true"} if "switchover" in circumstances and source.kind == "postgres" else {}
 
         # Guards the workload and the source's connection.
         self.source_lock = threading.Lock()
@@ -57,13 +65,18 @@ class Scenario:
 
     def run(self, event_kinds: list[str], kill_share: float, burst_size: int) -> None:
         rng = self.rng
+        if "restored_target" in self.circumstances:
+            self.target.restore_schema(self.source)
         with self.repeating(self.write, TRANSACTION_INTERVAL_S):
             self.cluster.await_leader()
             self.start_total()
             self.start_pipeline()
             with self.repeating(self.read_total, READ_INTERVAL_S):
                 self.apply_burst(event_kinds, burst_size)
-                for kind in rng.choices(event_kinds, [EVENT_WEIGHTS[kind] for kind in event_kinds], k=rng.randint(2, 6)):
+                events = rng.choices(event_kinds, [EVENT_WEIGHTS[kind] for kind in event_kinds], k=rng.randint(2, 6))
+                if "switchover" in self.circumstances:
+                    events.insert(rng.randint(0, len(events)), "switchover")
+                for kind in events:
                     self.apply(kind, has_kill=rng.random() < kill_share)
 
                 self.await_equality()
@@ -100,12 +113,23 @@ class Scenario:
             parallelism = str(rng.randint(1, MAX_PARALLELISM))
             # A job that is starting or being upgraded asks the user to retry.
             self.cluster.wait("`rescale`", lambda: not self.cluster.run("rescale", self.running_job(), "-d", "-p", parallelism).returncode)
+        elif kind == "switchover":
+            self.switch_over()
         elif kind != "kill":
             with self.source_lock:
                 getattr(self.workload, kind)()
 
         self.cluster.pause(rng.choice([0, 0.5, 2]))
         self.cluster.kill_now()
+
+    def switch_over(self) -> None:
+        # A slot can fail over only once it exists.
+        self.await_equality()
+        self.cluster.wait("a read of the total", lambda: self.counts["totals read"])
+        self.pair.await_readiness()
+        with self.source_lock:
+            self.cluster.note("the replica replaces the primary")
+            self.source.connect(self.pair.switch_over())
 
     @contextlib.contextmanager
     def repeating(self, action: Callable[[], object], interval_s: float) -> Iterator[None]:
@@ -140,7 +164,7 @@ class Scenario:
         statements = []
         for table in self.workload.ledgers:
             columns = ", ".join(f"`{name}` {type_name}" for name, type_name in table.key.items())
-            options = ", ".join(f"'{name}' = '{value}'" for name, value in (self.source.cdc_options | {"table-name": table.name}).items())
+            options = ", ".join(f"'{name}' = '{value}'" for name, value in (self.source.cdc_options | self.failover_options | {"table-name": table.name}).items())
             statements.append(f"CREATE TABLE {table.name} ({columns}, amount BIGINT, PRIMARY KEY ({', '.join(table.key)}) NOT ENFORCED) WITH ({options})")
 
         amounts = " UNION ALL ".join(f"SELECT amount FROM {table.name}" for table in self.workload.ledgers)
@@ -170,7 +194,7 @@ class Scenario:
         source = self.source.name
         target = self.target.name
         pipeline = {
-            "source": self.source.source_options | {"scan.incremental.snapshot.chunk.size": self.rng.choice([7, 50, 8096])},
+            "source": self.source.source_options | self.failover_options | {"scan.incremental.snapshot.chunk.size": self.rng.choice([7, 50, 8096])},
             "sink": self.target.sink_options,
             "route": [{"source-table": f"{source}.t[0-9]+", "sink-table": f"{target}.<>", "replace-symbol": "<>"},
                       {"source-table": f"{source}.shard[0-9]+", "sink-table": f"{target}.{MERGED}"}],

@@ -3,47 +3,20 @@
 Invariant: between transactions, the `amount` columns of the ledger tables add up to `TOTAL`.
 """
 
-import datetime
 import itertools
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from decimal import Decimal
 
+from harness.mirrors.circumstances import Circumstances
 from harness.mirrors.databases import Key, SqlDatabase
+from harness.mirrors.values import NATIVE_TYPES, PORTABLE_TYPES
 
-MAX_TABLES = 20
 TOTAL = 1_000_000
 # The target table into which the shards are merged.
 MERGED = "merged"
-
-
-@dataclass(frozen=True)
-class ColumnType:
-    draw: Callable[[random.Random], object]
-    # Converts the text of a value from any database into a comparable value.
-    parse: Callable[[str], object]
-    wider: str | None = None
-
-
-def draw_text(rng: random.Random, max_length: int) -> str:
-    return "".join(rng.choices("abZü東🎈,\"", k=rng.randint(0, max_length)))
-
-
-# The values of a wider type do not fit the narrower one. A long `text` is stored out of line by PostgreSQL.
-TYPES = {
-    "smallint": ColumnType(lambda rng: rng.randint(-999, 999), int, "int"),
-    "int": ColumnType(lambda rng: rng.randint(-2**30, 2**30), int, "bigint"),
-    "bigint": ColumnType(lambda rng: rng.randint(-2**62, 2**62), int),
-    "varchar(8)": ColumnType(lambda rng: draw_text(rng, 8), str, "varchar(40)"),
-    "varchar(40)": ColumnType(lambda rng: draw_text(rng, 40), str, "text"),
-    "text": ColumnType(lambda rng: rng.randbytes(3000 if rng.random() < 0.05 else 30).hex(), str),
-    "decimal(6, 2)": ColumnType(lambda rng: Decimal(rng.randint(-10**5, 10**5)) / 100, Decimal, "decimal(14, 2)"),
-    "decimal(14, 2)": ColumnType(lambda rng: Decimal(rng.randint(-10**13, 10**13)) / 100, Decimal),
-    "date": ColumnType(lambda rng: datetime.date.fromordinal(rng.randint(700_000, 750_000)), str),
-    "timestamp": ColumnType(lambda rng: f"{rng.randint(1950, 2090)}-03-29 02:30:00.{rng.randrange(1000):03}", datetime.datetime.fromisoformat),
-}
 KEYS = [{"id": "int"}, {"id": "bigint"}, {"code": "varchar(40)"}, {"region": "smallint", "id": "int"}]
+TEXT_KEYS = [{"code": "varchar(40)"}, {"code": "varchar(40)", "region": "smallint"}, {"id": "int"}]
 
 
 @dataclass
@@ -78,6 +51,8 @@ class Table:
     key: dict[str, str]
     # The types of the columns that DDL may change.
     columns: dict[str, str]
+    # The characters with which a text key can start.
+    key_letters: str
     is_ledger: bool = False
     is_shard: bool = False
     foreign_key: ForeignKey | None = None
@@ -92,7 +67,7 @@ class Table:
         return self.key | {"amount": "bigint"} | self.columns | (self.foreign_key.types() if self.foreign_key else {})
 
     def key_of(self, number: int) -> Key:
-        values = {"id": number, "code": f"{'aBc'[number % 3]}{number}", "region": number % 3}
+        values = {"id": number, "code": f"{self.key_letters[number % len(self.key_letters)]}{number}", "region": number % 3}
         return {column: values[column] for column in self.key}
 
     def key_values(self, number: int) -> list[str]:
@@ -103,11 +78,16 @@ class Table:
 
 
 class Workload:
-    def __init__(self, seed: int, source: SqlDatabase, note: Callable[[str], None], foreign_key_share: float) -> None:
+    def __init__(self, seed: int, source: SqlDatabase, note: Callable[[str], None], foreign_key_share: float, circumstances: Circumstances) -> None:
         # The number of transactions depends on timing, so they must not consume the schema's random numbers.
         self.schema_rng = random.Random(f"schema {seed}")
         self.rng = random.Random(f"rows {seed}")
-        self.shard_key = random.Random(f"shard key {seed}").choice(KEYS)
+        self.letters = circumstances.encoding.letters
+        self.keys = TEXT_KEYS if "text_keys" in circumstances else KEYS
+        self.key_letters = f"aB_ -{self.letters}" if "text_keys" in circumstances else "aBc"
+        self.types = PORTABLE_TYPES | (NATIVE_TYPES[source.kind] if "native_types" in circumstances else {})
+        self.has_automatic_values = "restored_target" in circumstances
+        self.shard_key = random.Random(f"shard key {seed}").choice(self.keys)
         self.foreign_key_rng = random.Random(f"foreign keys {seed}")
         self.has_foreign_keys = self.foreign_key_rng.random() < foreign_key_share
         self.source = source
@@ -115,7 +95,7 @@ class Workload:
         self.tables: list[Table] = []
         self.name_numbers = itertools.count()
         # Keys are unique across tables, and new ones fall between the old ones.
-        self.row_numbers = (number * 7919 % 1_000_003 for number in itertools.count(1))
+        self.row_numbers = (number * 7919 % 1_000_003 for number in itertools.count())
 
         self.ledgers = [self.draw_table() for _ in range(self.schema_rng.randint(2, 4))]
         for table in self.ledgers:
@@ -126,12 +106,12 @@ class Workload:
         if self.schema_rng.random() < 0.4:
             self.new_shard()
             self.new_shard()
-        table_count = self.schema_rng.choice([4, 5, 6, 8, 12, MAX_TABLES])
+        table_count = circumstances.table_count or self.schema_rng.choice([4, 5, 6, 8, 12, 20])
         while len(self.tables) < table_count:
             self.new_table()
 
     def literal(self, type_name: str) -> str:
-        return "NULL" if self.rng.random() < 0.1 else f"'{TYPES[type_name].draw(self.rng)}'"
+        return "NULL" if self.rng.random() < 0.1 else self.types[type_name].draw(self.rng, self.letters)
 
     def insert(self, table: Table, amounts: list[int]) -> str:
         rows = []
@@ -147,7 +127,7 @@ class Workload:
         amount = table.amounts.pop(number)
         if new_number:
             table.amounts[new_number] = amount
-        if table.foreign_key and (parent := table.foreign_key.parents.pop(number, None)) and new_number:
+        if table.foreign_key and (parent := table.foreign_key.parents.pop(number, None)) is not None and new_number:
             table.foreign_key.parents[new_number] = parent
 
         for child in self.tables:
@@ -215,7 +195,10 @@ class Workload:
 
     def draw_table(self) -> Table:
         rng = self.schema_rng
-        return Table(self.new_name("t"), rng.choice(KEYS), {self.new_name("c"): rng.choice(list(TYPES)) for _ in range(rng.randint(1, 4))})
+        name, key = self.new_name("t"), rng.choice(self.keys)
+        # With more types to choose from, tables are wider.
+        column_count = rng.randint(1, 4 * len(self.types) // len(PORTABLE_TYPES))
+        return Table(name, key, {self.new_name("c"): rng.choice(list(self.types)) for _ in range(column_count)}, self.key_letters)
 
     def draw_foreign_key(self) -> ForeignKey | None:
         """Only ledgers are parents, because they are never dropped or truncated. They can form a chain."""
@@ -233,6 +216,8 @@ class Workload:
         statement = f"CREATE TABLE {table.name} ({columns}, PRIMARY KEY ({', '.join(table.key)}))"
         if self.source.kind == "postgres" and (table.is_ledger or self.schema_rng.random() < 0.5):
             statement += f"; ALTER TABLE {table.name} REPLICA IDENTITY FULL"
+        if self.has_automatic_values and not table.is_shard:
+            statement += self.source.automatic_values(table.name, table.key)
         self.run_ddl(statement)
 
         self.tables.append(table)
@@ -260,15 +245,11 @@ class Workload:
         return self.schema_rng.choice(tables)
 
     def new_table(self) -> None:
-        if len(self.tables) >= MAX_TABLES:
-            self.drop_table()
         self.create(self.draw_table())
 
     def new_shard(self) -> None:
-        if len(self.tables) >= MAX_TABLES:
-            self.drop_table()
         model = (self.shards() or [self.draw_table()])[0]
-        self.create(Table(self.new_name("shard"), self.shard_key, dict(model.columns), is_shard=True))
+        self.create(Table(self.new_name("shard"), self.shard_key, dict(model.columns), self.key_letters, is_shard=True))
 
     def drop_table(self) -> Table:
         table = self.draw_plain_table()
@@ -278,7 +259,7 @@ class Workload:
 
     def recreate_table(self) -> None:
         table = self.drop_table()
-        self.create(Table(table.name, table.key, table.columns))
+        self.create(Table(table.name, table.key, table.columns, self.key_letters))
 
     def rename_table(self) -> None:
         table = self.draw_plain_table()
@@ -294,11 +275,10 @@ class Workload:
     def add_column(self) -> None:
         rng = self.schema_rng
         name = self.new_name("c")
-        type_name = rng.choice(list(TYPES))
+        type_name = rng.choice(list(self.types))
         clause = f"ADD {name} {self.sql_type(type_name)}"
-        # MySQL allows no literal default for `text`.
-        if type_name != "text" and rng.random() < 0.6:
-            clause += f" DEFAULT '{TYPES[type_name].draw(rng)}'"
+        if self.types[type_name].can_have_default and rng.random() < 0.6:
+            clause += f" DEFAULT {self.types[type_name].draw(rng, self.letters)}"
         if self.source.kind == "mysql":
             clause += rng.choice(["", " FIRST", " AFTER amount"])
         self.alter(rng.choice(self.tables), clause, None, {name: type_name})
@@ -318,6 +298,6 @@ class Workload:
         self.alter(table, f"RENAME COLUMN {name} TO {new_name}", name, {new_name: table.columns[name]})
 
     def widen_column(self) -> None:
-        table, name = self.draw_column(lambda type_name: TYPES[type_name].wider)
-        wider = TYPES[table.columns[name]].wider
+        table, name = self.draw_column(lambda type_name: self.types[type_name].wider)
+        wider = self.types[table.columns[name]].wider
         self.alter(table, self.source.retype_clause(name, wider), None, {name: wider})
