@@ -619,7 +619,7 @@ def test_replacement_of_a_target_outlasts_the_checkpoint_timeout(create, mirror)
     mirror.kill()
 
     target.run("""CREATE FUNCTION nap() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(8); RETURN NULL; END';
-                  CREATE TRIGGER nap AFTER DELETE ON t EXECUTE FUNCTION nap()""")
+                  CREATE TRIGGER nap AFTER DELETE ON t EXECUTE FUNCTION nap(); ALTER TABLE t ENABLE REPLICA TRIGGER nap""")
     source.run("ALTER TABLE t ADD w int DEFAULT 7")
     mirror.start("pipeline.yaml", "--set=execution.checkpointing.timeout=3 s")
     mirror.await_copy(source, target, "t")

@@ -32,7 +32,8 @@ pub enum Kind {
     Ignored,
     /// Accepted for Flink compatibility. Its purpose does not apply here, so it causes no warning.
     Needless,
-    /// Applies only to restored jobs of an older plan version, and is neither listed nor suggested.
+    /// Set only by Streamkeeper itself, as for restored jobs of an older plan version. It is neither listed nor
+    /// suggested.
     Legacy,
 }
 

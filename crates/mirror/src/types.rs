@@ -34,6 +34,8 @@ pub(crate) enum ColumnType {
     Array(Box<ColumnType>),
     /// A built-in type of the source, such as `uuid`. SQL sees its text, and the target has the same type.
     Native(String),
+    /// A spatial type of MySQL, such as `point`. A transform sees it as GeoJSON, and the target has the same type.
+    Geometry(String),
 }
 
 /// Splits `decimal(10,2) unsigned` into `decimal unsigned` and the numbers.
@@ -105,6 +107,13 @@ impl ColumnType {
             ("datetime", _) => Self::Timestamp(digits),
             ("timestamp", _) => Self::TimestampLtz(digits),
             ("json", _) => Self::Native("json".to_owned()),
+            // MariaDB lacks MySQL's short name.
+            ("geometrycollection" | "geomcollection", _) => Self::Geometry("geometrycollection".to_owned()),
+            (
+                name @ ("geometry" | "point" | "linestring" | "polygon" | "multipoint" | "multilinestring"
+                | "multipolygon"),
+                _,
+            ) => Self::Geometry(name.to_owned()),
             _ => Self::String,
         }
     }
@@ -133,7 +142,7 @@ impl ColumnType {
 
     /// The type for a target of another kind than the source.
     pub(crate) fn portable(self) -> Self {
-        if matches!(self, Self::Native(_)) { Self::String } else { self }
+        if matches!(self, Self::Native(_) | Self::Geometry(_)) { Self::String } else { self }
     }
 
     pub(crate) fn to_sql(&self) -> TypeKind {
@@ -146,7 +155,9 @@ impl ColumnType {
             Self::Float => TypeKind::Float,
             Self::Double => TypeKind::Double,
             Self::Decimal(precision, scale) => TypeKind::Decimal { precision: *precision, scale: *scale },
-            Self::Varchar(_) | Self::String | Self::Native(_) => TypeKind::Varchar(MAX_LENGTH),
+            Self::Varchar(_) | Self::String | Self::Native(_) | Self::Geometry(_) => {
+                TypeKind::Varchar(MAX_LENGTH)
+            }
             Self::Bytes => TypeKind::Varbinary(MAX_LENGTH),
             Self::Date => TypeKind::Date,
             Self::Time => TypeKind::Time(3),
@@ -162,7 +173,7 @@ impl ColumnType {
             Self::Float => "real".to_owned(),
             Self::Double => "double precision".to_owned(),
             Self::Varchar(length @ ..=MAX_POSTGRES_VARCHAR) => format!("varchar({length})"),
-            Self::Varchar(_) | Self::String => "text".to_owned(),
+            Self::Varchar(_) | Self::String | Self::Geometry(_) => "text".to_owned(),
             Self::Bytes => "bytea".to_owned(),
             Self::TimestampLtz(digits) => format!("timestamptz({digits})"),
             Self::Array(element) => format!("{}[]", element.to_postgres()),
@@ -184,7 +195,7 @@ impl ColumnType {
             (Self::Bytes, None) => "longblob".to_owned(),
             // The sink writes instants in UTC. MySQL's `timestamp` would end in 2038.
             (Self::Timestamp(digits) | Self::TimestampLtz(digits), _) => format!("datetime({digits})"),
-            (Self::Native(declared), _) => declared.clone(),
+            (Self::Native(declared) | Self::Geometry(declared), _) => declared.clone(),
             (standard, _) => standard.to_sql().to_string().to_lowercase(),
         }
     }

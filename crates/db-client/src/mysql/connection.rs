@@ -31,6 +31,11 @@ const COM_BINLOG_DUMP_GTID: u8 = 0x1e;
 /// The type code of `BIT` columns.
 const TYPE_BIT: u64 = 16;
 
+/// The session variables with which a server stores every row that another server can hold: an `AUTO_INCREMENT`
+/// value of 0, a date such as `0000-00-00` or `2024-02-30`, and a child row that arrives before its parent.
+pub const REPLICA_SETTINGS: &str = "foreign_key_checks = 0, \
+    sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES,NO_ENGINE_SUBSTITUTION'";
+
 /// An authenticated connection to a MySQL or MariaDB server.
 pub struct Connection(PacketStream);
 

@@ -13,5 +13,5 @@ mod login;
 mod packet;
 
 pub use address::Address;
-pub use connection::{Connection, Value};
+pub use connection::{Connection, REPLICA_SETTINGS, Value};
 pub use packet::{MAX_EVENT_BYTES, Reader};

@@ -6,6 +6,7 @@
 //! - `names`: the limits on a target's names
 //! - `alteration`: the DDL that makes an existing table fit
 //! - `script`: the job's statements; `dead_letters`: those for bad rows
+//! - `verbatim`: the columns that the job copies without converting them
 //! - `state`: what one expansion passes on to the next, and which targets are read again
 //! - `rereads`: pauses and retries the targets that cannot be read again
 //! - `validation`: checks connector options with the SQL planner
@@ -24,6 +25,7 @@ pub(crate) mod target;
 mod tests;
 mod transform;
 pub(crate) mod validation;
+mod verbatim;
 
 use serde::Serialize;
 use streamkeeper_sql::session::{Session, StatementResult};

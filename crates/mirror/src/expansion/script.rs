@@ -2,19 +2,26 @@
 //!
 //! Invariant: every name and option value is quoted.
 
+use std::collections::BTreeMap;
+
 use streamkeeper_connector_api::jar::{CATALOG_DATABASE_OPTION, CATALOG_OPTION_PREFIX, CATALOG_TABLE_OPTION};
 use streamkeeper_connectors::secrets::is_secret;
 use streamkeeper_diagnostics::secret::{HIDDEN, shown};
 use streamkeeper_diagnostics::secret_reference::is_reference;
 use streamkeeper_sql_parser::parser::quote;
+use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use super::dead_letters::dead_letter_statements;
 use super::identifier;
 use super::target::Target;
 use super::transform::{Branch, Output, Shard};
+use super::verbatim::{copied_column, has_verbatim_timestamps};
 use crate::definition::{Definition, Engine, Options, SinkKind};
 use crate::schema::{Column, find_column};
 use crate::types::ColumnType;
+
+/// The connector option with which both sides spell a `timestamp` like the `datetime` that stores it.
+const VERBATIM_TIMESTAMPS: &str = "verbatim-timestamps";
 
 /// How the job reads a target's shards.
 #[derive(Default)]
@@ -104,6 +111,9 @@ impl<'a> Script<'a> {
                 set_default("table-name", &format!("(?-i){}", regex::escape(&table.id.name)));
             }
         }
+        if has_verbatim_timestamps(self.definition) {
+            set_default(VERBATIM_TIMESTAMPS, "true");
+        }
         if table.lacks_old_rows && !source.is_bounded() {
             set_default("changelog-mode", "upsert");
         }
@@ -134,6 +144,10 @@ impl<'a> Script<'a> {
                 // A verification must read the target as CDC reads the source, also at plan version 4.
                 set("legacy-conversions", "false");
                 set("table-name", &target.id.dotted());
+                set("sink.replica-mode", "true");
+                if has_verbatim_timestamps(self.definition) {
+                    set(VERBATIM_TIMESTAMPS, "true");
+                }
             }
             SinkKind::Iceberg => {
                 set("connector", "iceberg");
@@ -176,8 +190,13 @@ fn identifiers(names: &[String]) -> String {
     Vec::from_iter(names.iter().map(|name| identifier(name))).join(", ")
 }
 
-fn create_table(name: &str, columns: &[Column], key: &[String]) -> String {
-    let declare = |column: &Column| format!("  {} {}", identifier(&column.name), column.column_type.to_sql());
+fn create_table(
+    name: &str,
+    columns: &[Column],
+    sql_type: impl Fn(&Column) -> TypeKind,
+    key: &[String],
+) -> String {
+    let declare = |column: &Column| format!("  {} {}", identifier(&column.name), sql_type(column));
     let mut lines = Vec::from_iter(columns.iter().map(declare));
     if !key.is_empty() {
         lines.push(format!("  PRIMARY KEY ({}) NOT ENFORCED", identifiers(key)));
@@ -238,11 +257,32 @@ impl Target<'_> {
     }
 
     fn source_table(&self, shard: &Shard<'_>) -> String {
-        create_table(&self.source_name(shard), &self.read_columns(shard), &shard.table.key)
+        let mut verbatim_types = BTreeMap::new();
+        for output in shard.branches.iter().flat_map(|branch| &branch.outputs) {
+            if let Some(column) = find_column(&self.columns, &output.column.name) {
+                verbatim_types.extend(copied_column(output).zip(self.verbatim.declared_type(column)));
+            }
+        }
+
+        let sql_type = |column: &Column| match verbatim_types.get(&column.name) {
+            Some(&declared) => declared.clone(),
+            None => column.column_type.to_sql(),
+        };
+        create_table(&self.source_name(shard), &self.read_columns(shard), sql_type, &shard.table.key)
+    }
+
+    /// The SQL type in which the job writes a column.
+    fn written_type(&self, column: &Column) -> TypeKind {
+        match (self.verbatim.declared_type(column), &column.column_type) {
+            (Some(declared), _) => declared.clone(),
+            (None, ColumnType::Geometry(_)) => TypeKind::Varbinary(MAX_LENGTH),
+            (None, other) => other.to_sql(),
+        }
     }
 
     fn sink_table(&self) -> String {
-        let table = create_table(&self.sink_name(), &self.columns, &self.key);
+        let table =
+            create_table(&self.sink_name(), &self.columns, |column| self.written_type(column), &self.key);
         if self.partition_keys.is_empty() {
             return table;
         }
@@ -252,8 +292,12 @@ impl Target<'_> {
     fn select(&self, shard: &Shard<'_>, branch: &Branch) -> String {
         let value =
             |column: &Column| match branch.outputs.iter().find(|output| output.column.name == column.name) {
-                Some(output) => converted(output, &column.column_type),
-                None => format!("CAST(NULL AS {})", column.column_type.to_sql()),
+                Some(output) if self.verbatim.declared_type(column).is_some() => output.value.sql.clone(),
+                // No other type converts to a geometry.
+                Some(output) if !matches!(column.column_type, ColumnType::Geometry(_)) => {
+                    converted(output, &column.column_type)
+                }
+                _ => format!("CAST(NULL AS {})", self.written_type(column)),
             };
         let values = Vec::from_iter(self.columns.iter().map(value)).join(", ");
         let select = format!("SELECT {values} FROM {}", identifier(&self.source_name(shard)));

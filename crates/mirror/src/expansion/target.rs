@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::identifier;
 use super::names::name_problems;
 use super::ownership::owner_id;
-use super::transform::{Output, Shard};
+use super::transform::Shard;
+use super::verbatim::{VerbatimColumns, copied_column};
 use crate::definition::{Definition, Options, SchemaChangeBehavior, SinkKind};
 use crate::error::{Error, Result};
 use crate::schema::{Column, OriginalType, SourceTable, TableId, find_column};
@@ -25,6 +25,7 @@ pub(crate) struct Target<'a> {
     pub(crate) partition_keys: Vec<String>,
     pub(crate) properties: Options,
     pub(crate) shards: Vec<Shard<'a>>,
+    pub(super) verbatim: VerbatimColumns,
 }
 
 /// Each target of the captured tables, or why it cannot be written.
@@ -41,11 +42,6 @@ pub(crate) fn targets<'a>(definition: &Definition, tables: &'a [SourceTable]) ->
         }
     }
     sources.into_iter().map(|(id, tables)| Target::merge(definition, id, &tables)).collect()
-}
-
-/// The source column that an output copies unchanged.
-fn copied_column(output: &Output) -> Option<&String> {
-    output.value.inputs.first().filter(|input| output.value.sql == identifier(input))
 }
 
 impl<'a> Target<'a> {
@@ -93,6 +89,7 @@ impl<'a> Target<'a> {
 
         let mut properties = definition.sink.table_properties.clone();
         properties.extend(first.properties.clone());
+        let verbatim = VerbatimColumns::choose(definition, &mut columns, &shards);
         let target = Self {
             id,
             owner: owner_id(definition),
@@ -101,6 +98,7 @@ impl<'a> Target<'a> {
             partition_keys: first.partition_keys.clone(),
             properties,
             shards,
+            verbatim,
         };
 
         let problems = name_problems(&target, definition.sink.kind);

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use streamkeeper_db_client::mysql::REPLICA_SETTINGS;
 use streamkeeper_db_client::postgres;
 use streamkeeper_sql_parser::parser::quote;
 
@@ -96,7 +97,8 @@ impl Database {
         let mut connection = Connection::open(engine, url, options, STATEMENT_TIMEOUT)?;
         let mut mysql = None;
         if engine == Engine::MySql {
-            connection.execute(&format!("SET lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}"))?;
+            // An ALTER TABLE that copies the rows must accept the values that the sink has written.
+            connection.execute(&format!("SET lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, {REPLICA_SETTINGS}"))?;
             mysql = Some(MySqlServer::query(&mut connection)?);
         }
         Ok(Self { engine, identity: connection.identity()?, connection, mysql })

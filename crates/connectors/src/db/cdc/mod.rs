@@ -87,6 +87,7 @@ pub(crate) fn sharing_key(options: &OptionMap, names: &[&str]) -> Option<String>
 pub(crate) fn observe(options: &mut OptionMap) {
     options.remove(SNAPSHOT_ID.name);
     options.insert(DIVERGENCE_MODE.to_owned(), "fail".to_owned());
+    options.insert(super::values::MARK_REPLACEMENTS.name.to_owned(), "true".to_owned());
 }
 
 /// Aligns the checkpoints of a CDC table with its transactions, unless its options say otherwise.

@@ -94,8 +94,7 @@ pub(super) fn merge_statements(
     staging: &str,
 ) -> Vec<String> {
     let JdbcWriteTarget { name, columns, keys, .. } = target;
-    let column_list = columns.join(", ");
-    let insert = format!("INSERT INTO {name} ({column_list}) SELECT {column_list} FROM {staging}");
+    let insert = format!("{} SELECT {} FROM {staging}", target.insert_into(), columns.join(", "));
     if keys.is_empty() {
         return vec![insert];
     }

@@ -26,6 +26,8 @@ use crate::db::mysql::values::zone;
 use crate::db::postgres::client as postgres;
 use crate::db::values::{ReadRules, Row};
 
+pub(super) const REPLICA_MODE: &str = "sink.replica-mode";
+
 /// A table in a database, with the dialect used to access it.
 #[derive(Clone)]
 pub(super) struct JdbcTable {
@@ -36,6 +38,8 @@ pub(super) struct JdbcTable {
     pub(super) connection_settings: String,
     /// The quoted table name.
     pub(super) table: String,
+    /// Whether rows are written as a replica writes them.
+    pub(super) is_replica: bool,
     /// The SQL table's name, for messages.
     sql_name: String,
     rules: ReadRules,
@@ -107,12 +111,17 @@ impl JdbcTable {
         let user = options.get("username");
         let password = options.get("password").map(str::to_owned);
         let rules = ReadRules::from_options(options)?;
+        let is_replica = options.bool(REPLICA_MODE, false)?;
 
         let mysql_url = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
         let parsed = match mysql_url {
             Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
                 user.into_iter().for_each(|user| user.clone_into(&mut address.user));
                 address.password = password.or(address.password);
+                if is_replica {
+                    // The URL's own variables come later, and win.
+                    address.settings.insert(0, mysql::REPLICA_SETTINGS.to_owned());
+                }
                 let zone = if rules.is_legacy() {
                     None
                 } else {
@@ -125,7 +134,7 @@ impl JdbcTable {
                 user.into_iter().for_each(|user| user.clone_into(&mut address.user));
                 address.password = password.or(address.password);
                 let ignored = std::mem::take(&mut address.ignored);
-                (Arc::new(Postgres { address, rules }) as _, ignored)
+                (Arc::new(Postgres::new(address, rules, is_replica)) as _, ignored)
             }),
         };
         let (dialect, ignored) =
@@ -150,12 +159,13 @@ impl JdbcTable {
         }
 
         let connection_settings =
-            format!("{:?}", (url, user, options.get("password"), dialect.session_variables()));
+            format!("{:?}", (url, user, options.get("password"), is_replica, dialect.session_variables()));
         Ok(Self {
             dialect,
             connection_settings,
             redacted_url: redact_url(url),
             table: name,
+            is_replica,
             sql_name: table.name.clone(),
             rules,
         })

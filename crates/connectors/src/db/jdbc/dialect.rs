@@ -33,6 +33,11 @@ pub(super) trait Dialect: Send + Sync {
         &[]
     }
 
+    /// Whether an INSERT must ask to override the values of identity columns.
+    fn overrides_identity(&self) -> bool {
+        false
+    }
+
     /// The name with which sessions log in.
     fn user(&self) -> &str;
 
@@ -190,9 +195,17 @@ pub(super) struct JdbcWriteTarget {
     pub(super) collated_keys: Vec<String>,
     /// The SQL before and after a string that makes it compare bytewise.
     pub(super) bytewise_sql: (&'static str, &'static str),
+    /// Whether the rows' values replace those that PostgreSQL's `GENERATED ALWAYS AS IDENTITY` would generate.
+    pub(super) overrides_identity: bool,
 }
 
 impl JdbcWriteTarget {
+    /// The start of an INSERT, up to its VALUES or SELECT.
+    pub(super) fn insert_into(&self) -> String {
+        let overriding = if self.overrides_identity { " OVERRIDING SYSTEM VALUE" } else { "" };
+        format!("INSERT INTO {} ({}){overriding}", self.name, self.columns.join(", "))
+    }
+
     pub(super) fn bytewise(&self, string: &str) -> String {
         let (prefix, suffix) = self.bytewise_sql;
         format!("{prefix}{string}{suffix}")

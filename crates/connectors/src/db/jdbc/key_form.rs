@@ -79,7 +79,9 @@ impl KeyForm {
             (TypeKind::Char(_), _) if matches!(name.as_str(), "char" | "character" | "bpchar") => {
                 Some(Self::Any)
             }
-            (TypeKind::Char(_) | TypeKind::Varchar(_), _) if table.is_mysql => Self::of_mysql_string(column),
+            (TypeKind::Char(_) | TypeKind::Varchar(_), _) if table.is_mysql => {
+                Self::of_mysql_string(column, table)
+            }
             (TypeKind::Char(_) | TypeKind::Varchar(_), _) => Self::of_postgres_string(column),
 
             // MySQL takes bytes for a text, which it converts and collates.
@@ -153,7 +155,7 @@ impl KeyForm {
         })
     }
 
-    fn of_mysql_string(column: &StoredColumn) -> Option<Self> {
+    fn of_mysql_string(column: &StoredColumn, table: &StoredTable) -> Option<Self> {
         let data_type = column.data_type.as_str();
         Some(match &column.stored_type {
             StoredType::Integer | StoredType::Bits | StoredType::Year => Self::Number(Some(0)),
@@ -161,6 +163,9 @@ impl KeyForm {
             StoredType::Date => Self::Date,
             StoredType::Time(digits) => Self::Time(Fraction::Digits(*digits as usize)),
             StoredType::Timestamp(digits) => Self::Timestamp(Fraction::Digits(*digits as usize), ""),
+            StoredType::Instant(digits) if table.has_verbatim_timestamps => {
+                Self::Timestamp(Fraction::Digits(*digits as usize), "")
+            }
             StoredType::Instant(_) => Self::Timestamp(Fraction::Trimmed, ""),
             StoredType::Labels(_) if data_type.starts_with("enum") => Self::OneOf(parse_labels(data_type)?),
             StoredType::Labels(_) => Self::SubsetOf(parse_labels(data_type)?),

@@ -53,20 +53,20 @@ use streamkeeper_connector_api::table::{
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{OptionSpec, choice, fixed, ignored, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::{Options, TableUsage};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
 pub(crate) use self::catalog::open_catalog;
-use self::database::JdbcTable;
+use self::database::{JdbcTable, REPLICA_MODE};
 use self::scan_partitions::ScanPartitioning;
 use self::sink::{CASCADE, DELIVERY_GUARANTEE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT, RELATED_TABLES};
 use self::source::JdbcSource;
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::identity::{mysql_table, postgres_table};
-use crate::db::values::LEGACY_CONVERSIONS;
+use crate::db::values::{LEGACY_CONVERSIONS, VERBATIM_TIMESTAMPS};
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -89,6 +89,8 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.uses_time_zone = crate::db::definition::may_select_local_zone;
     capabilities.operational_options = &[
         LEGACY_CONVERSIONS.name,
+        VERBATIM_TIMESTAMPS.name,
+        REPLICA_MODE,
         "sink.buffer-flush.*",
         "sink.max-retries",
         "sink.related-tables*",
@@ -139,6 +141,7 @@ const OPTIONS: &[OptionSpec] = &[
     text("scan.partition.upper-bound", "none", ""),
     INFINITY,
     LEGACY_CONVERSIONS,
+    VERBATIM_TIMESTAMPS,
     text(
         DELIVERY_GUARANTEE,
         "[automatic](#exactly-once-appends)",
@@ -151,6 +154,7 @@ const OPTIONS: &[OptionSpec] = &[
         "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the row limit and at checkpoints",
     ),
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
+    flag(REPLICA_MODE, "`false`", "writes [as a replica does](#replica-mode), without triggers"),
     text(
         RELATED_TABLES,
         "the job's tables; none below plan version 4",

@@ -154,7 +154,12 @@ impl Dialect for MySql {
             fixes_offset: self.fixes_offset,
             rounds: !session.query(ROUNDING_QUERY)?.is_empty(),
         };
-        Ok(StoredTable { is_mysql: true, times, ..StoredTable::parse(table, &rows, stored_type) })
+        Ok(StoredTable {
+            is_mysql: true,
+            times,
+            has_verbatim_timestamps: self.rules.has_verbatim_timestamps,
+            ..StoredTable::parse(table, &rows, stored_type)
+        })
     }
 
     fn bounds_for(

@@ -195,6 +195,17 @@ impl TargetDialect for MySqlTarget {
         )
     }
 
+    fn active_triggers_query(&self, table: &str) -> String {
+        format!(
+            "SELECT CONCAT('trigger ', TRIGGER_NAME) FROM information_schema.TRIGGERS WHERE {} ORDER BY 1",
+            names_table_sql("EVENT_OBJECT_SCHEMA", "EVENT_OBJECT_TABLE", table)
+        )
+    }
+
+    fn trigger_remedy(&self, _: &str) -> String {
+        "MySQL cannot disable triggers, so run DROP TRIGGER in the target".to_owned()
+    }
+
     fn hides_constraints(&self) -> bool {
         true
     }

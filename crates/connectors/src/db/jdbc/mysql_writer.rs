@@ -75,8 +75,8 @@ pub(super) fn split_tuple(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-fn insert_prefix(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
-    format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "))
+fn insert_prefix(table: &JdbcWriteTarget) -> String {
+    format!("{} VALUES ", table.insert_into())
 }
 
 /// Appends rows in the open transaction.

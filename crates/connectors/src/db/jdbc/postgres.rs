@@ -1,6 +1,7 @@
 //! The JDBC dialect for PostgreSQL. Rows are read with `COPY`.
 
 use std::convert::Infallible;
+use std::sync::OnceLock;
 
 use arrow::array::RecordBatch;
 use streamkeeper_db_client::AbortHandle;
@@ -26,12 +27,48 @@ use crate::db::values::{Conversions, ReadRules, Row, StoredType, TextRows, split
 /// Lets a transaction continue if its table rejects `COPY`.
 const COPY_SAVEPOINT: &str = "streamkeeper_copy";
 
+/// The SQLSTATEs with which the server denies a startup parameter to a user, and PgBouncer to all users.
+const PARAMETER_REJECTIONS: [&str; 2] = ["42501", "08P01"];
+
 pub(super) struct Postgres {
-    pub(super) address: Address,
-    pub(super) rules: ReadRules,
+    address: Address,
+    rules: ReadRules,
+    is_replica: bool,
+    /// Whether the first replica session could set its role. A sink checks its triggers once, so all later sessions
+    /// must have the same role.
+    has_replica_role: OnceLock<bool>,
 }
 
 impl Postgres {
+    pub(super) fn new(address: Address, rules: ReadRules, is_replica: bool) -> Self {
+        Self { address, rules, is_replica, has_replica_role: OnceLock::new() }
+    }
+
+    /// Opens a session in which ordinary triggers, rules and foreign keys do not fire, or else a plain one.
+    ///
+    /// The role is a startup parameter, because a pooler would pass the effect of a SET on to its other clients.
+    fn open_as_replica(&self) -> Result<Connection, DatabaseError> {
+        if self.has_replica_role.get() == Some(&false) {
+            return Connection::open_to_write(&self.address);
+        }
+
+        let mut address = self.address.clone();
+        address.settings.push(("session_replication_role", "replica".to_owned()));
+        let failure = match Connection::open_to_write(&address) {
+            Ok(connection) => {
+                self.has_replica_role.get_or_init(|| true);
+                return Ok(connection);
+            }
+            Err(failure) => failure,
+        };
+        if !PARAMETER_REJECTIONS.iter().any(|code| failure.is(code)) {
+            return Err(failure);
+        }
+
+        let plain = Connection::open_to_write(&self.address)?;
+        if *self.has_replica_role.get_or_init(|| false) { Err(failure) } else { Ok(plain) }
+    }
+
     fn session(&self, connection: Connection) -> Box<dyn Session> {
         let output_settings = output_settings("LOCAL", self.rules);
         Box::new(PostgresSession {
@@ -76,7 +113,13 @@ impl Dialect for Postgres {
     }
 
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
-        Ok(self.session(Connection::open_to_write(&self.address)?))
+        let opened =
+            if self.is_replica { self.open_as_replica() } else { Connection::open_to_write(&self.address) };
+        Ok(self.session(opened?))
+    }
+
+    fn overrides_identity(&self) -> bool {
+        self.is_replica
     }
 
     fn user(&self) -> &str {
@@ -330,7 +373,7 @@ mod tests {
 
     #[test]
     fn filters_are_pushed_down_only_for_compatible_column_types() {
-        let server = Postgres { address: Address::new("h", 1, "d"), rules: ReadRules::STRICT };
+        let server = Postgres::new(Address::new("h", 1, "d"), ReadRules::STRICT, false);
         let types = [
             "bigint",
             "numeric(9,3)",

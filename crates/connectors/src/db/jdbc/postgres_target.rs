@@ -163,6 +163,25 @@ impl TargetDialect for PostgresTarget {
         )
     }
 
+    fn active_triggers_query(&self, table: &str) -> String {
+        let oid = format!("{}::regclass", literal(table));
+        format!(
+            "SELECT * FROM ( \
+               SELECT 'trigger ' || quote_ident(tgname) FROM pg_trigger \
+               WHERE NOT tgisinternal AND tgenabled = 'O' AND tgrelid IN ({}) \
+               UNION SELECT 'rule ' || quote_ident(rulename) FROM pg_rewrite \
+               WHERE ev_type <> '1' AND ev_enabled = 'O' AND ev_class = {oid}) AS ordinary \
+             WHERE current_setting('session_replication_role') <> 'replica' ORDER BY 1",
+            partition_tree_sql(&oid)
+        )
+    }
+
+    fn trigger_remedy(&self, user: &str) -> String {
+        format!(
+            "Disable that on the table, or let a superuser run ALTER ROLE {user} SET session_replication_role = replica"
+        )
+    }
+
     fn hides_constraints(&self) -> bool {
         false
     }

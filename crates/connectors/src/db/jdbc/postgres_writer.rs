@@ -91,8 +91,7 @@ pub(super) fn try_load(
     let name = &table.name;
     let columns = table.columns.join(", ");
     let on_conflict = on_conflict_clause(table);
-    let begin =
-        format!("BEGIN; EXPLAIN INSERT INTO {name} ({columns}) SELECT {columns} FROM {name}{on_conflict}");
+    let begin = format!("BEGIN; EXPLAIN {} SELECT {columns} FROM {name}{on_conflict}", table.insert_into());
 
     let mut load = || {
         connection.query(&begin)?;
@@ -192,12 +191,13 @@ pub(super) fn to_sql_literals(line: &[u8]) -> Vec<String> {
 
 /// Builds a script with one statement per change.
 pub(super) fn statement_per_change(table: &JdbcWriteTarget, changes: &[Change<'_>]) -> String {
-    let JdbcWriteTarget { name, columns, keys, .. } = table;
+    let JdbcWriteTarget { name, keys, .. } = table;
+    let insert = table.insert_into();
     let on_conflict = on_conflict_clause(table);
     let statement_for = |change: &Change<'_>| match change.row {
         Some(row) => {
             let values = to_sql_literals(row).join(", ");
-            format!("INSERT INTO {name} ({}) VALUES ({values}){on_conflict};", columns.join(", "))
+            format!("{insert} VALUES ({values}){on_conflict};")
         }
         None => {
             let same = keys
@@ -283,7 +283,7 @@ fn change_statements(
 /// The upsert statement. Among equal keys the last change wins. Deletions are applied by an earlier
 /// statement.
 fn upsert_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
-    let JdbcWriteTarget { name, columns, keys, has_other_unique_keys, .. } = table;
+    let JdbcWriteTarget { columns, keys, has_other_unique_keys, .. } = table;
     // A row may take a unique value that an earlier row has given up.
     let arrival_order = if *has_other_unique_keys { " ORDER BY place" } else { "" };
     let list = |names: &[String]| names.join(", ");
@@ -296,9 +296,9 @@ fn upsert_statement(table: &JdbcWriteTarget, layout: &Layout) -> String {
         false => (format!("DISTINCT ON ({by}) "), format!("{by}, place DESC")),
     };
     format!(
-        "INSERT INTO {name} ({}) SELECT {written} FROM (SELECT {last}* FROM ROWS FROM (unnest($1::{}[]), unnest($2::bool[])) \
+        "{} SELECT {written} FROM (SELECT {last}* FROM ROWS FROM (unnest($1::{}[]), unnest($2::bool[])) \
          WITH ORDINALITY AS g ({}, gone, place) ORDER BY {order}) AS last WHERE NOT gone{arrival_order}{}",
-        list(columns),
+        table.insert_into(),
         layout.row_type,
         field_aliases(layout),
         on_conflict_clause(table)

@@ -21,6 +21,7 @@
 //! - `trial`: finds the rows of a backfill that the table would reject
 //! - `rejection`: finds the rejected changes; `cycles`, `parking`: changes that wait for each other
 //! - `relations`: the foreign keys between the job's tables; `cascades`: their actions at the end of the input
+//! - `replica`: the columns and triggers of a table that is written as a replica
 //! - `inspection`: the checks at startup; `statements`: SQL for single rows; `connection`: retries
 
 mod boundary;
@@ -37,6 +38,7 @@ mod registry;
 mod rejection;
 mod relations;
 mod replacement;
+mod replica;
 mod statements;
 mod subtask;
 mod table_writer;
@@ -124,6 +126,7 @@ impl JdbcSink {
             columns: names(&written),
             keys: names(&table.primary_key),
             bytewise_sql: database.dialect.target_dialect().bytewise_sql(),
+            overrides_identity: database.dialect.overrides_identity(),
             ..JdbcWriteTarget::default()
         };
 
@@ -200,10 +203,12 @@ impl JdbcSink {
         })?;
         Ok(Staging { table, connection })
     }
-}
 
-impl Sink<RecordBatch> for JdbcSink {
-    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+    fn open_writer(
+        &self,
+        context: &OperatorContext,
+        connection: SinkConnection,
+    ) -> OperatorResult<SubtaskWriter> {
         if self.keys.is_empty() && self.committer.is_none() {
             crate::at_least_once::warn_after_restart(
                 context,
@@ -211,7 +216,6 @@ impl Sink<RecordBatch> for JdbcSink {
             );
         }
 
-        let connection = self.connect(context, Purpose::Writing)?;
         let written_fields = self.fields(&self.written);
         let key_fields = self.fields(&self.keys);
         let stored = connection
@@ -259,7 +263,18 @@ impl Sink<RecordBatch> for JdbcSink {
             is_contended: false,
             is_replacing: false,
         };
-        Ok(Box::new(SubtaskWriter::new(writer, registry, context)))
+        Ok(SubtaskWriter::new(writer, registry, context))
+    }
+}
+
+impl Sink<RecordBatch> for JdbcSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        let connection = self.connect(context, Purpose::Writing)?;
+        if !self.database.is_replica {
+            return Ok(Box::new(self.open_writer(context, connection)?));
+        }
+        self.reject_triggers(&connection)?;
+        Ok(Box::new(self.without_generated_columns(&connection)?.open_writer(context, connection)?))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {

@@ -18,6 +18,8 @@ pub(super) struct StoredTable {
     pub(super) is_mysql: bool,
     /// How a MySQL session treats times.
     pub(super) times: TimeRules,
+    /// Whether the text of a MySQL `timestamp` has all its fractional digits.
+    pub(super) has_verbatim_timestamps: bool,
 }
 
 #[derive(Debug, Clone)]

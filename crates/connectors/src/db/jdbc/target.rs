@@ -22,6 +22,12 @@ pub(super) trait TargetDialect: Sync {
     /// The query for the quoted names of the columns that foreign keys refer to.
     fn referenced_columns_query(&self, table: &str) -> String;
 
+    /// The query for the triggers and rules that an application's writes fire, and that also fire in this session.
+    fn active_triggers_query(&self, table: &str) -> String;
+
+    /// How the quoted `user` can write without firing those.
+    fn trigger_remedy(&self, user: &str) -> String;
+
     /// Whether the server omits the foreign keys and triggers for which the user has no privileges.
     fn hides_constraints(&self) -> bool;
 

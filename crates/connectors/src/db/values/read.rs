@@ -1,12 +1,13 @@
 //! Converts a database's text of a value to a SQL type.
 
 use streamkeeper_formats::column::Column;
+use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::text::number::parse_i64;
-use streamkeeper_types::text::time::to_epoch;
+use streamkeeper_types::text::time::{DAY_MS, to_epoch};
 use streamkeeper_types::zone::Zone;
 
 use super::Fit;
@@ -14,19 +15,56 @@ use super::legacy::Conversions;
 use super::moment::{Moment, is_zero_date, time_of_day};
 use super::number::Number;
 
+/// The internal option for [`ReadRules::has_verbatim_timestamps`]. A mirror between MySQL servers sets it.
+pub(crate) const VERBATIM_TIMESTAMPS: OptionSpec =
+    OptionSpec { name: "verbatim-timestamps", kind: Kind::Legacy, default: "", help: "" };
+
+/// The internal option for [`ReadRules::marks_replacements`]. A verification sets it on its sources.
+pub(crate) const MARK_REPLACEMENTS: OptionSpec =
+    OptionSpec { name: "mark-replacements", kind: Kind::Legacy, default: "", help: "" };
+
+/// The day of the marker for a replaced value. It is in 2260, within the range of every timestamp type.
+const MARKER_DAY: i32 = 106_000;
+
 /// A table's options for values that do not fit their columns.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadRules {
     /// How to handle dates and timestamps outside a column's range.
     pub(crate) infinity: InfinityMode,
     pub(crate) conversions: Conversions,
+    /// Whether MySQL's `timestamp` as STRING is its text in UTC, with all fractional digits. That is also the text
+    /// of a `datetime` that stores it.
+    pub(crate) has_verbatim_timestamps: bool,
+    /// Whether a value that would be replaced by a limit or by NULL is read as a marker instead. It then differs
+    /// from the replacement that a copy has stored.
+    pub(crate) marks_replacements: bool,
 }
 
 impl ReadRules {
-    pub(crate) const STRICT: Self = Self { infinity: InfinityMode::Fail, conversions: Conversions::Current };
+    pub(crate) const STRICT: Self = Self {
+        infinity: InfinityMode::Fail,
+        conversions: Conversions::Current,
+        has_verbatim_timestamps: false,
+        marks_replacements: false,
+    };
 
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
-        Ok(Self { infinity: InfinityMode::of(options)?, conversions: Conversions::of(options)? })
+        Ok(Self { infinity: InfinityMode::of(options)?, ..Self::without_infinity(options)? })
+    }
+
+    /// The rules of a connector that lacks `scan.infinity.mode`.
+    pub(crate) fn without_infinity(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        Ok(Self {
+            infinity: InfinityMode::Fail,
+            conversions: Conversions::of(options)?,
+            has_verbatim_timestamps: options.bool(VERBATIM_TIMESTAMPS.name, false)?,
+            marks_replacements: options.bool(MARK_REPLACEMENTS.name, false)?,
+        })
+    }
+
+    /// Whether a `timestamp` of MySQL is read as this type without a time zone's rules.
+    pub(crate) fn reads_timestamp_verbatim(self, declared: &TypeKind) -> bool {
+        self.has_verbatim_timestamps && matches!(declared, TypeKind::Varchar(_))
     }
 
     /// Whether the table has [`Conversions::Version3`].
@@ -50,9 +88,21 @@ impl ReadRules {
             }
             _ => false,
         };
+        if is_out_of_range && self.marks_replacements && self.infinity != InfinityMode::Fail {
+            return push_marker(column);
+        }
         // The mode has its own warning.
         (is_out_of_range && self.infinity.push(column, name, text)).then_some(Fit::Exact)
     }
+}
+
+/// Appends a date or time that is neither a limit of its type nor NULL.
+pub(crate) fn push_marker(column: &mut Column) -> Option<Fit> {
+    if let Column::Time(column) = column {
+        column.values.push(DAY_MS as i32 - 2);
+        return Some(Fit::Exact);
+    }
+    push_moment(column, Moment { days: MARKER_DAY.into(), ..Moment::default() })
 }
 
 fn push_scalar(column: &mut Column, text: &[u8]) -> Option<Fit> {

@@ -123,7 +123,8 @@ fn verify_job(args: &VerifyArgs, job: &dyn MirrorJob, config: &Config) -> Result
     }
 
     let message = if args.repair {
-        "The tables still differ. Check the target for narrower column types, triggers and other writers."
+        "The tables still differ. Check the target for other column types, triggers and other writers, and the source \
+         for values that `scan.infinity.mode` or `zeroDateTimeBehavior` replaces."
             .to_owned()
     } else {
         format!("The tables differ. To copy them again: streamkeeper verify {} --repair", args.job)

@@ -74,8 +74,7 @@ impl<'a> RowSql<'a> {
     }
 
     fn insert(&self, values: &[String], clause: &str) -> String {
-        let JdbcWriteTarget { name, columns, .. } = self.target;
-        format!("INSERT INTO {name} ({}) VALUES ({}){clause}", columns.join(", "), values.join(", "))
+        format!("{} VALUES ({}){clause}", self.target.insert_into(), values.join(", "))
     }
 
     pub(super) fn update(&self, key: &[u8], columns: &[String], values: &[String]) -> String {

@@ -95,7 +95,7 @@ use crate::db::cdc::{
 };
 use crate::db::mysql::client::Address;
 use crate::db::mysql::values::zone;
-use crate::db::values::{Conversions, LEGACY_CONVERSIONS};
+use crate::db::values::{LEGACY_CONVERSIONS, ReadRules, VERBATIM_TIMESTAMPS};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
@@ -114,6 +114,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.uses_time_zone = crate::db::definition::may_select_local_zone;
     capabilities.operational_options = &[
         LEGACY_CONVERSIONS.name,
+        VERBATIM_TIMESTAMPS.name,
         "hostname",
         "port",
         "connect.*",
@@ -214,7 +215,7 @@ fn parse_settings(
 
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let mut projection = CdcProjection::new(table, request, None, has_kinds)?;
-    projection.rules.conversions = Conversions::of(options)?;
+    projection.rules = ReadRules::without_infinity(options)?;
 
     let mut address = address(&table.name, options)?;
     let mut zone = zone.transpose()?;

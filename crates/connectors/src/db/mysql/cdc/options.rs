@@ -3,7 +3,7 @@
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, secret, text};
 
 use crate::db::cdc::{APPEND_ONLY, BLOCKS_CHECKPOINTS, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
-use crate::db::values::LEGACY_CONVERSIONS;
+use crate::db::values::{LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
@@ -74,6 +74,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     SNAPSHOT_ID,
     APPEND_ONLY,
     LEGACY_CONVERSIONS,
+    MARK_REPLACEMENTS,
+    VERBATIM_TIMESTAMPS,
     MAX_CHECKPOINT_DELAY,
     text("connect.timeout", "30 s", ""),
     text("connect.max-retries", "3", "retries after a lost connection"),

@@ -191,7 +191,10 @@ impl Settings {
             let is_instant = matches!(field.data_type.kind, TypeKind::TimestampLtz(_));
             tables.read.iter().any(|table| {
                 match table.layout.column(&field.name).map(|column| &column.kind) {
-                    Some(Kind::Timestamp) => !is_instant,
+                    Some(Kind::Timestamp) => {
+                        !is_instant
+                            && !self.spec.projection.rules.reads_timestamp_verbatim(&field.data_type.kind)
+                    }
                     Some(Kind::Date | Kind::DateTime) => is_instant,
                     _ => false,
                 }

@@ -9,7 +9,7 @@ use streamkeeper_types::zone::Zone;
 use super::charset::Charset;
 use super::geometry;
 use super::kind::Kind;
-use crate::db::values::{Fit, Moment, ReadRules, is_zero_date, push_moment};
+use crate::db::values::{Fit, Moment, ReadRules, is_zero_date, push_marker, push_moment};
 
 /// How a date with a zero month or day is read.
 #[derive(Clone, Copy)]
@@ -41,13 +41,14 @@ impl ValueReader {
         scratch.clear();
         let text = match (&self.kind, &mut *column) {
             (_, Column::Date(_) | Column::Timestamp { .. }) if is_zero_date(text) => {
-                return self.push_zero_date(column);
+                return self.push_zero_date(column, rules);
             }
             (Kind::Date | Kind::DateTime | Kind::Timestamp, Column::Date(_) | Column::Timestamp { .. }) => {
                 let moment = self.convert_zone(Moment::parse(text)?, column)?;
                 return push_moment(column, moment)
                     .or_else(|| rules.push_substitute(column, &field.name, text));
             }
+            (Kind::Timestamp, _) if rules.reads_timestamp_verbatim(&field.data_type.kind) => text,
             (Kind::Timestamp, Column::Text(_) | Column::Binary(_) | Column::Time(_))
                 if !is_zero_date(text) =>
             {
@@ -105,9 +106,10 @@ impl ValueReader {
         }
     }
 
-    fn push_zero_date(&self, column: &mut Column) -> Option<Fit> {
+    fn push_zero_date(&self, column: &mut Column, rules: ReadRules) -> Option<Fit> {
         match self.zero_dates {
             ZeroDates::Reject => None,
+            ZeroDates::Null if rules.marks_replacements => push_marker(column),
             ZeroDates::Null => {
                 column.push_null();
                 Some(Fit::Exact)

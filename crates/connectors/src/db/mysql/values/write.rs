@@ -13,7 +13,7 @@ use super::kind::Kind;
 use super::zone::{OFFSET_VARIABLE, TimeRules, ZONE_VARIABLE};
 use super::{geometry, json};
 use crate::db::values::{
-    Fit, Moment, Number, StoredType, is_zero_date, split_type_parameters, time_of_day, write_hex, write_text,
+    Fit, Moment, Number, StoredType, split_type_parameters, time_of_day, write_hex, write_text,
 };
 
 /// Classifies a type as `SHOW COLUMNS` prints it.
@@ -167,7 +167,7 @@ impl LiteralWriter {
                 return None;
             }
             write_text_literal(str::from_utf8(&self.text).ok()?.as_bytes(), out);
-            return Some(Fit::exact_if(is_zero_date(&self.text)));
+            return Some(Fit::exact_if(has_printed_form(&self.text, stored)));
         };
 
         let has_offset = moment.offset_ms.is_some();
@@ -213,6 +213,23 @@ impl LiteralWriter {
             write!(out, " + INTERVAL {OFFSET_VARIABLE} MINUTE").ok()
         }
     }
+}
+
+/// Whether the column would print this text, apart from trailing zeros. The session's `sql_mode` decides whether it
+/// stores a date that is in no calendar, such as `1985-00-00` or `2024-02-30`.
+fn has_printed_form(text: &[u8], stored: &StoredType) -> bool {
+    const FORM: &[u8] = b"0000-00-00 00:00:00.000000000";
+    const DATE_LENGTH: usize = 10;
+    const SECONDS_LENGTH: usize = 19;
+
+    let stored_length = match *stored {
+        StoredType::Timestamp(digits) | StoredType::Instant(digits) => SECONDS_LENGTH + 1 + digits as usize,
+        _ => DATE_LENGTH,
+    };
+    let matches_form = |(at, (byte, form)): (usize, (&u8, &u8))| {
+        byte == form || (at < stored_length && *form == b'0' && byte.is_ascii_digit())
+    };
+    (DATE_LENGTH..=FORM.len()).contains(&text.len()) && text.iter().zip(FORM).enumerate().all(matches_form)
 }
 
 /// Appends a `time` such as `-838:59:59`, `9:30` or `93000`. The server would take most other texts for 0.
