@@ -119,6 +119,10 @@ impl<'a> Script<'a> {
         }
 
         let can_reread = source.takes_snapshot() && !source.is_bounded() && !self.is_standalone;
+        // Each inheriting table has a target of its own. With `suspend`, this is the default.
+        if source.engine == Engine::Postgres && !can_reread {
+            set_default("scan.divergence.ignore-inheriting-tables", "true");
+        }
         set_default("scan.divergence.mode", if can_reread { "suspend" } else { "fail" });
         if can_reread && self.definition.sink.commits_at_checkpoints() && !scan.may_lag {
             set_default("scan.divergence.blocks-checkpoints", "true");

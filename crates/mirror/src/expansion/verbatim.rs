@@ -100,6 +100,8 @@ fn is_only_copied(shard: &Shard<'_>, column: &Column) -> bool {
 
     outputs().filter(|output| output.column.name == column.name).all(|output| {
         let Some(source) = copied_column(output) else { return false };
-        output.column.column_type == column.column_type && !shard.table.overridden_types.contains_key(source) && !is_read_elsewhere(source)
+        output.column.column_type == column.column_type
+            && !shard.table.overridden_types.contains_key(source)
+            && !is_read_elsewhere(source)
     })
 }

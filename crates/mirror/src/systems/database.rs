@@ -98,7 +98,8 @@ impl Database {
         let mut mysql = None;
         if engine == Engine::MySql {
             // An ALTER TABLE that copies the rows must accept the values that the sink has written.
-            connection.execute(&format!("SET lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, {REPLICA_SETTINGS}"))?;
+            connection
+                .execute(&format!("SET lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, {REPLICA_SETTINGS}"))?;
             mysql = Some(MySqlServer::query(&mut connection)?);
         }
         Ok(Self { engine, identity: connection.identity()?, connection, mysql })
