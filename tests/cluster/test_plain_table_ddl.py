@@ -290,7 +290,7 @@ def test_a_crash_leaves_all_of_a_swap_or_nothing(host: PostgresCluster, monkeypa
 
 @pytest.mark.nightly
 def test_an_alteration_that_has_lost_its_lock_does_not_commit(db: Any, other: Any) -> None:
-    db.execute("CREATE TABLE idle AS SELECT 1 AS n; BEGIN; ALTER TABLE idle ADD m int")
+    db.execute("CREATE TABLE idle AS SELECT 1 AS n; COMMIT; BEGIN; ALTER TABLE idle ADD m int")
     other.execute("INSERT INTO idle VALUES (2)")
     assert outcome(db, "COMMIT") == "40001"
     assert rows(db, "idle") == [(1,), (2,)]
@@ -298,12 +298,12 @@ def test_an_alteration_that_has_lost_its_lock_does_not_commit(db: Any, other: An
 
 @pytest.mark.nightly
 def test_an_open_insert_does_not_reach_the_successor_of_its_table(db: Any, other: Any) -> None:
-    db.execute("CREATE TABLE checked AS SELECT 1 AS n; BEGIN; INSERT INTO checked VALUES (-1)")
+    db.execute("CREATE TABLE checked AS SELECT 1 AS n; COMMIT; BEGIN; INSERT INTO checked VALUES (-1)")
     other.execute("ALTER TABLE checked ADD CHECK (n > 0)")
     assert outcome(db, "COMMIT") == "40001"
     assert rows(db, "checked") == [(1,)]
 
-    db.execute("CREATE TABLE unwritten (n int); BEGIN; INSERT INTO unwritten VALUES (-1)")
+    db.execute("CREATE TABLE unwritten (n int); COMMIT; BEGIN; INSERT INTO unwritten VALUES (-1)")
     other.execute("ALTER TABLE unwritten ADD CHECK (n > 0)")
     assert outcome(db, "COMMIT") == "40001"
 
@@ -313,5 +313,7 @@ def test_a_drop_spares_unrelated_objects(db: Any) -> None:
     db.execute("ALTER TABLE counted DROP a CASCADE; DROP VIEW IF EXISTS counted; DROP TABLE IF EXISTS amount")
     assert rows(db, "amount") == [(0,)]
 
-    db.execute("CREATE TEMPORARY VIEW counted AS SELECT 7 AS n; DROP TABLE counted")
+    db.execute("CREATE TEMPORARY VIEW counted AS SELECT 7 AS n")
+    assert outcome(db, "DROP TABLE counted") == "42809"
+    db.execute("DROP TABLE public.counted CASCADE")
     assert rows(db, "counted") == [(7,)]

@@ -26,6 +26,7 @@ pub use streamkeeper_sql_parser::parser::column_name;
 pub use activity::Activity;
 pub use catalog::Catalog;
 pub use catalog::QueryInputs;
+pub use names::quote as quote_identifier;
 pub use parse::parse;
 pub use referenced_tables::user_tables;
 pub use referenced_tables::{ReferencedTables, reads};
@@ -66,16 +67,18 @@ pub trait Session {
     fn user(&self) -> &str;
     /// The database that the client requested when it connected.
     fn database(&self) -> &str;
-    /// The current schema.
-    fn schema(&self) -> &str;
+    /// The existing schemas that `search_path` lists, in order.
+    fn search_path(&self) -> &[String];
+    /// When the transaction started.
+    fn transaction_start(&self) -> std::time::SystemTime;
     /// The process id that identifies the connection to its client.
     fn process_id(&self) -> i32;
     /// The value of a setting, looked up by its lowercase name.
     fn setting(&self, name: &str) -> Option<String>;
     /// All settings.
     fn settings(&self) -> Vec<(String, String)>;
-    /// Changes a setting, for `set_config`.
-    fn set(&self, name: &str, value: &str) -> Result<(), Error>;
+    /// Changes a setting, for `set_config`. With `is_local`, the change ends with the transaction.
+    fn set(&self, name: &str, value: &str, is_local: bool) -> Result<(), Error>;
     /// The row count and byte size of a table. This may be slow, so only `pg_table_size` and related
     /// functions call it.
     fn size(&self, relation: &Relation) -> Option<(u64, u64)>;

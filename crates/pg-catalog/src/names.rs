@@ -35,7 +35,8 @@ pub(crate) fn split_schema_and_name(name: &ObjectName) -> (Option<String>, Strin
     (parts.next(), last)
 }
 
-pub(crate) fn quote(name: &str) -> String {
+/// Quotes an identifier if PostgreSQL would.
+pub fn quote(name: &str) -> String {
     let is_plain = name.starts_with(|c: char| !c.is_ascii_digit())
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
         && !KEYWORDS.contains(name);

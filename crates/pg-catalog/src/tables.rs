@@ -68,7 +68,8 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_class", 1259, Store::Classes, r#"oid oid; relname name; relnamespace oid; reltype oid=0; reloftype oid=0;
         relowner oid=10; relam oid=CASE relkind WHEN 'r' THEN 2 WHEN 'i' THEN 403 ELSE 0 END; relfilenode oid=0;
         reltablespace oid=0; relpages int4=0; reltuples float4=-1; relallvisible int4=0; reltoastrelid oid=0;
-        relhasindex bool; relisshared bool=false; relpersistence "char"='p'; relkind "char"; relnatts int2;
+        relhasindex bool; relisshared bool=false; relpersistence "char"=CASE table_schema WHEN 'pg_temp' THEN 't' ELSE 'p' END;
+        relkind "char"; relnatts int2;
         relchecks int2; relhasrules bool=false; relhastriggers bool; relhassubclass bool=false;
         relrowsecurity bool=false; relforcerowsecurity bool=false; relispopulated bool=true; relreplident "char"='d';
         relispartition bool=false; relrewrite oid=0; relacl text[]; reloptions text[]; relpartbound text"#),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_pg_catalog::Error;
+use streamkeeper_pg_catalog::{Error, quote_identifier};
 use streamkeeper_sql_parser::parser::check_supported;
 
 use crate::error::{Result, of_sql, syntax_error, unsupported};
@@ -48,7 +48,8 @@ pub(crate) enum Command {
     /// Closes the named cursor, or all cursors if `None`.
     Close(Option<String>),
     Deallocate(Option<String>),
-    Discard,
+    DiscardAll,
+    DiscardTemporary,
     /// A command that has no effect in this server, with its command tag.
     NoOp(&'static str),
 }
@@ -125,7 +126,8 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
         "savepoint" => Command::Savepoint(parse_name(tokens)?),
         "release" => Command::Release(parse_savepoint_name(tokens)?),
         "unlisten" => return Ok(Some(Command::NoOp("UNLISTEN"))),
-        "discard" if tokens.take(&["all"]) => Command::Discard,
+        "discard" if tokens.take(&["all"]) => Command::DiscardAll,
+        "discard" if tokens.take_any(&["temp", "temporary"]).is_some() => Command::DiscardTemporary,
         "discard" => return Ok(Some(Command::NoOp("DISCARD"))),
         "close" => Command::Close(parse_name_or_all(tokens)?),
         "deallocate" => {
@@ -216,6 +218,13 @@ fn parse_set(tokens: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
     let value = match tokens.0 {
         [] => return Err(tokens.unexpected_token_error()),
         [only] if only.is("default") || only.is("local") => None,
+        parts if name == settings::SEARCH_PATH => {
+            let schemas = parts
+                .iter()
+                .filter(|token| !token.is(","))
+                .map(|token| quote_identifier(&crate::names::folded(token)));
+            Some(schemas.collect::<Vec<_>>().join(", "))
+        }
         parts => {
             Some(parts.iter().map(|token| if token.is(",") { ", ".into() } else { token.value() }).collect())
         }

@@ -15,7 +15,7 @@ use crate::column::Column;
 use crate::error::error;
 use crate::lexer;
 use crate::rows::{Failure, Formats};
-use crate::session::{ExecuteOutcome, Portal, Session};
+use crate::session::{Continuation, ExecuteOutcome, Portal, Session};
 use crate::settings::Settings;
 use crate::values::decode_as_text;
 use crate::wire::{IncomingMessage, MessageStream};
@@ -68,7 +68,7 @@ impl Connection {
             let ends_implicit_transaction = is_sync_point && !skips_until_sync;
             let outcome = match outcome {
                 Ok(()) if ends_implicit_transaction => {
-                    self.session.commit_implicitly(None).map_err(Failure::from)
+                    self.session.commit_implicitly().map_err(Failure::from)
                 }
                 outcome => outcome,
             };
@@ -114,7 +114,9 @@ impl Connection {
         statements.resize(statements.len().max(1), "");
         let count = statements.len();
         for (index, text) in statements.into_iter().enumerate() {
+            let is_last = index + 1 == count;
             self.session.begin_statement(text);
+            self.session.continuation = if is_last { Continuation::None } else { Continuation::Certain };
             let statement = self.session.prepare(text, &[])?;
             if !statement.parameters.is_empty() {
                 return Err(error("42P02", "there is no parameter $1").into());
@@ -128,8 +130,8 @@ impl Connection {
             let outcome = self.session.execute("", u64::MAX, &mut self.wire)?;
             // Commit before the last response is sent, because a client may treat that response as the commit
             // acknowledgement.
-            if index + 1 == count {
-                self.session.commit_implicitly(None)?;
+            if is_last {
+                self.session.commit_implicitly()?;
             }
             self.send_outcome(outcome)?;
         }
@@ -179,6 +181,8 @@ impl Connection {
             Frontend::Execute(execute) => {
                 let portal = execute.name.unwrap_or_default();
                 self.session.begin_portal(&portal);
+                self.session.continuation =
+                    if self.wire.is_sync_next() { Continuation::None } else { Continuation::Possible };
                 let max_rows = u64::try_from(execute.max_rows).ok().filter(|max_rows| *max_rows > 0);
                 let outcome = self.session.execute(&portal, max_rows.unwrap_or(u64::MAX), &mut self.wire)?;
                 self.send_outcome(outcome)?;

@@ -13,6 +13,7 @@
 //! - `lookup`: key lookups; `query`: queries that run as jobs; `template`: the values of parameters (no I/O)
 //! - `clients`: the connection limit and cancellation; `query_limit`: admission control; `interrupt`: ending a
 //!   statement early
+//! - `names`: folds and resolves the names in a statement (no I/O)
 //! - `tables`: the catalog as PostgreSQL clients see it; `engine`: the interfaces to the cluster
 //! - `wire`: message framing
 //! - `client_encoding`, `column`, `command`, `copy`, `explain`, `lexer`, `settings`, `values`, `error`: no I/O
@@ -30,6 +31,7 @@ mod interrupt;
 pub mod lexer;
 mod login;
 mod lookup;
+mod names;
 mod preview;
 mod query;
 mod query_limit;

@@ -2,12 +2,14 @@
 //! set and read them. Performs no I/O.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_types::zone::Zone;
 
 use crate::client_encoding::ClientEncoding;
 use crate::error::{Result, error};
+use crate::lexer::{self, Token, TokenKind};
 
 const CLIENT_ENCODING: &str = "client_encoding";
 pub(crate) const TIME_ZONE: &str = "timezone";
@@ -121,13 +123,14 @@ fn built_in_setting(name: &str) -> Option<&'static (&'static str, &'static str, 
     BUILT_IN_SETTINGS.iter().find(|setting| setting.0.eq_ignore_ascii_case(name))
 }
 
-/// The settings that the session has changed, keyed by lower-case name.
+/// The settings that the session has changed, keyed by lower-case name. A clone is cheap, because each
+/// transaction and savepoint has one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Settings(BTreeMap<String, String>);
+pub(crate) struct Settings(Arc<BTreeMap<Arc<str>, Arc<str>>>);
 
 impl Settings {
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str).or_else(|| Some(built_in_setting(name)?.1))
+        self.0.get(name).map(|value| &**value).or_else(|| Some(built_in_setting(name)?.1))
     }
 
     /// The canonical spelling of a setting's name.
@@ -139,7 +142,7 @@ impl Settings {
         let names = BUILT_IN_SETTINGS
             .iter()
             .map(|setting| setting.0)
-            .chain(self.0.keys().map(String::as_str).filter(|name| built_in_setting(name).is_none()));
+            .chain(self.0.keys().map(|name| &**name).filter(|name| built_in_setting(name).is_none()));
         names.filter_map(|name| Some((name.to_owned(), self.get(&name.to_lowercase())?.to_owned()))).collect()
     }
 
@@ -199,14 +202,15 @@ impl Settings {
             }
             _ => value,
         };
-        self.0.insert(name.to_owned(), value.to_owned());
+        Arc::make_mut(&mut self.0).insert(name.into(), value.into());
         Ok(())
     }
 
     /// Resets a setting to its value in `defaults`.
     pub(crate) fn reset(&mut self, name: &str, defaults: &Self) {
-        self.0.remove(name);
-        self.0.extend(defaults.0.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())));
+        let values = Arc::make_mut(&mut self.0);
+        values.remove(name);
+        values.extend(defaults.0.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())));
     }
 
     pub(crate) fn client_encoding(&self) -> ClientEncoding {
@@ -232,9 +236,19 @@ impl Settings {
         convert_zone_notation(self.get(TIME_ZONE).unwrap_or_default())
     }
 
-    /// The schemas of the search path.
-    pub(crate) fn schemas(&self) -> impl Iterator<Item = &str> {
-        self.get(SEARCH_PATH).unwrap_or_default().split(',').map(|name| name.trim().trim_matches('"'))
+    /// The schemas that the search path of `user` lists.
+    pub(crate) fn schemas(&self, user: &str) -> Vec<String> {
+        let path = self.get(SEARCH_PATH).unwrap_or_default();
+        let schema = |tokens: &[Token<'_>]| {
+            let (first, last) = (tokens.first()?, tokens.last()?);
+            let name = match tokens {
+                [only] if only.kind == TokenKind::Quoted => only.value().into_owned(),
+                _ => path[first.offset..last.offset + last.text.len()].to_lowercase(),
+            };
+            Some(if name == "$user" { user.to_owned() } else { name })
+        };
+        let tokens: Vec<_> = lexer::tokens(path).collect();
+        tokens.split(|token| token.is(",")).filter_map(schema).collect()
     }
 }
 

@@ -1,13 +1,13 @@
 //! Prepares a statement: classifies its text, and derives its parameter types and result columns.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
 use streamkeeper_sql_parser::parser::{Effect, canonical_statement, parse_statement};
-use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG};
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::column::Column;
@@ -18,6 +18,7 @@ use crate::error::{Result, error, of_sql, syntax_error};
 use crate::explain::{self, ExplainOptions};
 use crate::lexer::{self, Cursor, Token, TokenKind};
 use crate::lookup::Lookup;
+use crate::names::{self, Names};
 use crate::query;
 use crate::query_limit::QueryPermit;
 use crate::settings::Settings;
@@ -50,11 +51,9 @@ pub(crate) enum Action {
     Copy(CopyEncoder, Arc<Statement>),
     /// `COPY … FROM STDIN`, with its table and columns.
     CopyFrom(CopyFormat, ObjectName, Vec<Ident>),
-    /// A write to a plain table (one without a connector), or FLUSH. `table` is the target table, if its name
-    /// directly follows the statement's keywords.
+    /// A write to a plain table (one without a connector), or FLUSH.
     Write {
         template: Option<Template>,
-        table: Option<TableName>,
         is_flush: bool,
     },
     /// `SUBSCRIBE`, with its query, whose action is [`Action::Query`].
@@ -88,8 +87,6 @@ pub(crate) struct Preparer<'a> {
     pub(crate) generation: u64,
     pub(crate) user: &'a str,
     pub(crate) database: &'a str,
-    /// The current database of the engine's session.
-    pub(crate) current_database: String,
     /// Blocks until it acquires a permit to parse and plan. Commands and key lookups need no permit.
     pub(crate) admit: &'a dyn Fn() -> Result<QueryPermit>,
     /// Whether the query must run as a job, even if it is a key lookup.
@@ -186,14 +183,6 @@ impl Statement {
         }
     }
 
-    /// Whether the statement can be a step of reloading a plain table: it drops, creates or writes one.
-    pub(crate) fn is_reload_step(&self) -> bool {
-        match &self.action {
-            Action::Flink(_, effect) => *effect == Effect::TableDefinition,
-            _ => self.is_write(),
-        }
-    }
-
     /// Whether the statement is allowed in an aborted transaction.
     pub(crate) fn ends_transaction(&self) -> bool {
         matches!(
@@ -209,12 +198,18 @@ type PreparedAction = (Action, Vec<Type>, Option<Vec<Column>>);
 impl Preparer<'_> {
     /// Prepares a single statement. `declared_types` holds the parameter types that the client has specified.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Statement> {
-        let (action, parameters, columns) = self.classify(text, declared_types)?;
+        let mut tokens = tokenize_with_limits(text)?;
+        let text = if has_flink_syntax(&tokens) { text.into() } else { self.names().fold(text, &tokens)? };
+        if let Cow::Owned(folded) = &text {
+            tokens = lexer::tokens(folded).collect();
+        }
+
+        let (action, parameters, columns) = self.classify(&text, &tokens, declared_types)?;
         if columns.as_ref().is_some_and(|columns| columns.len() > MAX_COLUMNS) {
             return Err(error("54011", format!("target lists can have at most {MAX_COLUMNS} entries")));
         }
         Ok(Statement {
-            text: text.to_owned(),
+            text: text.to_string(),
             parameters,
             columns,
             action,
@@ -222,9 +217,17 @@ impl Preparer<'_> {
         })
     }
 
-    fn classify(&mut self, text: &str, declared_types: &[Type]) -> Result<PreparedAction> {
-        let tokens = tokenize_with_limits(text)?;
-        let mut cursor = Cursor(&tokens);
+    fn names(&mut self) -> Names<'_> {
+        Names { session: self.engine.session().catalog(), tables: &self.tables }
+    }
+
+    fn classify(
+        &mut self,
+        text: &str,
+        tokens: &[Token<'_>],
+        declared_types: &[Type],
+    ) -> Result<PreparedAction> {
+        let mut cursor = Cursor(tokens);
         let without_rows = |action| Ok((action, declared_types.to_vec(), None));
         match command::parse(text, cursor.clone())? {
             Some(Command::Show(name)) => {
@@ -259,20 +262,21 @@ impl Preparer<'_> {
             _ => {}
         }
 
-        if let Some(write) = self.prepare_write(text, &tokens, declared_types)? {
+        if let Some(write) = self.prepare_write(text, tokens, declared_types)? {
             return Ok(write);
         }
         if is_query(cursor.clone()) {
             return match (cursor.take(&["table"]), cursor.0.first()) {
                 (true, Some(name)) => {
-                    self.classify(&format!("SELECT * FROM {}", &text[name.offset..]), declared_types)
+                    let query = format!("SELECT * FROM {}", &text[name.offset..]);
+                    self.classify(&query, &tokenize_with_limits(&query)?, declared_types)
                 }
-                _ => self.prepare_query(text, &tokens, declared_types),
+                _ => self.prepare_query(text, tokens, declared_types),
             };
         }
 
         let _permit = (self.admit)()?;
-        let template = self.build_template(text, &tokens, declared_types)?;
+        let template = self.build_template(text, tokens, declared_types)?;
         let canonical = template.as_ref().map(|template| template.substitute_parameters(&[])).transpose()?;
         let canonical = canonical.as_deref().unwrap_or(text);
         let effect = on_planner_thread(|| {
@@ -354,27 +358,34 @@ impl Preparer<'_> {
         declared_types: &[Type],
     ) -> Result<Option<PreparedAction>> {
         let mut cursor = Cursor(tokens);
-        let table = match cursor.take_any(&["insert", "update", "delete", "truncate", "flush", "with"]) {
+        match cursor.take_any(&["insert", "update", "delete", "truncate", "flush", "with"]) {
             None => return Ok(None),
             Some("with") if !is_postgres_only_write(text) => return Ok(None),
-            Some("with" | "flush") => None,
-            Some(keyword) => {
-                cursor.take_any(&["into", "overwrite", "from", "table"]);
-                let table = self.resolve_plain_table(cursor);
-                match keyword {
-                    "insert" if table.is_none() && !is_postgres_only_write(text) => return Ok(None),
-                    "truncate" if table.is_none() => return Err(error("0A000", TRUNCATE_UNSUPPORTED)),
-                    _ => table,
+            Some("insert") => {
+                cursor.take_any(&["into", "overwrite"]);
+                if self.is_plain_table(cursor) != Some(true) && !is_postgres_only_write(text) {
+                    return Ok(None);
                 }
             }
-        };
+            Some("truncate") => {
+                cursor.take(&["table"]);
+                match self.is_plain_table(cursor.clone()) {
+                    Some(true) => {}
+                    Some(false) => return Err(error("0A000", TRUNCATE_UNSUPPORTED)),
+                    None => {
+                        let name = cursor.take_qualified_name(text).unwrap_or_default();
+                        return Err(error("42P01", format!("relation {name} does not exist")));
+                    }
+                }
+            }
+            Some(_) => {}
+        }
 
         let mut template = None;
         if !has_flink_syntax(tokens) {
             let mut postgres = Template::for_statement(
                 self.with_session_values(text, tokens),
                 declared_types,
-                &self.tables,
                 self.database,
             )?;
             if postgres.parameters.contains(&Type::UNKNOWN) {
@@ -392,7 +403,7 @@ impl Preparer<'_> {
             }
             _ => None,
         };
-        Ok(Some((Action::Write { template, table, is_flush }, parameters, columns)))
+        Ok(Some((Action::Write { template, is_flush }, parameters, columns)))
     }
 
     /// The columns of a write's `RETURNING` clause, if it has one.
@@ -410,52 +421,14 @@ impl Preparer<'_> {
         Ok(fields?.map(|fields| fields.iter().map(Column::from_field).collect()))
     }
 
-    /// Resolves the name at the cursor to a plain table. Returns `None` if it is not the name of a plain
-    /// table.
-    fn resolve_plain_table(&mut self, mut cursor: Cursor<'_, '_>) -> Option<TableName> {
-        let mut parts = Vec::new();
-        while parts.is_empty() || cursor.take(&["."]) {
-            let part = cursor.take_kind(&[TokenKind::Word, TokenKind::Quoted, TokenKind::Flink])?;
-            parts.push(part.value().trim_matches('`').to_owned());
-        }
-        let name = parts.pop()?;
-        let schema = parts.pop();
-
-        let catalog = self.engine.session().catalog();
-        let mut database_path = catalog.current().clone();
-        if let Some(first) = parts.pop() {
-            match catalog.catalogs().into_iter().find(|known| known.eq_ignore_ascii_case(&first)) {
-                Some(known) => known.clone_into(&mut database_path.catalog),
-                None if self.database.eq_ignore_ascii_case(&first) => {}
-                None => return None,
-            }
-        }
-        if let Some(schema) = schema {
-            database_path.database = match self.tables.database_for_schema(&schema) {
-                Some(database) if database_path.catalog == DEFAULT_CATALOG => database.to_owned(),
-                _ => schema,
-            };
-        }
-        let database = database_path.database.clone();
-
-        // Search the session's catalog first: between statements it holds only session-local tables, which
-        // shadow the cluster's tables.
-        let session_local =
-            catalog.names(&database_path).into_iter().find(|(local, _)| local.eq_ignore_ascii_case(&name));
-        if let Some((name, _)) = session_local {
-            let object = catalog.object(&database_path.object(name.clone()));
-            return matches!(object, Some(CatalogObject::Table(table)) if table.is_plain())
-                .then_some(TableName { database, name });
-        }
-
-        let candidates = || {
-            self.tables
-                .by_name(&name)
-                .into_iter()
-                .filter(|table| table.name.database.eq_ignore_ascii_case(&database))
-        };
-        let table = candidates().find(|table| table.name.name == name).or_else(|| candidates().next())?;
-        (table.is_plain && database_path.catalog == DEFAULT_CATALOG).then(|| table.name.clone())
+    /// Whether the name at the cursor is that of a plain table. `None` if the default catalog has no such object.
+    fn is_plain_table(&mut self, mut cursor: Cursor<'_, '_>) -> Option<bool> {
+        let names = self.names();
+        let parts: Vec<_> =
+            names::take_name_parts(&mut cursor).iter().flatten().map(names::as_written).collect();
+        let Some(path) = names.path(&parts) else { return Some(false) };
+        let is_plain = matches!(names.object(&path), Some(CatalogObject::Table(table)) if table.is_plain());
+        (names.contains(&path) || path.catalog != DEFAULT_CATALOG).then_some(is_plain)
     }
 
     fn prepare_subscribe(
@@ -471,23 +444,21 @@ impl Preparer<'_> {
         Ok((Action::Subscribe(options, query.clone()), query.parameters.clone(), Some(columns)))
     }
 
-    /// Resolves a name to a cluster table, unless the session's own catalog or a temporary table hides it.
-    fn resolve_table(&mut self, tables: &Tables, database: Option<&str>, name: &str) -> Option<Arc<Table>> {
-        let session_catalog = self.engine.session().catalog();
-        let database = database.unwrap_or(&session_catalog.current().database);
-        let is_hidden = session_catalog.current().catalog != DEFAULT_CATALOG
-            || session_catalog.is_temporary(&DatabasePath::of_default(database).object(name));
-        if is_hidden {
-            return None;
-        }
-        tables
-            .by_name(name)
-            .into_iter()
-            .find(|table| table.name.database == database && table.name.name == name)
+    /// Resolves a name to a cluster table, unless it means one of the session's own objects.
+    fn resolve_table(&mut self, database: Option<&str>, name: &str) -> Option<Arc<Table>> {
+        let names = self.names();
+        let parts: Vec<_> = database.into_iter().chain([name]).map(str::to_owned).collect();
+        let path = names
+            .path(&parts)
+            .filter(|path| path.catalog == DEFAULT_CATALOG && !names.session.is_temporary(path))?;
+        let mut tables = names.tables.by_name(name).into_iter();
+        tables.find(|table| table.name.database == path.database && table.name.name == name)
     }
 
-    fn with_session_values(&self, text: &str, tokens: &[Token<'_>]) -> String {
-        let schema = self.tables.schema_for_database(&self.current_database);
+    fn with_session_values(&mut self, text: &str, tokens: &[Token<'_>]) -> String {
+        let catalog = self.engine.session().catalog();
+        let current = catalog.search_path().map_or(Some(&catalog.current().database), <[String]>::first);
+        let schema = current.map(|database| self.tables.schema_for_database(database));
         SessionValues { user: self.user, database: self.database, schema }
             .rewrite_session_functions(text, tokens)
     }
@@ -501,7 +472,7 @@ impl Preparer<'_> {
         let tables = self.tables.clone();
         let columns = |fields: &[Field]| Some(fields.iter().map(Column::from_field).collect::<Vec<_>>());
         if let Some(lookup) = Lookup::parse(Cursor(tokens), declared_types, &tables, |database, name| {
-            self.resolve_table(&tables, database, name)
+            self.resolve_table(database, name)
         }) && !self.needs_job
         {
             let parameters = lookup.parameters.clone();
@@ -572,7 +543,10 @@ impl Preparer<'_> {
 
         let rewritten =
             if is_insert || is_explain { self.with_session_values(text, tokens) } else { text.to_owned() };
-        let mut template = Template::for_statement(rewritten, declared_types, &self.tables, self.database)?;
+        let mut template = Template::for_statement(rewritten, declared_types, self.database)?;
+        if is_insert {
+            template.match_any_case(&self.tables);
+        }
         // Do not reject an invalid statement here: execution reports it, after checking its permissions.
         let inferred = self.inferred_parameters(&template.substitute_parameters(&[])?)?;
         if inferred.is_none()

@@ -13,7 +13,7 @@ use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
 use streamkeeper_sql_parser::parser::postgres_source;
 use streamkeeper_sql_planner::catalog::{
-    Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath,
+    Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath, TEMPORARY_DATABASE,
 };
 use streamkeeper_types::schema::Field;
 
@@ -21,7 +21,6 @@ use crate::lock;
 use crate::values::{type_modifier, type_of};
 
 pub(crate) const PUBLIC_SCHEMA: &str = "public";
-const TEMPORARY_SCHEMA: &str = "pg_temp";
 
 /// A table or a view.
 #[derive(Debug)]
@@ -105,7 +104,7 @@ impl Tables {
     /// The snapshot for a catalog query of a connection, whose own objects are in `session`.
     pub(crate) fn with_temporary_objects(self: Arc<Self>, session: &SqlCatalog) -> Arc<Self> {
         let relation = |(path, object): (&ObjectPath, _)| {
-            Some(to_relation(TEMPORARY_SCHEMA.to_owned(), path.object.clone(), object)?.0)
+            Some(to_relation(TEMPORARY_DATABASE.to_owned(), path.object.clone(), object)?.0)
         };
         let temporary: Vec<Relation> = session.temporary_objects().filter_map(relation).collect();
         if temporary.is_empty() {
@@ -188,6 +187,22 @@ impl Tables {
             is_materialized_view: matches!(object, CatalogObject::Table(_))
                 && postgres_source(query).is_some(),
         })
+    }
+
+    pub(crate) fn objects(&self) -> &SqlCatalog {
+        &self.objects
+    }
+
+    /// The databases of those `schemas` that exist.
+    pub(crate) fn search_path(&self, schemas: &[String]) -> Vec<String> {
+        let mut databases: Vec<String> = Vec::new();
+        for schema in schemas {
+            let database =
+                if schema == TEMPORARY_DATABASE { Some(&**schema) } else { self.database_for_schema(schema) };
+            let is_new = |database: &&str| databases.iter().all(|earlier| earlier != database);
+            databases.extend(database.filter(is_new).map(str::to_owned));
+        }
+        databases
     }
 
     /// Maps a schema name to its database.

@@ -32,7 +32,7 @@ pub(crate) struct Template {
 pub(crate) struct SessionValues<'a> {
     pub(crate) user: &'a str,
     pub(crate) database: &'a str,
-    pub(crate) schema: &'a str,
+    pub(crate) schema: Option<&'a str>,
 }
 
 /// The zero-based index of a parameter token such as `$1`.
@@ -56,27 +56,31 @@ impl Template {
     pub(crate) fn for_statement(
         text: String,
         declared_types: &[Type],
-        tables: &Tables,
         client_database: &str,
     ) -> Result<Self> {
-        let mut spellings = BTreeMap::new();
-        // Search the first tokens for the table name. Add column names only for INSERT, which lists them.
-        let is_insert = lexer::tokens(&text).next().is_some_and(|first| first.is("insert"));
-        for table in lexer::tokens(&text).take(12).flat_map(|token| tables.by_name(&token.value())) {
-            let is_insert_column = |name: &&String| is_insert && !name.eq_ignore_ascii_case(&table.name.name);
-            let columns = table.columns.iter().map(|column| &column.name).filter(is_insert_column);
-            for name in columns.chain([&table.name.name]) {
+        Ok(Self {
+            spellings: Some(BTreeMap::new()),
+            client_database: Some(client_database.to_owned()),
+            ..Self::for_query(text, declared_types)?
+        })
+    }
+
+    /// Makes the names in an INSERT match a table with a connector, and its columns, in any letter case.
+    pub(crate) fn match_any_case(&mut self, tables: &Tables) {
+        let spellings = self.spellings.get_or_insert_default();
+        // Search the first tokens for the table name.
+        let named = lexer::tokens(&self.text).take(12).flat_map(|token| tables.by_name(&token.value()));
+        for table in named.filter(|table| !table.is_plain) {
+            let columns = table.columns.iter().map(|column| &column.name);
+            for name in
+                columns.filter(|name| !name.eq_ignore_ascii_case(&table.name.name)).chain([&table.name.name])
+            {
                 let lower = name.to_lowercase();
                 if lower == *name || !spellings.contains_key(&lower) {
                     spellings.insert(lower, name.clone());
                 }
             }
         }
-        Ok(Self {
-            spellings: Some(spellings),
-            client_database: Some(client_database.to_owned()),
-            ..Self::for_query(text, declared_types)?
-        })
     }
 
     /// The approximate memory usage in bytes.
@@ -150,14 +154,14 @@ impl SessionValues<'_> {
             let is_name = tokens[..at].last().is_some_and(|before| before.is(".") || before.is("as"));
             let value = match &*token.value() {
                 _ if is_name && !is_call => continue,
-                "current_user" | "session_user" | "user" => self.user,
+                "current_user" | "session_user" | "user" => Some(self.user),
                 "current_schema" => self.schema,
-                "current_catalog" => self.database,
-                "current_database" if is_call => self.database,
+                "current_catalog" => Some(self.database),
+                "current_database" if is_call => Some(self.database),
                 _ => continue,
             };
-            filled +=
-                &format!("{}\"{}\"({})", &text[copied_up_to..token.offset], token.value(), quote(value));
+            let value = value.map_or_else(|| "NULL::text".to_owned(), quote);
+            filled += &format!("{}\"{}\"({value})", &text[copied_up_to..token.offset], token.value());
             let last = &tokens[at + if is_call { 2 } else { 0 }];
             copied_up_to = last.offset + last.text.len();
         }

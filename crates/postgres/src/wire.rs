@@ -105,6 +105,11 @@ impl MessageStream {
         }
     }
 
+    /// Whether the next message has already been received, and is a `Sync`.
+    pub(crate) fn is_sync_next(&self) -> bool {
+        self.stream.buffer().starts_with(b"S")
+    }
+
     /// Removes the authentication deadline: an authenticated client may be idle indefinitely.
     pub(crate) fn clear_deadline(&mut self) -> io::Result<()> {
         let socket = match self.stream.get_mut() {

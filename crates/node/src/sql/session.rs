@@ -175,7 +175,7 @@ impl ClientSession {
             Statement::Drop(drop) => &drop.name,
             _ => return None,
         };
-        Some(catalog.current().object(name.to_string().replace('`', "")).to_string())
+        Some(catalog.path(name).map_or_else(|_| name.to_string(), |path| path.to_string()))
     }
 
     /// Restores the initial values of `keys`, one RESET at a time. A full RESET would also change the

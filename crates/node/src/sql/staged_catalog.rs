@@ -238,6 +238,12 @@ impl StagedCatalog {
         self.objects.values().all(|staged| staged.is_own || !staged.original.as_ref().is_some_and(is_plain))
     }
 
+    /// Whether the changes leave all existing objects and databases as they are.
+    pub(super) fn only_creates(&self) -> bool {
+        self.objects.values().all(|staged| staged.original.is_none())
+            && self.databases.values().all(|staged| staged.original_version.is_none())
+    }
+
     /// What remains after the changes were applied early: the commit replaces the tables that the transaction has
     /// `written`, because the session holds these writes.
     pub(super) fn after_publication(&self, committed: &Catalog, written: &[ObjectName]) -> Self {

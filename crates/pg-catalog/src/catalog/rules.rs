@@ -163,7 +163,11 @@ impl Catalog {
     }
 
     /// The result of `pg_get_constraintdef`.
-    pub(crate) fn constraint_definition(&self, oid: u32, current_schema: &str) -> Option<String> {
+    pub(crate) fn constraint_definition(
+        &self,
+        oid: u32,
+        is_visible: impl Fn(&str, &str) -> bool,
+    ) -> Option<String> {
         let constraint = self.constraints.get(&oid)?;
         let columns = name_list(constraint.columns());
         Some(match &constraint.rule {
@@ -172,7 +176,8 @@ impl Catalog {
             Constraint::Check(_) => constraint.rule.to_string(),
             Constraint::ForeignKey(key) => {
                 let schema = &self.classes[&constraint.table].relation.schema;
-                let prefix = if schema == current_schema { String::new() } else { quote(schema) + "." };
+                let prefix =
+                    if is_visible(schema, &key.parent) { String::new() } else { quote(schema) + "." };
                 let parent = format!("{prefix}{}({})", quote(&key.parent), name_list(&key.parent_columns));
                 format!("FOREIGN KEY ({columns}) REFERENCES {parent}{}", key.action_clauses())
             }

@@ -35,15 +35,18 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("version", &[], T::TEXT, |_| Ok(VERSION.into())),
     function("current_user session_user user current_role", &[], T::NAME, |c| Ok(c.executor.session.user().into())),
     function("current_database current_catalog", &[], T::NAME, |c| Ok(c.executor.session.database().into())),
-    function("current_schema", &[], T::NAME, |c| Ok(c.executor.session.schema().into())),
+    function("current_schema", &[], T::NAME, |c| Ok(c.executor.session.search_path().first().map(String::as_str).into())),
     function("current_schemas", &[T::BOOL], T::NAME_ARRAY, |c| {
-        Ok(Value::array(c.get(0).is_true().then_some("pg_catalog").into_iter().chain([c.executor.session.schema()])))
+        Ok(Value::array(c.get(0).is_true().then_some("pg_catalog").into_iter().chain(c.executor.session.search_path().iter().map(String::as_str))))
     }),
     function("pg_backend_pid", &[], T::INT4, |c| Ok(c.executor.session.process_id().into())),
     function("pg_cancel_backend", &[T::INT4], T::BOOL, |c| Ok(c.executor.session.signal(c.int(0) as i32, false)?.into())),
     function("pg_terminate_backend", &[T::INT4], T::BOOL, |c| Ok(c.executor.session.signal(c.int(0) as i32, true)?.into())),
     function("pg_blocking_pids", &[T::INT4], Type(1007), |_| Ok(Value::array([0; 0]))),
-    function("now current_timestamp statement_timestamp", &[], T::TIMESTAMPTZ, |c| Ok(c.executor.statement_start_micros.into())),
+    function("now current_timestamp transaction_timestamp", &[], T::TIMESTAMPTZ, |c| {
+        Ok(crate::time::to_postgres_micros(c.executor.session.transaction_start()).into())
+    }),
+    function("statement_timestamp", &[], T::TIMESTAMPTZ, |c| Ok(c.executor.statement_start_micros.into())),
     function("pg_stat_get_numscans", &[T::OID], T::INT8, |_| Ok(0.into())),
     function("_row_count", &[T::OID], T::INT8, |c| Ok(table_size(c)?.map(|(rows, _)| rows as i64).into())),
     function("pg_is_in_recovery pg_is_wal_replay_paused", &[], T::BOOL, |_| Ok(false.into())),
@@ -58,8 +61,10 @@ pub(super) static FUNCTIONS: &[Function] = &[
         value => Ok(value.into()),
     }).with_required_args(1),
     function("set_config", &[T::TEXT, T::TEXT, T::BOOL], T::TEXT, |c| {
-        if c.executor.setting(c.str(0)).as_deref() != Some(c.str(1)) {
-            c.executor.session.set(&c.str(0).to_lowercase(), c.str(1))?;
+        // A default may belong to a setting that the session does not have.
+        let name = c.str(0).to_lowercase();
+        if !DEFAULT_SETTINGS.contains(&(&*name, c.str(1))) || c.executor.session.setting(&name).is_some() {
+            c.executor.session.set(&name, c.str(1), c.get(2).is_true())?;
         }
         Ok(c.executor.setting(c.str(0)).map_or(c.get(1).clone(), Value::from))
     }),
@@ -95,7 +100,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
         Ok(c.class_argument().and_then(|class| class.relation.view.as_deref()).into())
     }).with_required_args(1),
     function("pg_get_constraintdef", &[T::OID, T::BOOL], T::TEXT, |c| {
-        Ok((c.executor.catalog)().constraint_definition(c.get(0).oid(), c.executor.session.schema()).into())
+        Ok((c.executor.catalog)().constraint_definition(c.get(0).oid(), |schema, name| c.executor.schema_of(name) == Some(schema)).into())
     }).with_required_args(1),
     function("pg_get_indexdef", &[T::OID, T::INT4, T::BOOL], T::TEXT, index_definition).with_required_args(1),
     function("pg_table_size pg_total_relation_size pg_relation_size", &[T::REGCLASS], T::INT8, |c| {
@@ -195,8 +200,7 @@ impl Executor<'_> {
         let name = name.to_lowercase();
         let default =
             || DEFAULT_SETTINGS.iter().find(|setting| setting.0 == name).map(|setting| setting.1.to_owned());
-        let search_path = || (name == "search_path").then(|| quote(self.session.schema()));
-        self.session.setting(&name).or_else(default).or_else(search_path)
+        self.session.setting(&name).or_else(default)
     }
 
     pub(super) fn settings(&self) -> BTreeMap<String, String> {
@@ -207,8 +211,17 @@ impl Executor<'_> {
             .collect()
     }
 
+    /// The schema in which the search path finds a relation.
+    fn schema_of(&self, name: &str) -> Option<&str> {
+        let listed = || self.session.search_path().iter().map(String::as_str);
+        let implicit =
+            ["pg_temp", "pg_catalog"].into_iter().filter(|schema| listed().all(|other| other != *schema));
+        let by_name = &(self.catalog)().by_name;
+        implicit.chain(listed()).find(|schema| by_name.contains_key(&((*schema).to_owned(), name.to_owned())))
+    }
+
     fn is_visible(&self, class: &Class) -> bool {
-        class.relation.schema == "pg_catalog" || class.relation.schema == self.session.schema()
+        self.schema_of(&class.name) == Some(&*class.relation.schema)
     }
 
     /// Converts an OID to a value of an OID alias type such as `regclass`, which is displayed as a name.
@@ -246,9 +259,7 @@ impl Executor<'_> {
         let oid = match kind {
             Type::REGCLASS => {
                 let find = |schema: &str| (self.catalog)().by_name.get(&(schema.to_owned(), name.clone()));
-                let found = schema
-                    .as_deref()
-                    .map_or_else(|| find("pg_catalog").or_else(|| find(self.session.schema())), find);
+                let found = schema.as_deref().or_else(|| self.schema_of(&name)).and_then(find);
                 *found.ok_or_else(|| missing("42P01", "relation"))?
             }
             Type::REGNAMESPACE => {

@@ -15,8 +15,12 @@ impl Session for TestSession {
     fn database(&self) -> &str {
         "shop"
     }
-    fn schema(&self) -> &str {
-        "public"
+    fn search_path(&self) -> &[String] {
+        static PATH: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| ["public".to_owned()]);
+        &*PATH
+    }
+    fn transaction_start(&self) -> std::time::SystemTime {
+        std::time::SystemTime::now()
     }
     fn process_id(&self) -> i32 {
         7
@@ -27,7 +31,7 @@ impl Session for TestSession {
     fn settings(&self) -> Vec<(String, String)> {
         Vec::new()
     }
-    fn set(&self, _: &str, _: &str) -> Result<(), Error> {
+    fn set(&self, _: &str, _: &str, _: bool) -> Result<(), Error> {
         Ok(())
     }
     fn size(&self, _: &Relation) -> Option<(u64, u64)> {

@@ -5,6 +5,7 @@
 //! a share of state memory.
 
 use std::cell::RefCell;
+use std::time::{Duration, SystemTime};
 
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
@@ -29,10 +30,13 @@ const STACK_BYTES: usize = 48 << 20;
 
 struct CatalogQueryContext<'a> {
     database: &'a str,
-    schema: &'a str,
+    search_path: Vec<String>,
+    transaction_start: SystemTime,
     client: &'a ClientState,
     clients: &'a Clients,
     settings: RefCell<Settings>,
+    /// The name, the value and `is_local` of each call of `set_config`.
+    changed_settings: RefCell<Vec<(String, String, bool)>>,
     engine: &'a mut dyn Engine,
     tables: &'a Tables,
     /// The query's memory share, or `None` while the query runs without a permit.
@@ -50,8 +54,12 @@ impl catalog::Session for CatalogQueryContext<'_> {
         self.database
     }
 
-    fn schema(&self) -> &str {
-        self.schema
+    fn search_path(&self) -> &[String] {
+        &self.search_path
+    }
+
+    fn transaction_start(&self) -> SystemTime {
+        self.transaction_start
     }
 
     fn process_id(&self) -> i32 {
@@ -66,8 +74,12 @@ impl catalog::Session for CatalogQueryContext<'_> {
         self.settings.borrow().all()
     }
 
-    fn set(&self, name: &str, value: &str) -> Result<()> {
-        self.settings.borrow_mut().set(&name.to_lowercase(), value)
+    fn set(&self, name: &str, value: &str, is_local: bool) -> Result<()> {
+        self.settings.borrow_mut().set(name, value)?;
+        let mut changes = self.changed_settings.borrow_mut();
+        changes.retain(|(other, _, was_local)| (&**other, *was_local) != (name, is_local));
+        changes.push((name.to_owned(), value.to_owned(), is_local));
+        Ok(())
     }
 
     fn size(&self, relation: &Relation) -> Option<(u64, u64)> {
@@ -130,12 +142,18 @@ impl Session {
         parameters: &[Option<String>],
     ) -> Result<Rows> {
         let tables = self.engine.tables()?.with_temporary_objects(self.engine.session().catalog());
-        let current = self.engine.session().catalog().current().database.clone();
+        let databases = tables.search_path(&self.settings.schemas(&self.client.interrupt.user));
+        let start_ms = self.transaction_start_ms();
         let admission = &self.shared.admission;
         let interrupt = &self.client.interrupt;
         let mut context = CatalogQueryContext {
             database: &self.database,
-            schema: tables.schema_for_database(&current),
+            search_path: databases
+                .iter()
+                .map(|database| tables.schema_for_database(database).to_owned())
+                .collect(),
+            transaction_start: SystemTime::UNIX_EPOCH + Duration::from_millis(start_ms.unsigned_abs()),
+            changed_settings: RefCell::default(),
             client: &self.client,
             clients: &self.shared.clients,
             settings: self.settings.clone().into(),
@@ -153,15 +171,18 @@ impl Session {
             FirstAttempt::NeedsPermit(prepared) => {
                 let permit = admission.queries.acquire(interrupt);
                 context.settings = self.settings.clone().into();
+                context.changed_settings.take();
                 // Move the plan to the large-stack thread, so that it is dropped there even if no permit was
                 // granted.
                 on_large_stack(|| permit.and_then(|_permit| context.run_admitted(prepared, parameters)))?
             }
         };
 
-        let settings = context.settings.into_inner();
+        let changed_settings = context.changed_settings.into_inner();
         let memory = context.memory.into_inner();
-        self.apply_settings(settings)?;
+        for (name, value, is_local) in changed_settings {
+            self.set(&name, Some(&value), is_local)?;
+        }
         Ok(Rows::from_values(super::column_types(statement.columns.as_deref()).collect(), rows, memory))
     }
 }

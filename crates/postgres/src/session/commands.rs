@@ -1,27 +1,25 @@
 //! Executes session commands: transactions, settings and cursors.
 //!
-//! Invariant: `TimeZone` and `search_path` always match the time zone and the current database of the
-//! engine's session, whichever side was changed.
+//! Invariant: `TimeZone` always matches the time zone of the engine's session, whichever side was changed. The
+//! engine gets the existing schemas of `search_path` before each statement is prepared.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use streamkeeper_pg_catalog::quote_identifier;
 use streamkeeper_sql::config::time_zone;
-use streamkeeper_sql_planner::catalog::DatabasePath;
+use streamkeeper_sql_parser::parser::{double_quoted, quote};
+use streamkeeper_sql_planner::catalog::CatalogObject;
 
 use super::writes::is_on;
-use super::{ExecuteOutcome, Portal, Savepoint, Session, Transaction};
+use super::{ExecuteOutcome, Portal, Session};
 use crate::command::{Command, TransactionModes};
-use crate::error::{Result, error, of_sql, unsupported};
+use crate::error::{Result, error, of_sql};
 use crate::rows::{Encoding, Failure, Formats, Rows, Wait};
 use crate::settings::{SEARCH_PATH, Settings, TIME_ZONE, time_zone_setting};
 use crate::statement::Action;
+use crate::tables::Tables;
 use crate::wire::MessageStream;
-
-/// Maximum number of savepoints that a transaction retains.
-const MAX_SAVEPOINTS: usize = 1000;
-/// The number of significant characters in a savepoint's name.
-const MAX_NAME_CHARS: usize = 63;
 
 impl Session {
     /// Applies the settings in the client's startup message, including those in its `options`.
@@ -29,7 +27,7 @@ impl Session {
         &mut self,
         startup_parameters: &BTreeMap<String, String>,
     ) -> Result<()> {
-        self.sync_settings_from_engine(None)?;
+        self.sync_settings_from_engine(false)?;
         let options =
             startup_parameters.get("options").into_iter().flat_map(|options| options.split_whitespace());
         let options = options
@@ -53,12 +51,8 @@ impl Session {
 
     /// Replaces the settings, and propagates the search path and time zone to the engine.
     pub(super) fn apply_settings(&mut self, settings: Settings) -> Result<()> {
-        if settings.get(SEARCH_PATH) != self.settings.get(SEARCH_PATH) {
-            let tables = self.engine.tables()?;
-            if let Some(database) = settings.schemas().find_map(|schema| tables.database_for_schema(schema)) {
-                self.run_statement(&format!("USE default_catalog.`{}`", database.replace('`', "``")))?;
-            }
-            self.generation += 1;
+        if settings == self.settings {
+            return Ok(());
         }
         if settings.flink_time_zone() != self.settings.flink_time_zone() {
             self.engine
@@ -68,24 +62,43 @@ impl Session {
             self.zone = time_zone(self.engine.session().config());
             self.generation += 1;
         }
-        self.settings = settings;
+
+        let previous = std::mem::replace(&mut self.settings, settings);
+        if previous.get(SEARCH_PATH) != self.settings.get(SEARCH_PATH) {
+            self.generation += 1;
+            let tables = self.engine.tables()?;
+            self.engine.session().use_default_catalog();
+            self.resolve_search_path(&tables);
+        }
         Ok(())
     }
 
-    /// Updates the settings that a Flink SQL statement may have changed. `previous` is the database that was
-    /// current before the statement.
-    pub(super) fn sync_settings_from_engine(&mut self, previous: Option<&DatabasePath>) -> Result<()> {
+    /// Passes the schemas of the search path that exist among `tables` to the engine.
+    pub(super) fn resolve_search_path(&mut self, tables: &Tables) {
+        let schemas = self.settings.schemas(&self.client.interrupt.user);
+        self.engine.session().set_search_path(tables.search_path(&schemas));
+    }
+
+    /// Updates the settings that a Flink SQL statement may have changed. `selects_database` is true after USE.
+    pub(super) fn sync_settings_from_engine(&mut self, selects_database: bool) -> Result<()> {
         let zone = time_zone(self.engine.session().config());
-        let current = self.engine.session().catalog().current().clone();
         if std::mem::replace(&mut self.zone, zone) != zone {
-            self.settings.set(TIME_ZONE, &time_zone_setting(zone))?;
+            self.record_setting(TIME_ZONE, &time_zone_setting(zone))?;
         }
-        match previous {
-            Some(previous) if *previous != current => {
-                self.settings.set(SEARCH_PATH, self.engine.tables()?.schema_for_database(&current.database))
-            }
-            _ => Ok(()),
+        if selects_database {
+            let tables = self.engine.tables()?;
+            let current = &self.engine.session().catalog().current().database;
+            let path = quote_identifier(tables.schema_for_database(current));
+            self.record_setting(SEARCH_PATH, &path)?;
+            self.resolve_search_path(&tables);
         }
+        Ok(())
+    }
+
+    /// Records a value that the engine already has.
+    fn record_setting(&mut self, name: &str, value: &str) -> Result<()> {
+        let mut all = self.transaction.settings_at_commit.iter_mut().chain([&mut self.settings]);
+        all.try_for_each(|settings| settings.set(name, value))
     }
 
     pub(super) fn show(&self, name: &str) -> Result<Rows> {
@@ -102,69 +115,66 @@ impl Session {
     }
 
     fn end_transaction(&mut self, commits: bool, wire: &mut MessageStream) -> Result<&'static str, Failure> {
-        let Some(Transaction {
-            settings_at_start, local_settings, has_failed, has_irreversible_changes, ..
-        }) = self.transaction.take()
-        else {
-            return Ok(if commits { "COMMIT" } else { "ROLLBACK" });
-        };
-        self.close_unheld_portals();
-        if commits && !has_failed {
-            match self.commit() {
-                Ok(notices) => notices.iter().try_for_each(|notice| wire.put_notice(notice))?,
-                Err(cause) => {
-                    self.roll_back()?;
-                    self.apply_settings(settings_at_start)?;
-                    return Err(cause.into());
-                }
-            }
-            let mut settings = self.settings.clone();
-            local_settings.iter().for_each(|name| settings.reset(name, &settings_at_start));
-            return Ok(self.apply_settings(settings).map(|()| "COMMIT")?);
-        }
-
-        let has_published = self.engine.staged_ddl().is_some_and(|ddl| ddl.has_published());
-        self.roll_back()?;
-        if has_irreversible_changes || has_published {
-            wire.put_notice(
-                "ROLLBACK has no effect on jobs, on the objects that they use, and on DDL that only Flink has",
-            )?;
-        }
-        Ok(self.apply_settings(settings_at_start).map(|()| "ROLLBACK")?)
+        let commits = commits && !self.transaction.has_failed;
+        self.portals.retain(|_, portal| portal.is_held);
+        let ended = if commits { self.commit_transaction() } else { self.roll_back_transaction() };
+        self.pending_notices.drain(..).try_for_each(|notice| wire.put_notice(&notice))?;
+        ended?;
+        Ok(if commits { "COMMIT" } else { "ROLLBACK" })
     }
 
-    fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
-        let sets_access_mode = name == "transaction_read_only";
-        if let Some(transaction) = &mut self.transaction
-            && sets_access_mode
-            && value.is_some()
-        {
-            transaction.modes.is_read_only = Some(is_on(value));
-        }
-        let is_local = is_local || sets_access_mode;
-
-        let mut settings = self.settings.clone();
-        match value {
-            Some(value) => settings.set(name, value)?,
-            None => settings.reset(name, &self.initial_settings),
-        }
-        match &mut self.transaction {
-            Some(transaction) => {
-                transaction.local_settings.retain(|other| other != name);
-                if is_local && settings.get(name).is_some() {
-                    transaction.local_settings.push(name.to_owned());
-                }
+    pub(super) fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
+        let changed = |settings: &Settings| {
+            let mut settings = settings.clone();
+            match value {
+                Some(value) => settings.set(name, value)?,
+                None => settings.reset(name, &self.initial_settings),
             }
-            None if is_local => return Ok(()),
-            None => {}
+            Ok(settings)
+        };
+        let settings = changed(&self.settings)?;
+
+        let sets_access_mode = name == "transaction_read_only";
+        if sets_access_mode && value.is_some() {
+            self.transaction.modes.is_read_only = Some(is_on(value));
+        }
+        let at_commit = &mut self.transaction.settings_at_commit;
+        if is_local || sets_access_mode {
+            at_commit.get_or_insert_with(|| self.settings.clone());
+        } else {
+            *at_commit = at_commit.as_ref().map(changed).transpose()?;
         }
         self.apply_settings(settings)
     }
 
-    fn require_transaction(&mut self, command: &str) -> Result<&mut Transaction> {
-        self.transaction
-            .as_mut()
-            .ok_or_else(|| error("25P01", format!("{command} can only be used in transaction blocks")))
+    fn reset_all(&mut self) -> Result<()> {
+        self.transaction.settings_at_commit = None;
+        self.apply_settings(self.initial_settings.clone())
+    }
+
+    fn drop_temporary_objects(&mut self) -> Result<()> {
+        for kind in ["VIEW", "TABLE"] {
+            let mut names = Vec::new();
+            for (path, object) in self.engine.session().catalog().temporary_objects() {
+                if matches!(
+                    (kind, object),
+                    ("VIEW", CatalogObject::View(_)) | ("TABLE", CatalogObject::Table(_))
+                ) {
+                    names.push(
+                        [&path.catalog, &path.database, &path.object]
+                            .map(|part| double_quoted(part))
+                            .join("."),
+                    );
+                }
+            }
+            if !names.is_empty() {
+                let drop = format!("DROP {kind} {} CASCADE", names.join(", "));
+                self.run_statement(&format!("CALL POSTGRES {}", quote(&drop)))?;
+                self.discard_writes_to_dropped_table();
+                self.generation += 1;
+            }
+        }
+        Ok(())
     }
 
     fn set_default_modes(&mut self, modes: TransactionModes) -> Result<()> {
@@ -175,68 +185,6 @@ impl Session {
             let level = if needs_snapshot { "serializable" } else { "read committed" };
             self.set("default_transaction_isolation", Some(level), false)?;
         }
-        Ok(())
-    }
-
-    fn add_savepoint(&mut self, name: &str) -> Result<()> {
-        let staged_ddl = self.engine.staged_ddl().map_or(0, |ddl| ddl.set_savepoint());
-        let savepoint = Savepoint { write_revision: Some(self.writes.revision()), staged_ddl };
-        let transaction = self.require_transaction("SAVEPOINT")?;
-        // Some drivers set a savepoint before each statement and never release one, so evict the oldest.
-        if transaction.savepoints.len() == MAX_SAVEPOINTS {
-            transaction.savepoints.remove(0);
-            transaction.has_evicted_savepoints = true;
-        }
-        transaction.savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), savepoint));
-        Ok(())
-    }
-
-    /// Removes the savepoints that were set after the savepoint `name`. Returns the savepoint `name`,
-    /// or `None` if there is no such savepoint.
-    fn truncate_savepoints_after(&mut self, command: &str, name: &str) -> Result<Option<Savepoint>> {
-        let name: String = name.chars().take(MAX_NAME_CHARS).collect();
-        let savepoints = &mut self.require_transaction(command)?.savepoints;
-        let Some(index) = savepoints.iter().rposition(|(candidate, _)| *candidate == name) else {
-            return Ok(None);
-        };
-        savepoints.truncate(index + 1);
-        Ok(Some(savepoints[index].1))
-    }
-
-    fn release_savepoint(&mut self, name: &str) -> Result<()> {
-        if self.truncate_savepoints_after("RELEASE SAVEPOINT", name)?.is_some() {
-            self.require_transaction("RELEASE SAVEPOINT")?.savepoints.pop();
-        }
-        Ok(())
-    }
-
-    /// Executes ROLLBACK TO SAVEPOINT. It can undo all of the transaction's writes, but not a subset of them.
-    fn roll_back_to(&mut self, name: &str) -> Result<()> {
-        // A savepoint that was never set must not revive a failed transaction.
-        let transaction = self.require_transaction("ROLLBACK TO SAVEPOINT")?;
-        let accepts_unknown = transaction.has_evicted_savepoints || !transaction.has_failed;
-
-        let savepoint = match self.truncate_savepoints_after("ROLLBACK TO SAVEPOINT", name)? {
-            Some(savepoint) => savepoint,
-            // The savepoint may have been evicted, which is harmless if there is nothing to undo.
-            None if accepts_unknown && self.writes.revision() == 0 && self.engine.staged_ddl().is_none() => {
-                Savepoint { write_revision: Some(0), staged_ddl: 0 }
-            }
-            None => return Err(error("3B001", format!("savepoint \"{name}\" does not exist"))),
-        };
-
-        match savepoint.write_revision {
-            Some(0) => self.discard_writes(),
-            Some(revision) if revision == self.writes.revision() => {}
-            Some(_) => return Err(unsupported("ROLLBACK TO a savepoint between two writes")),
-            None => {
-                return Err(unsupported(
-                    "ROLLBACK TO a savepoint between a write and the DROP or ALTER of its table",
-                ));
-            }
-        }
-        self.roll_back_ddl(savepoint.staged_ddl)?;
-        self.require_transaction("ROLLBACK TO SAVEPOINT")?.has_failed = false;
         Ok(())
     }
 
@@ -254,7 +202,7 @@ impl Session {
         let command = match &portal.statement.action {
             Action::Declare(Command::Declare { cursor, is_binary, is_held, .. }, query) => {
                 if !is_held {
-                    self.require_transaction("DECLARE CURSOR")?;
+                    self.require_block("DECLARE CURSOR")?;
                 }
                 let declared =
                     Portal::new(query.clone(), portal.parameters.clone(), Formats(vec![(*is_binary).into()]));
@@ -268,26 +216,11 @@ impl Session {
 
         let tag = match command {
             Command::Begin(modes) => {
-                let settings_at_start = self.settings.clone();
-                // A read-only transaction stays so when the default changes.
-                let is_read_only = self.is_read_only().then_some(true);
-                let transaction = self.transaction.get_or_insert(Transaction {
-                    settings_at_start,
-                    local_settings: Vec::new(),
-                    has_failed: false,
-                    has_irreversible_changes: false,
-                    modes: TransactionModes { is_read_only, needs_snapshot: None },
-                    savepoints: Vec::new(),
-                    has_evicted_savepoints: false,
-                });
-                // The modes also apply if a driver has already begun the transaction.
-                transaction.modes = modes.or(transaction.modes);
+                self.begin_block(*modes);
                 "BEGIN"
             }
             Command::SetTransaction(modes) => {
-                self.transaction
-                    .iter_mut()
-                    .for_each(|transaction| transaction.modes = modes.or(transaction.modes));
+                self.transaction.modes = modes.or(self.transaction.modes);
                 "SET"
             }
             Command::SetDefaults(modes) => self.set_default_modes(*modes).map(|()| "SET")?,
@@ -299,7 +232,7 @@ impl Session {
                 self.set(name, value.as_deref(), *is_local)?;
                 return Ok(ExecuteOutcome::Complete(super::command_tag(&portal.statement.text)));
             }
-            Command::ResetAll => self.apply_settings(self.initial_settings.clone()).map(|()| "RESET")?,
+            Command::ResetAll => self.reset_all().map(|()| "RESET")?,
             Command::Fetch { cursor, rows, is_move, timeout } => {
                 let mut open = self.close_portal(cursor)?;
                 let requested = rows.unwrap_or(u64::MAX);
@@ -334,10 +267,12 @@ impl Session {
                 self.deallocate_all();
                 "DEALLOCATE ALL"
             }
-            Command::Discard => {
+            Command::DiscardTemporary => self.drop_temporary_objects().map(|()| "DISCARD TEMP")?,
+            Command::DiscardAll => {
+                self.drop_temporary_objects()?;
                 self.deallocate_all();
                 self.portals.clear();
-                self.apply_settings(self.initial_settings.clone()).map(|()| "DISCARD ALL")?
+                self.reset_all().map(|()| "DISCARD ALL")?
             }
             Command::NoOp(tag) => tag,
             Command::Show(_) | Command::Declare { .. } => return Ok(ExecuteOutcome::Empty),

@@ -1,6 +1,7 @@
 //! A client session: executes statements, and holds the state between them.
 //!
-//! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
+//! - `transaction`: implicit transactions, blocks and savepoints
+//! - `commands`: settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
 //!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM; `write_plans`: their cached plans
 //!
 //! Invariant: a transaction holds only writes to plain tables (those without a connector), and the DDL that
@@ -10,6 +11,7 @@
 mod catalog;
 mod commands;
 mod results;
+mod transaction;
 mod write_plans;
 mod writes;
 
@@ -17,18 +19,19 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_pg_catalog::{Error, Type};
-use streamkeeper_sql::session::{DdlMode, Transaction as Writes};
+use streamkeeper_sql::session::Transaction as Writes;
 use streamkeeper_sql_parser::parser::{Effect, parse_statement};
 use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_types::zone::Zone;
 
+pub(crate) use self::transaction::Continuation;
+use self::transaction::Transaction;
 use self::write_plans::WritePlans;
 use crate::clients::{ClientState, Clients};
 use crate::column::Column;
-use crate::command::{Command, TransactionModes};
+use crate::command::Command;
 use crate::engine::{Engine, StatementOutput};
 use crate::error::{Result, error};
 use crate::lexer;
@@ -72,28 +75,6 @@ impl Portal {
     }
 }
 
-struct Transaction {
-    /// The settings at the start of the transaction.
-    settings_at_start: Settings,
-    /// The names of the settings that SET LOCAL has changed. These settings are restored on commit as well as
-    /// on rollback.
-    local_settings: Vec<String>,
-    has_failed: bool,
-    /// Whether the transaction has made changes that ROLLBACK cannot undo.
-    has_irreversible_changes: bool,
-    modes: TransactionModes,
-    savepoints: Vec<(String, Savepoint)>,
-    has_evicted_savepoints: bool,
-}
-
-/// The state of a transaction when a savepoint was set.
-#[derive(Clone, Copy)]
-struct Savepoint {
-    /// The revision of the writes, or `None` if these writes were discarded with their table.
-    write_revision: Option<u64>,
-    staged_ddl: usize,
-}
-
 /// The outcome of executing a portal.
 pub(crate) enum ExecuteOutcome {
     Empty,
@@ -120,19 +101,18 @@ pub(crate) struct Session {
     zone: Zone,
     /// Incremented by each change that can affect names or plans, to invalidate prepared statements.
     generation: u64,
-    transaction: Option<Transaction>,
-    /// The uncommitted writes of the transaction block, or of the implicit transaction outside a block.
+    transaction: Transaction,
+    pub(crate) continuation: Continuation,
+    /// The transaction's uncommitted writes.
     writes: Writes,
-    /// The table that the previous statement wrote to.
-    written_table: Option<TableName>,
     /// Whether Flink's BEGIN STATEMENT SET is open.
     in_statement_set: bool,
     statements: BTreeMap<String, Arc<Statement>>,
     statement_bytes: usize,
-    /// The parameter types that the client declared for the unnamed statement.
-    unnamed_types: Vec<Type>,
+    /// The text and the parameter types that the client sent for the unnamed statement.
+    unnamed_source: (String, Vec<Type>),
     write_plans: WritePlans,
-    /// The notices of implicit commits that the client has not received yet.
+    /// The notices of ended transactions that the client has not received yet.
     pub(crate) pending_notices: Vec<String>,
     portals: BTreeMap<String, Portal>,
 }
@@ -166,18 +146,19 @@ impl Session {
             initial_settings: Settings::default(),
             zone: Zone::UTC,
             generation: 0,
-            transaction: None,
+            transaction: Transaction::default(),
+            continuation: Continuation::None,
             writes: Writes::default(),
-            written_table: None,
             in_statement_set: false,
             statements: BTreeMap::new(),
             statement_bytes: 0,
-            unnamed_types: Vec::new(),
+            unnamed_source: Default::default(),
             write_plans: WritePlans::default(),
             pending_notices: Vec::new(),
             portals: BTreeMap::new(),
         };
         session.apply_startup_parameters(startup_parameters)?;
+        session.transaction = Transaction::new(&session.settings);
         Ok(session)
     }
 
@@ -185,9 +166,9 @@ impl Session {
         &self.settings
     }
 
-    /// Whether the current transaction has failed. `None` outside a transaction.
+    /// Whether the current transaction has failed. `None` outside a transaction block.
     pub(crate) fn has_failed(&self) -> Option<bool> {
-        self.transaction.as_ref().map(|transaction| transaction.has_failed)
+        self.transaction.is_block.then_some(self.transaction.has_failed)
     }
 
     /// Starts the timeout of a statement, and shows the statement in `pg_stat_activity`.
@@ -219,19 +200,16 @@ impl Session {
         if matches!(error.code, "42501" | "28000") {
             self.engine.audit(&error.message, true);
         }
-        match &mut self.transaction {
-            Some(transaction) => transaction.has_failed = true,
-            None => {
-                if let Err(cause) = self.roll_back() {
-                    warn!(NoEffect, "cannot restore the search path after a rollback: {}", cause.message);
-                }
-            }
+        if self.transaction.is_block {
+            self.transaction.has_failed = true;
+        } else if let Err(cause) = self.roll_back_transaction() {
+            warn!(NoEffect, "cannot restore the settings after a rollback: {}", cause.message);
         }
     }
 
     /// Closes all portals that are not WITH HOLD cursors. Does nothing in a transaction block.
     pub(crate) fn close_unheld_portals(&mut self) {
-        if self.transaction.is_none() {
+        if !self.transaction.is_block {
             self.portals.retain(|_, portal| portal.is_held);
         }
     }
@@ -261,8 +239,8 @@ impl Session {
     ) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
         self.engine.session().set_client_database(&self.database);
+        self.resolve_search_path(&tables);
         let generation = self.generation;
-        let current = self.engine.session().catalog().current().database.clone();
 
         let prepared = Preparer {
             engine: &mut *self.engine,
@@ -270,7 +248,6 @@ impl Session {
             generation,
             user: &self.client.interrupt.user,
             database: &self.database,
-            current_database: current,
             admit: &|| self.shared.admission.planners.acquire(&self.client.interrupt),
             needs_job,
         }
@@ -287,13 +264,13 @@ impl Session {
             // Some drivers send the unnamed statement again for each row. Retain it, and with it its plans.
             if let Some(previous) = self.statements.get("").cloned()
                 && matches!(previous.action, Action::Write { .. })
-                && texts == [&previous.text]
-                && declared_types == self.unnamed_types
+                && self.unnamed_source.0 == text
+                && self.unnamed_source.1 == declared_types
                 && self.is_current(&previous)?
             {
                 return self.check_transaction(Some(&previous));
             }
-            self.unnamed_types = declared_types.to_vec();
+            self.unnamed_source = (text.to_owned(), declared_types.to_vec());
             self.deallocate("");
         } else if self.statements.contains_key(&name) {
             return Err(error("42P05", format!("prepared statement \"{name}\" already exists")));
@@ -423,7 +400,7 @@ impl Session {
             return Err(error("25006", message).into());
         }
 
-        self.commit_implicitly(Some(&statement))?;
+        self.enter_transaction(&statement)?;
         if let (Action::Write { template: Some(template), .. }, Some(_)) =
             (&statement.action, &statement.columns)
         {
@@ -475,11 +452,27 @@ impl Session {
         Ok(outcome)
     }
 
+    /// Makes a statement part of the transaction, or rejects one that could not be rolled back with earlier writes.
+    fn enter_transaction(&mut self, statement: &Statement) -> Result<()> {
+        match statement.action {
+            Action::Write { is_flush: true, .. } => self.commit_implicitly()?,
+            Action::Flink(_, Effect::Data) if !self.transaction.is_block && self.writes.is_open() => {
+                let message = "this statement runs outside the transaction, so it cannot follow an uncommitted write \
+                               in one query string: COMMIT first";
+                return Err(error("0A000", message));
+            }
+            _ => {}
+        }
+
+        let start_ms = self.transaction_start_ms();
+        let ddl_mode = self.ddl_mode();
+        self.engine.session().set_transaction_start(start_ms);
+        self.engine.session().set_ddl_mode(ddl_mode);
+        Ok(())
+    }
+
     /// Executes a statement in the engine. A planner permit is held while the statement is planned.
     fn run_statement(&mut self, text: &str) -> Result<StatementOutput> {
-        let is_in_block = self.transaction.is_some() || self.engine.staged_ddl().is_some();
-        self.engine.session().set_ddl_mode(if is_in_block { DdlMode::InBlock } else { DdlMode::Autocommit });
-
         let interrupt = &self.client.interrupt;
         let planner_permit = Cell::new(Some(self.shared.admission.planners.acquire(interrupt)?));
         self.engine.execute(text, &|| {
@@ -496,7 +489,6 @@ impl Session {
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
         let tag = command_tag(&statement.text);
-        let previous_database = self.engine.session().catalog().current().clone();
         self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
 
         let notice = self.dialect_notice(text, &tag)?;
@@ -519,7 +511,8 @@ impl Session {
             self.note_if_irreversible();
         }
 
-        self.sync_settings_from_engine(Some(&previous_database))?;
+        let selects_database = tag == "USE" && !lexer::tokens(text).any(|token| token.is("modules"));
+        self.sync_settings_from_engine(selects_database)?;
         notice.iter().chain(&output.notes).try_for_each(|note| wire.put_notice(note))?;
         Ok(ExecuteOutcome::Complete(tag))
     }

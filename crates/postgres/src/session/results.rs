@@ -8,7 +8,7 @@ use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_e
 use crate::column::Column;
 use crate::command::Command;
 use crate::copy::CopyEncoder;
-use crate::error::Result;
+use crate::error::{Result, error};
 use crate::explain::ExplainOptions;
 use crate::preview::{ChangelogSample, Preview};
 use crate::query::{self, ResultKind, StartedQuery};
@@ -29,7 +29,7 @@ impl Session {
 
     /// Starts a statement that returns rows.
     pub(super) fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
-        let has_uncommitted_changes = self.writes.is_open() || self.engine.staged_ddl().is_some();
+        let has_uncommitted_changes = self.has_uncommitted_changes();
         match &statement.action {
             // A key lookup does not see the transaction's uncommitted changes, so run the query as a job.
             Action::Lookup(_) if has_uncommitted_changes => {
@@ -44,6 +44,10 @@ impl Session {
             }
             Action::Catalog => self.run_catalog_query(statement, parameters),
             Action::Command(Command::Show(name)) => self.show(name),
+            Action::Subscribe(..) if has_uncommitted_changes && !self.transaction.is_block => Err(error(
+                "0A000",
+                "SUBSCRIBE never ends, so the earlier statements would never commit: COMMIT first",
+            )),
             Action::Subscribe(options, query) => {
                 self.start_with_role(|session| session.start_job(query, parameters, Some(*options)))
             }

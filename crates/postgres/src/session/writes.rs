@@ -1,9 +1,5 @@
 //! Executes writes to plain tables, and commits them with their transaction.
 //!
-//! Outside a transaction block, consecutive writes to one table share a commit, which happens before the next
-//! `ReadyForQuery` or the next statement of another kind. A driver's batch is therefore atomic, and needs
-//! only one checkpoint. Likewise, a DROP TABLE commits together with the statements that reload the table.
-//!
 //! Invariant: writes are never committed partially, and never in violation of the transaction's modes
 //! (read-only, isolation level). A write that cannot meet these guarantees is rejected.
 
@@ -16,15 +12,14 @@ use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes, WriteOutcome};
+use streamkeeper_sql_expr::expr::clock;
 
-use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_error};
-use crate::command::TransactionModes;
+use super::{Continuation, ExecuteOutcome, Portal, Session, column_types, result_type_changed_error};
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
 use crate::error::{Result, error, of_coded, of_sql, unsupported};
 use crate::rows::{Failure, Rows};
 use crate::settings::IMPLICIT_FLUSH;
-use crate::statement::{Action, Statement};
 use crate::template::Template;
 use crate::values::type_of;
 use crate::wire::{IncomingMessage, MessageStream};
@@ -108,18 +103,11 @@ impl Session {
         Ok(notices)
     }
 
-    /// Discards the writes and the staged DDL.
-    pub(super) fn roll_back(&mut self) -> Result<()> {
-        self.discard_writes();
-        self.roll_back_ddl(0)
-    }
-
-    pub(super) fn roll_back_ddl(&mut self, savepoint: usize) -> Result<()> {
-        let previous_database = self.engine.session().catalog().current().clone();
-        let Some(ddl) = self.engine.staged_ddl() else { return Ok(()) };
-        ddl.roll_back_to(savepoint);
-        self.generation += 1;
-        self.sync_settings_from_engine(Some(&previous_database))
+    pub(super) fn roll_back_ddl(&mut self, savepoint: usize) {
+        if let Some(ddl) = self.engine.staged_ddl() {
+            ddl.roll_back_to(savepoint);
+            self.generation += 1;
+        }
     }
 
     /// Copies the rows of the tables that the last statement has altered or renamed.
@@ -139,8 +127,7 @@ impl Session {
         if !self.engine.session().discard_writes_to_dropped_tables(&mut self.writes) {
             return;
         }
-        for (_, savepoint) in self.transaction.iter_mut().flat_map(|transaction| &mut transaction.savepoints)
-        {
+        for (_, savepoint) in &mut self.transaction.savepoints {
             savepoint.write_revision = savepoint.write_revision.filter(|revision| *revision == 0);
         }
     }
@@ -148,43 +135,22 @@ impl Session {
     /// Records that a rollback cannot undo the last statement, unless that statement was staged.
     pub(super) fn note_if_irreversible(&mut self) {
         let is_staged = self.engine.staged_ddl().is_some_and(|ddl| ddl.includes_last_statement());
-        if let Some(transaction) = &mut self.transaction {
-            transaction.has_irreversible_changes |= !is_staged;
-        }
-    }
-
-    /// Commits the changes of an implicit transaction that the `next` statement does not continue. Does nothing in a
-    /// transaction block.
-    pub(crate) fn commit_implicitly(&mut self, next: Option<&Statement>) -> Result<()> {
-        let target = match next.map(|statement| &statement.action) {
-            Some(Action::Write { table, .. }) => table.clone(),
-            _ => None,
-        };
-        let previous = std::mem::replace(&mut self.written_table, target);
-        let is_same_table = previous.is_some() && previous == self.written_table;
-        if self.transaction.is_some() || is_same_table {
-            return Ok(());
-        }
-        if next.is_some_and(Statement::is_reload_step) {
-            return self.commit_writes();
-        }
-        self.commit().map(|notices| self.pending_notices.extend(notices))
-    }
-
-    fn modes(&self) -> TransactionModes {
-        self.transaction.as_ref().map(|transaction| transaction.modes).unwrap_or_default()
+        let has_later_statements = self.transaction.is_block || self.continuation != Continuation::None;
+        self.transaction.has_irreversible_changes |= has_later_statements && !is_staged;
     }
 
     pub(super) fn is_read_only(&self) -> bool {
-        self.modes().is_read_only.unwrap_or_else(|| is_on(self.settings.get("default_transaction_read_only")))
+        let is_default_read_only = || is_on(self.settings.get("default_transaction_read_only"));
+        self.transaction.modes.is_read_only.unwrap_or_else(is_default_read_only)
     }
 
     fn check_isolation_allows_write(&self) -> Result<()> {
         debug_assert!(!self.is_read_only(), "a write is classified as one");
         let default_level =
             self.settings.get("default_transaction_isolation").unwrap_or_default().to_lowercase();
-        let needs_snapshot = self.modes().needs_snapshot.unwrap_or(!default_level.starts_with("read"));
-        if needs_snapshot && self.transaction.is_some() {
+        let needs_snapshot =
+            self.transaction.modes.needs_snapshot.unwrap_or(!default_level.starts_with("read"));
+        if needs_snapshot && self.transaction.is_block {
             return Err(unsupported("a write in a REPEATABLE READ or SERIALIZABLE transaction block"));
         }
         Ok(())
@@ -252,7 +218,9 @@ impl Session {
             self.with_writes(|_, host| write.run(host))
                 .map(|row_count| WriteOutcome { row_count, returned: Vec::new() })
         } else {
-            let checks_keys = self.transaction.is_some();
+            let checks_keys = self.transaction.is_block || self.continuation == Continuation::Certain;
+            // A cached plan reads this thread's clock.
+            let _clock = clock::freeze_at(self.transaction_start_ms());
             self.with_writes(|writes, host| writes.execute(write, host, checks_keys))
         };
         result.map_err(write_error)

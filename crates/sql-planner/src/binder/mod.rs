@@ -123,6 +123,16 @@ pub trait RelationResolver {
         self.respell(None, name);
     }
 
+    /// Whether the columns that a write to this table names must match exactly, as in PostgreSQL.
+    fn has_exact_names(&self, _table: &Table) -> bool {
+        false
+    }
+
+    /// The statement's start as a `timestamptz` literal, if `now()` is the start of an earlier statement.
+    fn statement_time(&self) -> Option<String> {
+        None
+    }
+
     /// The defaults and constraints of a plain table.
     fn table_rules(&self, _table: &Table) -> Result<TableRules, SqlError> {
         Ok(TableRules::default())

@@ -33,7 +33,10 @@ pub struct AlteredTable {
     pub previous: Vec<PreviousColumn>,
     /// Notices about the skipped actions.
     pub notes: Vec<String>,
+    /// The defaults and generators in the ADD clauses. They fill the existing rows, whatever later actions set.
+    pub added_rules: TableRules,
     name: String,
+    has_exact_names: bool,
 }
 
 fn invalid(state: SqlState, message: String) -> SqlError {
@@ -55,6 +58,19 @@ impl AlteredTable {
     /// # Errors
     /// When an action does not fit the table.
     pub fn new(name: &str, table: &CatalogTable, actions: &[TableAction]) -> Result<Self> {
+        Self::with_name_matching(name, table, actions, false)
+    }
+
+    /// Like [`Self::new`]. With `has_exact_names`, an unquoted name does not match in another letter case.
+    ///
+    /// # Errors
+    /// When an action does not fit the table.
+    pub fn with_name_matching(
+        name: &str,
+        table: &CatalogTable,
+        actions: &[TableAction],
+        has_exact_names: bool,
+    ) -> Result<Self> {
         let previous = table.columns.iter().map(|column| PreviousColumn {
             name: column.name.clone(),
             new_name: Some(column.name.clone()),
@@ -66,7 +82,9 @@ impl AlteredTable {
             table: table.clone(),
             previous: previous.collect(),
             notes: Vec::new(),
+            added_rules: TableRules::default(),
             name: name.to_owned(),
+            has_exact_names,
         };
 
         // As in PostgreSQL, the drops precede the other actions.
@@ -130,9 +148,17 @@ impl AlteredTable {
         Ok(())
     }
 
+    fn spelling<'a>(&self, name: &Ident, mut declared: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+        if self.has_exact_names {
+            declared.find(|candidate| *candidate == name.value)
+        } else {
+            declared_spelling(name, declared)
+        }
+    }
+
     fn position(&self, column: &Ident) -> Result<usize> {
         let names = || self.table.columns.iter().map(|column| column.name.as_str());
-        let declared = declared_spelling(column, names());
+        let declared = self.spelling(column, names());
         names().position(|name| Some(name) == declared).ok_or_else(|| {
             let message = format!("column \"{}\" of relation \"{}\" does not exist", column.value, self.name);
             invalid(SqlState::UndefinedColumn, message).at(column.span)
@@ -166,6 +192,8 @@ impl AlteredTable {
 
         let added = TableRules::from_options(&element.options)?;
         let mut rules = self.table.rules()?;
+        self.added_rules.defaults.extend(added.defaults.clone());
+        self.added_rules.identities.extend(added.identities.clone());
         rules.defaults.extend(added.defaults);
         rules.identities.extend(added.identities);
         for (name, constraint) in added.constraints {
@@ -196,7 +224,7 @@ impl AlteredTable {
     fn drop_constraint(&mut self, name: &Ident, if_exists: bool) -> Result<()> {
         let mut rules = self.table.rules()?;
         if let Some(declared) =
-            declared_spelling(name, rules.constraints.keys().map(String::as_str)).map(str::to_owned)
+            self.spelling(name, rules.constraints.keys().map(String::as_str)).map(str::to_owned)
         {
             rules.constraints.remove(&declared);
             self.table.set_rules(&rules);
@@ -206,7 +234,7 @@ impl AlteredTable {
         let listed_name = format!("{}_pkey", self.name);
         let key_names =
             self.table.primary_key.iter().flat_map(|key| [key.name.as_str(), listed_name.as_str()]);
-        if declared_spelling(name, key_names).is_some() {
+        if self.spelling(name, key_names).is_some() {
             self.table.primary_key = None;
             return Ok(());
         }

@@ -170,9 +170,4 @@ impl Catalog {
         }
         Ok(())
     }
-
-    /// Sets the current database, and returns the previous one.
-    pub fn enter(&mut self, database: DatabasePath) -> DatabasePath {
-        std::mem::replace(&mut self.current, database)
-    }
 }

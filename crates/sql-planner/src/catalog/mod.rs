@@ -11,6 +11,7 @@
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
 //! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table
 //!   or view; `objects`: a database's objects, which sessions share;
+//! - `search_path`: how a PostgreSQL client's unqualified names resolve;
 //! - `temporary`: objects that are registered through the API instead of by statements.
 //!
 //! Invariant: every table in the catalog is valid with respect to its declared types. The types of computed
@@ -33,6 +34,7 @@ mod objects;
 mod partitions;
 mod permanent;
 pub mod plain;
+mod search_path;
 mod secrets;
 mod show;
 mod table;
@@ -47,7 +49,7 @@ use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind};
+use streamkeeper_sql_parser::parser::{CreateTable, CreateView, Drop, DropKind, postgres_source};
 use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
@@ -65,6 +67,7 @@ pub use self::materialized::MaterializedTableDefinition;
 use self::objects::AttachedSnapshot;
 pub use self::objects::{CatalogSnapshot, ListedObject};
 pub use self::permanent::permanent_path;
+pub use self::search_path::{NameScope, TEMPORARY_DATABASE};
 pub use self::secrets::is_same_definition;
 use self::secrets::{Difference, difference};
 pub use show::DescribeRow;
@@ -170,6 +173,12 @@ impl CatalogObject {
         }
     }
 
+    /// Whether PostgreSQL's rules apply: this is a plain table, or has a query in the PostgreSQL dialect.
+    pub fn has_postgres_rules(&self) -> bool {
+        matches!(self, Self::Table(table) if table.is_plain())
+            || self.query().is_some_and(|(query, _)| postgres_source(query).is_some())
+    }
+
     fn has_kind(&self, kind: DropKind) -> bool {
         matches!((self, kind), (Self::Table(_), DropKind::Table) | (Self::View(_), DropKind::View))
     }
@@ -181,6 +190,8 @@ pub struct Catalog {
     catalogs: BTreeMap<String, CatalogEntry>,
     temporary: BTreeMap<ObjectPath, CatalogObject>,
     current: DatabasePath,
+    /// The databases that a PostgreSQL client's `search_path` selects.
+    search_path: Option<Vec<String>>,
     external_changes: ExternalChanges,
     /// The cluster's catalog, while it is loaded.
     attached: Option<AttachedSnapshot>,
@@ -204,6 +215,7 @@ impl Catalog {
             catalogs: BTreeMap::from([(DEFAULT_CATALOG.to_owned(), CatalogEntry::built_in())]),
             temporary: BTreeMap::new(),
             current: DatabasePath::of_default(DEFAULT_DATABASE),
+            search_path: None,
             external_changes: ExternalChanges::default(),
             attached: None,
             client_database: None,
@@ -217,10 +229,10 @@ impl Catalog {
     /// # Errors
     /// When the name has more parts, or there is no such catalog.
     pub fn path(&self, name: &ObjectName) -> Result<ObjectPath> {
-        self.path_in(&self.current, name)
+        self.path_where(name, |path| self.contains(path))
     }
 
-    /// Like [`Self::path`], but relative to the database `current`.
+    /// Like [`Self::path`], but relative to the database `current`, without a search path.
     pub fn path_in(&self, current: &DatabasePath, name: &ObjectName) -> Result<ObjectPath> {
         let parts = name_parts(name)?;
         let (catalog, database, object) = match &parts[..] {

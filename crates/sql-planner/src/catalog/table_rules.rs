@@ -6,31 +6,38 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{Expr, Ident};
+use sqlparser::ast::{Expr, Ident, ObjectName};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::postgres::PgType;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::postgres::rules::{
     Constraint, ForeignKey, TableRules, is_rule_option, parse_rule_expression,
 };
-use streamkeeper_sql_parser::parser::{TextType, walk};
+use streamkeeper_sql_parser::parser::{TextType, folded, walk};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{
     Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_DATABASE, DatabasePath, ObjectPath, Result,
+    TEMPORARY_DATABASE,
 };
 
 fn invalid(state: SqlState, message: impl Into<String>) -> SqlError {
     SqlError::new(ErrorKind::Validation, state.error(message))
 }
 
-/// Renames a column in a check's condition. Returns `None` if the condition does not read the column.
-fn renamed_in(condition: &str, old: &str, new: &str) -> Result<Option<String>> {
+/// Renames a column in a check's condition. Returns `None` if the condition does not read the column. `table` no
+/// longer has the column `old`.
+fn renamed_in(table: &CatalogTable, condition: &str, old: &str, new: &str) -> Result<Option<String>> {
+    let means_old = |name: &Ident| {
+        let exact = folded(name);
+        let is_other_column = exact != new && table.column(&exact).is_some();
+        exact == old || name.quote_style.is_none() && exact == old.to_lowercase() && !is_other_column
+    };
     let mut condition = parse_rule_expression(condition)?;
     let mut is_read = false;
     let _ = walk::expressions_mut(&mut condition, |expr| {
         if let Expr::Identifier(name) = expr
-            && (name.value == old || name.quote_style.is_none() && name.value.eq_ignore_ascii_case(old))
+            && means_old(name)
         {
             *name = Ident::with_quote('"', new);
             is_read = true;
@@ -87,7 +94,7 @@ impl CatalogTable {
 
         for constraint in rules.constraints.values_mut() {
             if let Constraint::Check(condition) = constraint
-                && let Some(renamed) = renamed_in(condition, old, new)?
+                && let Some(renamed) = renamed_in(self, condition, old, new)?
             {
                 *condition = renamed;
             }
@@ -108,7 +115,7 @@ impl CatalogTable {
                 Constraint::Unique(columns) | Constraint::ForeignKey(ForeignKey { columns, .. }) => {
                     is_listed(columns)
                 }
-                Constraint::Check(condition) => renamed_in(condition, column, column)?.is_some(),
+                Constraint::Check(condition) => renamed_in(self, condition, column, column)?.is_some(),
             };
             if !is_involved {
                 rules.constraints.insert(name, constraint);
@@ -143,7 +150,43 @@ impl CatalogTable {
     }
 }
 
+fn other_schema_error() -> SqlError {
+    let message = "a FOREIGN KEY to another schema is not supported: create both tables in one schema";
+    invalid(SqlState::FeatureNotSupported, message)
+}
+
 impl Catalog {
+    /// Checks that the search path resolves the new foreign keys in `options` to the schema of the table `child`.
+    ///
+    /// # Errors
+    /// When a referenced table is missing, or is in another schema.
+    pub fn check_referenced_names(&self, child: &ObjectPath, options: &[(String, String)]) -> Result<()> {
+        if !self.has_exact_names(&child.catalog) {
+            return Ok(());
+        }
+        let exists = |path: &ObjectPath| path == child || self.contains(path);
+        for (_, key) in TableRules::from_options(options)?.foreign_keys() {
+            let parts = key.parent_schema.iter().chain([&key.parent]).map(Ident::new);
+            let parent = self.path_where(&ObjectName::from(parts.collect::<Vec<_>>()), exists)?;
+            if !exists(&parent) {
+                return Err(invalid(
+                    SqlState::UndefinedTable,
+                    format!("relation \"{}\" does not exist", key.parent),
+                ));
+            }
+            let is_temporary = [child, &parent].iter().any(|path| path.database == TEMPORARY_DATABASE);
+            if parent.parent() != child.parent() {
+                let message = "a FOREIGN KEY cannot link a temporary table and a permanent one";
+                return Err(if is_temporary {
+                    invalid(SqlState::WrongObjectType, message)
+                } else {
+                    other_schema_error()
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Validates the names and types in the rules of the table at `path`, and rewrites them to their stored form.
     ///
     /// # Errors
@@ -189,9 +232,7 @@ impl Catalog {
                 || schema == "public" && child.database == DEFAULT_DATABASE
         };
         if !key.parent_schema.take().is_none_or(is_own_schema) {
-            let message =
-                "a FOREIGN KEY to another schema is not supported: create both tables in one schema";
-            return Err(invalid(SqlState::FeatureNotSupported, message));
+            return Err(other_schema_error());
         }
 
         let database = child.parent();

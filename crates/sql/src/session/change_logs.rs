@@ -52,10 +52,10 @@ impl Session {
         }
         let Ok((_, _, definition)) = self.catalog.materialized(&drop.name) else { return };
         self.use_slots_of_materialized_table();
-        let previous_database = self.catalog.enter(definition.database);
+        let previous_scope = self.catalog.enter(definition.database);
         let ctx = self.context();
         let plan = Binder::new(&self.resolver_for_writing(&ctx), &ctx).query(&definition.query);
-        self.catalog.enter(previous_database);
+        self.catalog.leave(previous_scope);
         // Ignore a binding error, so that a table whose sources are gone can still be dropped. The JobManager
         // logs the slots that remain.
         if let Ok(plan) = plan {

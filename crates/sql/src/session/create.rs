@@ -37,7 +37,9 @@ impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let mut table = self.define_table(create)?;
         self.check_connection(create, &table)?;
-        self.resolve_rules(&self.catalog.path(&create.name)?, create.temporary, &mut table)?;
+        let path = self.catalog.path(&create.name)?;
+        self.catalog.check_referenced_names(&path, &create.options)?;
+        self.resolve_rules(&path, create.temporary, &mut table)?;
         let created = self.catalog.add_table(create, table)?;
         self.report_outcome(&created);
         Ok(created)

@@ -287,6 +287,7 @@ impl DefinitionReader {
             base_dir: &self.base_dir,
             base_database: Some(&base_database),
             client_database: None,
+            has_transaction_time: false,
             reads_changelogs: false,
             is_confined: false,
             plain: PlainScope::CLUSTER,

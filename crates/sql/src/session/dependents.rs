@@ -303,12 +303,22 @@ impl Session {
         database: &DatabasePath,
         reads_changelogs: bool,
     ) -> (Result<Plan>, StatementLookups) {
+        self.bind_in(query, Some(database), reads_changelogs)
+    }
+
+    /// Like [`Self::bind_stored`]. Without a `base_database`, names resolve as in the current statement.
+    pub(super) fn bind_in(
+        &self,
+        query: &Query,
+        base_database: Option<&DatabasePath>,
+        reads_changelogs: bool,
+    ) -> (Result<Plan>, StatementLookups) {
         let lookups = Mutex::default();
         let bind = |streaming: bool, reads_changelogs: bool| {
             let ctx = EvalContext { streaming, ..self.context() };
             let names = CatalogResolver {
                 lookups: &lookups,
-                base_database: Some(database),
+                base_database,
                 reads_changelogs,
                 is_confined: false,
                 ..self.resolver(&ctx)

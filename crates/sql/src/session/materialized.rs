@@ -425,7 +425,7 @@ impl Session {
         let base_dir = self.base_dir.clone();
 
         let catalog_in_effect = self.assume_pending_definitions(path);
-        let previous_database = self.catalog.enter(database);
+        let previous_scope = self.catalog.enter(database);
         self.config.reset(Some(RUNTIME_MODE));
         if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
             self.base_dir = base_dir.join(directory);
@@ -434,7 +434,7 @@ impl Session {
         let planned = self.plan_materialized_in_current_context(path, create);
 
         (self.config, self.base_dir) = (config, base_dir);
-        self.catalog.enter(previous_database);
+        self.catalog.leave(previous_scope);
         if let Some(catalog) = catalog_in_effect {
             self.catalog = catalog;
         }

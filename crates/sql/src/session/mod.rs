@@ -19,6 +19,7 @@
 //! - `effects`: what a statement does to stored rows, which decides when a script may run it
 //! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect; `dialect_hint`: errors that point to it
+//! - `qualification`: frees the statements of a PostgreSQL client from its search path
 //! - `streams`: conversions between streams and tables in a shared job graph
 //! - `verification`: the jobs that compare a copy with its source
 
@@ -47,6 +48,7 @@ mod pending;
 mod plain;
 mod plan_choice;
 mod postgres;
+mod qualification;
 mod queries;
 mod shared_reader;
 pub mod show;
@@ -169,6 +171,8 @@ pub struct Session {
     has_postgres_client: bool,
     /// The database that a PostgreSQL client is connected to.
     client_database: Option<String>,
+    /// When the client's transaction started, in milliseconds since the epoch. It is `now()` in batch mode.
+    transaction_start_ms: Option<i64>,
     plan_choice: PlanChoice,
     plain: PlainTables,
     fixtures: Option<Arc<dyn Fixtures>>,
@@ -181,6 +185,10 @@ struct StatementLookups {
     object_paths: Vec<ObjectPath>,
     /// The objects that the statement itself names, rather than its views, each with the name's source location.
     references: Vec<(ObjectPath, Span)>,
+    /// The references that have neither a database nor a catalog.
+    unqualified_references: Vec<(ObjectPath, Span)>,
+    /// The statement's start, if its plan has that as a literal.
+    statement_time: Option<String>,
     /// The resolved plain tables, each with the storage of its rows.
     plain_tables: BTreeMap<ObjectPath, Storage>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
@@ -227,6 +235,7 @@ impl Session {
             follows_tables: false,
             has_postgres_client: false,
             client_database: None,
+            transaction_start_ms: None,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
             fixtures: None,
@@ -316,6 +325,11 @@ impl Session {
         self.warnings.push(text.into());
     }
 
+    /// Adds a one-line note to the current statement.
+    fn note(&self, note: String) {
+        lock_lookups(&self.lookups).notes.push(note);
+    }
+
     /// Returns the warnings raised since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = std::mem::take(&mut self.warnings);
@@ -345,6 +359,8 @@ impl Session {
         let mut lookups = lock_lookups(&self.lookups);
         lookups.object_paths.clear();
         lookups.references.clear();
+        lookups.unqualified_references.clear();
+        lookups.statement_time = None;
         lookups.plain_tables.clear();
         lookups.files.clear();
         lookups.slot_owner = SlotOwner::default();
@@ -384,7 +400,9 @@ impl Session {
         functions.has_legacy_names = !self.features().includes(PlanChange::StrictStatements);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));
-        EvalContext { streaming, functions, models, database, ..EvalContext::new(self.time_zone()) }
+        let defaults = EvalContext::new(self.time_zone());
+        let query_start_ms = self.transaction_start_ms.unwrap_or(defaults.query_start_ms);
+        EvalContext { streaming, functions, models, database, query_start_ms, ..defaults }
     }
 
     /// The connectors in the session's JARs. They are reused until their settings change.
@@ -461,6 +479,7 @@ impl Session {
             base_dir: &self.base_dir,
             base_database: None,
             client_database: self.client_database.as_deref(),
+            has_transaction_time: self.transaction_start_ms.is_some(),
             reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
             plain: self.plain_scope(),

@@ -13,18 +13,34 @@ use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::binder::postgres::differences::differences;
 use streamkeeper_sql_planner::binder::postgres::{with_interval_texts, with_record_texts};
-use streamkeeper_sql_planner::catalog::{Catalog, DatabasePath};
+use streamkeeper_sql_planner::catalog::{
+    Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, DatabasePath, ObjectPath,
+};
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_types::schema::DataType;
 
 use super::{Result, Session};
 use crate::config::dialect;
 
+/// Resolves a name in a query that is `stored_in` a database, or else in the current statement.
+pub(super) fn path_from(
+    catalog: &Catalog,
+    stored_in: Option<&DatabasePath>,
+    name: &ObjectName,
+) -> Result<ObjectPath> {
+    match stored_in {
+        Some(database) => catalog.path_in(database, name),
+        None => catalog.path(name),
+    }
+}
+
 /// Restores the catalog's letter case in the unquoted parts of a table name. The parser has folded these
 /// parts to lower case. If the first of three parts is not a catalog but the client's database, it is removed.
+///
+/// In a statement of a PostgreSQL client, only the names of Flink's own objects are respelled.
 pub(super) fn respell(
     catalog: &Catalog,
-    base_database: &DatabasePath,
+    stored_in: Option<&DatabasePath>,
     name: &mut ObjectName,
     is_client_database: impl Fn(&str) -> bool,
 ) {
@@ -39,19 +55,33 @@ pub(super) fn respell(
         }
     };
     if let [ObjectNamePart::Identifier(first), _, _] = &name.0[..]
-        && catalog.path_in(base_database, name).is_err()
+        && path_from(catalog, stored_in, name).is_err()
         && is_client_database(&first.value)
     {
         name.0.remove(0);
     }
-    if let [.., database, _] = &mut name.0[..] {
+
+    let mut declared = name.clone();
+    if let [.., database, _] = &mut declared.0[..] {
         respelled(database, catalog.bare_databases().map(|(name, _)| name.to_owned()).collect());
     }
     if let Some(path) =
-        catalog.path_in(base_database, name).ok().filter(|path| catalog.object(path).is_none())
-        && let Some(table) = name.0.last_mut()
+        path_from(catalog, stored_in, &declared).ok().filter(|path| catalog.object(path).is_none())
     {
-        respelled(table, catalog.names(&path.parent()).into_iter().map(|(name, _)| name).collect());
+        let is_searched = stored_in.is_none() && declared.0.len() == 1;
+        let databases = if is_searched { catalog.searched_databases() } else { vec![path.parent()] };
+        let names = databases.iter().flat_map(|database| catalog.names(database)).map(|(name, _)| name);
+        if let Some(table) = declared.0.last_mut() {
+            respelled(table, names.collect());
+        }
+    }
+
+    let needs_exact_name = |path: ObjectPath| {
+        catalog.has_exact_names(&path.catalog)
+            && catalog.object(&path).is_some_and(|object| object.has_postgres_rules())
+    };
+    if declared != *name && (stored_in.is_some() || !catalog.path(&declared).is_ok_and(needs_exact_name)) {
+        *name = declared;
     }
 }
 
@@ -97,6 +127,24 @@ impl Session {
     pub fn set_client_database(&mut self, database: &str) {
         self.client_database = Some(database.to_owned());
         self.catalog.set_client_database(database);
+    }
+
+    /// Sets the [search path](Catalog::set_search_path) of a PostgreSQL client.
+    pub fn set_search_path(&mut self, databases: Vec<String>) {
+        self.catalog.set_search_path(databases);
+    }
+
+    /// Undoes `USE CATALOG`, so that the search path applies again.
+    pub fn use_default_catalog(&mut self) {
+        if self.catalog.current().catalog != DEFAULT_CATALOG {
+            // The caller sets the search path before the next statement.
+            let _ = self.catalog.enter(DatabasePath::of_default(DEFAULT_DATABASE));
+        }
+    }
+
+    /// Sets the time that `now()` returns in batch mode, in milliseconds since the epoch.
+    pub fn set_transaction_start(&mut self, start_ms: i64) {
+        self.transaction_start_ms = Some(start_ms);
     }
 
     /// Adapts a query's result to the client. The shell, a notebook and the SQL Gateway have no type for

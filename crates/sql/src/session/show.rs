@@ -13,10 +13,16 @@ use streamkeeper_sql_expr::models::{Model, Models};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Show, ShowKind, ShowLike, Statement};
 use streamkeeper_sql_planner::binder::Binder;
-use streamkeeper_sql_planner::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
+use streamkeeper_sql_planner::catalog::{
+    Catalog, CatalogObject, CatalogTable, DescribeRow, TEMPORARY_DATABASE,
+};
 use wildmatch::WildMatchPattern;
 
 use super::{Session, StatementResult};
+
+fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
+    names.collect::<BTreeSet<_>>().into_iter().collect()
+}
 
 type Result<T> = std::result::Result<T, SqlError>;
 
@@ -76,6 +82,10 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
         Some(name) => catalog.existing_database(name),
         None => Ok(catalog.current().clone()),
     };
+    let temporary_names = || match (&show.name, catalog.search_path()) {
+        (None, Some(_)) => catalog.names(TEMPORARY_DATABASE),
+        _ => Vec::new(),
+    };
     let span = show.name.as_ref().map_or(Span::empty(), Spanned::span);
     match show.kind {
         ShowKind::Catalogs => {
@@ -101,10 +111,10 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             };
             Ok(StatementResult::Text(statement.to_string()))
         }
-        ShowKind::Tables => list(
-            "table name",
-            catalog.all_names(&database()?, span)?.into_iter().map(|(name, _)| name).collect(),
-        ),
+        ShowKind::Tables => {
+            let names = catalog.all_names(&database()?, span)?.into_iter().chain(temporary_names());
+            list("table name", sorted(names.map(|(name, _)| name)))
+        }
         ShowKind::MaterializedTables => {
             let database = database()?;
             let names = catalog.names(&database).into_iter().map(|(name, _)| name);
@@ -118,7 +128,11 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             let (path, table, _) = catalog.materialized(name)?;
             Ok(StatementResult::Text(hidden(&table.show_create(&path, false)).into_owned()))
         }
-        ShowKind::Views => list("view name", catalog.view_names(&database()?, span)?),
+        ShowKind::Views => {
+            let temporary =
+                temporary_names().into_iter().filter(|(_, is_view)| *is_view).map(|(name, _)| name);
+            list("view name", sorted(catalog.view_names(&database()?, span)?.into_iter().chain(temporary)))
+        }
         ShowKind::Jobs => Ok(table_result(&["job id", "job name", "status", "start time"], Vec::new())),
         ShowKind::Procedures => {
             let named = show.name.as_ref().map(|name| catalog.database_path(name)).transpose()?;

@@ -42,7 +42,7 @@ use crate::session::connections::connected;
 use crate::session::fixtures::Fixtures;
 use crate::session::materialized::scan_hints;
 use crate::session::plain::PlainScope;
-use crate::session::postgres::respell;
+use crate::session::postgres::{path_from, respell};
 use crate::session::streams::RegisteredStream;
 use crate::session::{StatementLookups, files};
 
@@ -60,6 +60,8 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) base_database: Option<&'a DatabasePath>,
     /// The database that a PostgreSQL client is connected to.
     pub(super) client_database: Option<&'a str>,
+    /// Whether `now()` is the start of the client's transaction.
+    pub(super) has_transaction_time: bool,
     /// Whether materialized tables are read as changelogs, unless a hint says otherwise.
     pub(super) reads_changelogs: bool,
     /// Whether only materialized tables may be read.
@@ -132,11 +134,23 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             self.is_client_database(first)
         };
-        respell(self.catalog, stored_in.unwrap_or(self.catalog.current()), name, is_client_database);
+        respell(self.catalog, stored_in, name, is_client_database);
     }
 
     fn respell_target(&self, name: &mut ObjectName) {
-        respell(self.catalog, self.catalog.current(), name, |first| self.is_client_database(first));
+        respell(self.catalog, None, name, |first| self.is_client_database(first));
+    }
+
+    fn has_exact_names(&self, table: &Table) -> bool {
+        self.catalog.has_exact_names(&table.path[0])
+    }
+
+    fn statement_time(&self) -> Option<String> {
+        if !self.has_transaction_time || self.ctx.streaming {
+            return None;
+        }
+        let now = || chrono::Utc::now().format("%Y-%m-%d %H:%M:%S%.3f+00").to_string();
+        Some(super::lock_lookups(self.lookups).statement_time.get_or_insert_with(now).clone())
     }
 
     fn find(
@@ -147,8 +161,7 @@ impl RelationResolver for CatalogResolver<'_> {
         span: Span,
     ) -> Result<ResolvedRelation, SqlError> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
-        let base_database = database.or(self.base_database).unwrap_or(self.catalog.current());
-        let path = self.catalog.path_in(base_database, &ObjectName::from(parts))?;
+        let path = path_from(self.catalog, database.or(self.base_database), &ObjectName::from(parts))?;
         if let Some(connection) = self.catalog.connection_of_catalog(&path.catalog) {
             super::lock_lookups(self.lookups).object_paths.push(connection);
             if self.is_confined {
@@ -164,6 +177,9 @@ impl RelationResolver for CatalogResolver<'_> {
         super::lock_lookups(self.lookups).object_paths.push(path.clone());
         if database.is_none() {
             super::lock_lookups(self.lookups).references.push((path.clone(), span));
+            if name.len() == 1 {
+                super::lock_lookups(self.lookups).unqualified_references.push((path.clone(), span));
+            }
         }
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
 

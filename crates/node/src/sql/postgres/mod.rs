@@ -252,21 +252,13 @@ impl PostgresClient {
     }
 
     /// Drops the models, functions, catalogs, temporary objects and settings of a demoted user. The time zone
-    /// and the current database stay, since every role may set them.
+    /// and the search path stay, since every role may set them.
     fn reset_session(&mut self) -> Result<(), Error> {
         let old = self.session.session();
         let mut new = self.shared.new_session()?;
         let zone = time_zone(old.config()).to_string();
-        let current = old.catalog().current().clone();
         new.session().set("table.local-time-zone", &zone).map_err(|error| of_sql(&error))?;
-
-        let text = format!("USE `{}`", current.database.replace('`', "``"));
-        let catalog = self.shared.handle.catalog().map_err(system_error)?;
-        if let Err(error) =
-            parse_statement(&text).and_then(|parsed| new.run(&parsed.node, &text, &Settings::new(), &catalog))
-        {
-            tracing::debug!("the session of {} continues in the default database: {error}", self.user);
-        }
+        new.session().set_search_path(old.catalog().search_path().unwrap_or_default().to_vec());
         self.session = new;
         self.ddl.revoke();
         Ok(())

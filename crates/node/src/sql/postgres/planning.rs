@@ -11,11 +11,13 @@ use streamkeeper_coordination::catalog::{Catalog, Change, ObjectName};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, of_sql};
 use streamkeeper_sql::session::DdlMode;
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Effect, Statement, parse_statement, postgres_source};
 use streamkeeper_sql_parser::planning::bounded;
 
 use super::{POLL_INTERVAL, PostgresClient, system_error};
-use crate::sql::session::SavedObjects;
+use crate::sql::catalog::load_from;
+use crate::sql::session::{ClientSession, SavedObjects};
 use crate::sql::staged_catalog::concerns_connector;
 use crate::sql::statement_summary::summary;
 
@@ -50,7 +52,7 @@ impl PlannedStatement {
     }
 }
 
-/// Whether a statement is DDL that PostgreSQL has too. Outside a transaction block, a creation needs no staging.
+/// Whether a statement is DDL that PostgreSQL has too. A creation that is a whole transaction needs no staging.
 fn is_transactional(statement: &Statement, mode: DdlMode) -> bool {
     let is_creation = match statement {
         Statement::CreateTable(create) => {
@@ -60,11 +62,27 @@ fn is_transactional(statement: &Statement, mode: DdlMode) -> bool {
         Statement::CreateMaterializedTable(create) => {
             create.table.as_query.as_deref().and_then(postgres_source).is_some()
         }
-        Statement::AlterTable { .. } => return mode == DdlMode::InBlock,
+        Statement::AlterTable { .. } => return mode.stages_creations(),
         Statement::PostgresDdl(_) => return true,
         _ => false,
     };
-    is_creation && mode == DdlMode::InBlock
+    is_creation && mode.stages_creations()
+}
+
+/// Qualifies the names that the search path has resolved. Returns `None` if the statement needs no change.
+fn qualified(
+    client: &mut ClientSession,
+    statement: &Statement,
+    catalog: &Catalog,
+) -> Result<Option<Statement>, SqlError> {
+    let session = client.session();
+    if !session.needs_qualification(statement) {
+        return Ok(None);
+    }
+    load_from(catalog, session);
+    let qualified = session.qualified(statement);
+    session.forget_definitions();
+    Ok(Some(qualified?).filter(|qualified| qualified != statement))
 }
 
 impl PostgresClient {
@@ -99,7 +117,12 @@ impl PostgresClient {
                 return Ok(None);
             }
             let before = session.save_objects();
-            let (outcome, changes) = session.run(&statement, text, &Settings::new(), &catalog)?;
+            let (outcome, changes) = match qualified(session, &statement, &catalog)? {
+                Some(qualified) => {
+                    session.run(&qualified, &qualified.to_string(), &Settings::new(), &catalog)?
+                }
+                None => session.run(&statement, text, &Settings::new(), &catalog)?,
+            };
             let is_transactional = is_transactional(&statement, session.session().ddl_mode())
                 && matches!(outcome, StatementOutcome::Done)
                 && !changes.iter().any(|change| concerns_connector(&catalog, change));

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, StagedDdl, Tables};
+use streamkeeper_sql::session::DdlMode;
 
 use super::object_locks::ObjectLocks;
 use super::planning::PlannedStatement;
@@ -100,9 +101,19 @@ impl PostgresClient {
     pub(super) fn make_tables_available(&mut self) -> Result<bool, Error> {
         match self.check_tables_available() {
             Ok(()) => Ok(false),
-            Err(_) if self.ddl.staged.can_publish() => self.publish().map(|()| true),
+            Err(_) if self.can_publish() => self.publish().map(|()| true),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether the staged DDL can be applied before the commit. The author of a query string may not know that it is a
+    /// transaction, so a job must miss none of its writes, and a later error must leave all existing objects intact.
+    fn can_publish(&mut self) -> bool {
+        let session = self.session.session();
+        if session.ddl_mode() == DdlMode::InBlock {
+            return self.ddl.staged.can_publish();
+        }
+        self.ddl.staged.only_creates() && session.written_cluster_tables().is_empty()
     }
 
     /// Applies the staged DDL before the commit, because a job needs its objects.
@@ -170,7 +181,7 @@ impl PostgresClient {
         if matches!(outcome, StatementOutcome::Job { .. })
             && (must_stage || self.ddl.staged.contains_any(&used))
         {
-            if !moves_rows && self.ddl.staged.can_publish() {
+            if !moves_rows && self.can_publish() {
                 return self.publish().map(|()| None);
             }
             let message = "cannot submit a job that depends on the DDL of this transaction: COMMIT first";

@@ -28,6 +28,9 @@ use crate::binder::scope::Scope;
 /// The types whose names are also functions that cast to them.
 const CAST_FUNCTIONS: [&str; 7] = ["bool", "float4", "float8", "int2", "int4", "int8", "text"];
 
+/// The functions whose time advances within a transaction.
+const CLOCK_FUNCTIONS: [&str; 2] = ["clock_timestamp", "statement_timestamp"];
+
 impl Binder<'_> {
     pub(super) fn normalized(&self, query: &Query) -> Result<Query> {
         let mut query = Query { settings: None, ..query.clone() };
@@ -123,6 +126,11 @@ impl Normalizer<'_, '_> {
         }
 
         match &mut function.args {
+            FunctionArguments::List(list) if list.args.is_empty() && CLOCK_FUNCTIONS.contains(&&*name) => {
+                if let Some(time) = self.binder.names.statement_time() {
+                    *expr = cast(text(&time), "timestamptz");
+                }
+            }
             FunctionArguments::Subquery(query) if name == "array" => *expr = array_of_query(query)?,
             FunctionArguments::List(list) if CAST_FUNCTIONS.contains(&&*name) => {
                 if let Some([value]) = arguments(&list.args).as_deref()

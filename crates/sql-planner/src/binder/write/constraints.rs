@@ -12,7 +12,7 @@ use streamkeeper_sql_parser::parser::postgres::rules::{
 };
 
 use super::defaults::Defaults;
-use super::{BoundWrite, ConflictAction, Result, column_positions, invalid, stored_columns};
+use super::{BoundWrite, ConflictAction, NameMatching, Result, column_positions, invalid, stored_columns};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
 use crate::plan::Table;
@@ -58,7 +58,7 @@ pub struct BoundConstraints {
 
 fn positions(table: &Table, names: &[String]) -> Result<Vec<usize>> {
     let names: Vec<Ident> = names.iter().map(Ident::new).collect();
-    column_positions(table, &names, false)
+    column_positions(table, &names, NameMatching::AsWritten)
 }
 
 impl Binder<'_> {

@@ -30,7 +30,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::postgres::{PgType, Target, assign, cast_to};
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_null};
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{Insert, OnConflict, TextType, parse_query, postgres_source};
+use streamkeeper_sql_parser::parser::{Insert, OnConflict, TextType, folded, parse_query, postgres_source};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 pub use self::constraints::{BoundConstraints, ConstrainedTable, Reference, UniqueColumns};
@@ -94,6 +94,16 @@ struct RowChange<'a> {
     assignments: Option<Vec<(&'a Ident, Expr)>>,
 }
 
+/// How the unquoted name of a target column matches a declared name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameMatching {
+    AsWritten,
+    /// As in PostgreSQL.
+    LowerCase,
+    /// As written, or else in any letter case.
+    AnyCase,
+}
+
 fn invalid(state: SqlState, message: impl Into<String>, span: Span) -> SqlError {
     SqlError::validation(state.error(message), span)
 }
@@ -134,6 +144,16 @@ impl Binder<'_> {
         })
     }
 
+    fn name_matching(&self, table: &Table, is_postgres: bool) -> NameMatching {
+        if !is_postgres {
+            NameMatching::AsWritten
+        } else if self.names.has_exact_names(table) {
+            NameMatching::LowerCase
+        } else {
+            NameMatching::AnyCase
+        }
+    }
+
     /// Binds an INSERT into a plain table.
     pub fn plain_insert(&mut self, table: Arc<Table>, insert: &Insert) -> Result<BoundWrite> {
         let span = insert.table.span();
@@ -165,7 +185,7 @@ impl Binder<'_> {
         span: Span,
     ) -> Result<BoundWrite> {
         let is_postgres = postgres_source(source).is_some();
-        let mut targets = target_columns(&table, columns, is_postgres)?;
+        let mut targets = target_columns(&table, columns, self.name_matching(&table, is_postgres))?;
         let defaults = self.defaults(&table)?;
 
         let mut generated = Vec::new();
@@ -208,7 +228,7 @@ impl Binder<'_> {
 
     /// Binds a COPY, whose rows have one text column for each of `columns`. Also returns these columns.
     pub fn plain_copy(&mut self, table: Arc<Table>, columns: &[Ident]) -> Result<(BoundWrite, Vec<Field>)> {
-        let targets = target_columns(&table, columns, true)?;
+        let targets = target_columns(&table, columns, self.name_matching(&table, true))?;
         let fields: Vec<Field> = targets.iter().map(|at| table.physical[*at].clone()).collect();
         let texts: Vec<Column> =
             fields.iter().map(|field| Column::new(&field.name, DataType::string())).collect();
@@ -250,7 +270,7 @@ impl Binder<'_> {
         let is_update = assignments.is_some();
         let may_repeat_rows = matches!(&*query.body, SetExpr::Select(select) if select.from.len() > 1);
         let (names, mut values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
-        let targets = column_positions(&table, names, is_postgres)?;
+        let targets = column_positions(&table, names, self.name_matching(&table, is_postgres))?;
 
         let defaults = self.defaults(&table)?;
         let mut generated = Vec::new();
@@ -382,25 +402,25 @@ fn column_type_kinds(table: &Table, columns: &[usize]) -> Vec<TypeKind> {
 }
 
 /// The positions of the listed columns. An empty list stands for all.
-fn target_columns(table: &Table, names: &[Ident], is_postgres: bool) -> Result<Vec<usize>> {
+fn target_columns(table: &Table, names: &[Ident], matching: NameMatching) -> Result<Vec<usize>> {
     if names.is_empty() {
         Ok((0..table.physical.len()).collect())
     } else {
-        column_positions(table, names, is_postgres)
+        column_positions(table, names, matching)
     }
 }
 
-/// Resolves column names, which must be distinct, to their positions. In the PostgreSQL dialect, unquoted
-/// names are case-insensitive.
+/// Resolves column names, which must be distinct, to their positions.
 fn column_positions<'a>(
     table: &Table,
     names: impl IntoIterator<Item = &'a Ident>,
-    is_postgres: bool,
+    matching: NameMatching,
 ) -> Result<Vec<usize>> {
     let mut positions = Vec::new();
     for name in names {
-        let ignores_case = is_postgres && name.quote_style.is_none();
-        let exact = table.physical.iter().position(|field| field.name == name.value);
+        let wanted = if matching == NameMatching::LowerCase { folded(name) } else { name.value.clone() };
+        let ignores_case = matching == NameMatching::AnyCase && name.quote_style.is_none();
+        let exact = table.physical.iter().position(|field| field.name == wanted);
         let in_any_case =
             |field: &Field| ignores_case && field.name.to_lowercase() == name.value.to_lowercase();
 

@@ -244,7 +244,7 @@ impl Binder<'_> {
                 named.map(|key| key.columns).or_else(|| table.scanned_key())
             }
             (Some(ConflictTarget::Columns(names)), _) => {
-                let named = column_positions(table, names, true)?;
+                let named = column_positions(table, names, self.name_matching(table, true))?;
                 self.all_keys(table)?
                     .into_iter()
                     .find(|key| BTreeSet::from_iter(key) == BTreeSet::from_iter(&named))
@@ -270,7 +270,8 @@ impl Binder<'_> {
         let (names, values): (Vec<_>, Vec<_>) = assigned_values(&update.assignments)?.into_iter().unzip();
         let defaults = self.defaults(table)?;
         let mut assigned = Vec::new();
-        for (at, mut value) in column_positions(table, names, true)?.into_iter().zip(values) {
+        let columns = column_positions(table, names, self.name_matching(table, true))?;
+        for (at, mut value) in columns.into_iter().zip(values) {
             if defaults.substitute(at, &mut value)? {
                 return Err(SqlError::unsupported(
                     format!("DEFAULT for an identity column in {CLAUSE}"),

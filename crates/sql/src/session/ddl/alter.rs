@@ -130,7 +130,17 @@ impl Session {
     /// Applies the actions of an `ALTER TABLE` to a table's definition, its readers and its rows.
     fn apply_actions(&mut self, path: &ObjectPath, actions: &[TableAction]) -> Result<()> {
         let old = self.table_at(path)?;
-        self.redefine(path, &old, AlteredTable::new(&path.object, &old, actions)?)
+        for action in actions {
+            if let TableAction::Add { element, .. } = action {
+                self.catalog.check_referenced_names(path, &element.options)?;
+            }
+        }
+        let has_exact_names = self.catalog.has_exact_names(&path.catalog);
+        self.redefine(
+            path,
+            &old,
+            AlteredTable::with_name_matching(&path.object, &old, actions, has_exact_names)?,
+        )
     }
 
     pub(super) fn redefine(

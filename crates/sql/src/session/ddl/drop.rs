@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{Drop, DropBehavior, DropKind, DropObjects, postgres_source};
+use streamkeeper_sql_parser::parser::{Drop, DropBehavior, DropKind, DropObjects};
 use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath, ObjectPath};
 
 use super::names::{exact_name, full_name, kind_name};
@@ -102,12 +102,7 @@ impl Session {
 
     /// Whether an object is a plain table, or has a query in the PostgreSQL dialect.
     fn has_postgres_rules(&self, path: &ObjectPath) -> bool {
-        match self.catalog.object(path) {
-            Some(CatalogObject::Table(table)) if table.is_plain() => true,
-            object => object
-                .and_then(CatalogObject::query)
-                .is_some_and(|(query, _)| postgres_source(query).is_some()),
-        }
+        self.catalog.object(path).is_some_and(CatalogObject::has_postgres_rules)
     }
 
     /// Drops the other objects that depend on `roots`.
@@ -171,11 +166,11 @@ impl Session {
             return Ok(());
         }
 
-        // As in PostgreSQL, the current schema can be dropped. Unqualified names then fail until it exists again.
-        let current = self.catalog.enter(default);
+        // As in PostgreSQL, the current schema can be dropped.
+        let scope = self.catalog.enter(default);
         let name = exact_name(&[&schema.catalog, &schema.database]);
         self.catalog.drop(&Drop { kind: DropKind::Database, cascade, ..drop_table_if_exists(&name) })?;
-        self.catalog.enter(current);
+        self.catalog.leave(scope);
         Ok(())
     }
 }

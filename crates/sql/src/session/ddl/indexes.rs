@@ -65,11 +65,12 @@ impl Session {
 
     pub(super) fn drop_index(&mut self, name: &ObjectName, if_exists: bool) -> Result<()> {
         let index = folded(&last_part(name));
-        let schema = match self.schema_of(name) {
-            Ok(schema) => schema,
+        let schemas = match self.schema_of(name) {
+            Ok(_) if name.0.len() == 1 => self.catalog.searched_databases(),
+            Ok(schema) => vec![schema],
             Err(error) => return self.skip_if(if_exists, error),
         };
-        let Some(path) = self.catalog.indexed_table(&schema, &index) else {
+        let Some(path) = schemas.iter().find_map(|schema| self.catalog.indexed_table(schema, &index)) else {
             self.note(format!("index \"{index}\" does not exist, skipping"));
             return Ok(());
         };

@@ -5,7 +5,9 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::parser::{DropKind, folded};
 use streamkeeper_sql_planner::catalog::altered_table::declared_spelling;
-use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, DatabasePath, ObjectPath};
+use streamkeeper_sql_planner::catalog::{
+    CatalogObject, CatalogTable, DatabasePath, ObjectPath, TEMPORARY_DATABASE,
+};
 
 use super::rejection;
 use crate::session::{Result, Session};
@@ -47,6 +49,9 @@ impl Session {
             let missing = || {
                 rejection(SqlState::InvalidSchemaName, format!("schema \"{}\" does not exist", schema.value))
             };
+            if self.catalog.has_exact_names(&path.catalog) {
+                return Err(missing());
+            }
             declared_spelling(&schema, databases.iter().map(String::as_str))
                 .ok_or_else(missing)?
                 .clone_into(&mut path.database);
@@ -57,6 +62,12 @@ impl Session {
     /// The schema in a relation's name, or else the current one.
     pub(super) fn schema_of(&self, name: &ObjectName) -> Result<DatabasePath> {
         match &name.0[..] {
+            [.., schema, _]
+                if self.catalog.search_path().is_some()
+                    && schema.as_ident().is_some_and(|schema| folded(schema) == TEMPORARY_DATABASE) =>
+            {
+                Ok(DatabasePath::of_default(TEMPORARY_DATABASE))
+            }
             [qualifier @ .., _] if !qualifier.is_empty() => self.find_schema(&ObjectName(qualifier.to_vec())),
             _ => Ok(self.catalog.current().clone()),
         }
@@ -79,27 +90,27 @@ impl Session {
     /// Resolves the name of an existing table or view. One in an external catalog is not looked up.
     pub(super) fn find_relation(&self, name: &ObjectName) -> Result<ObjectPath> {
         let as_written = self.catalog.path(name)?;
-        if self.is_external(&as_written) {
+        // The PostgreSQL port has already folded the name.
+        let is_exact = self.catalog.has_exact_names(&as_written.catalog);
+        if self.is_external(&as_written) || is_exact && self.catalog.contains(&as_written) {
             return Ok(as_written);
         }
 
         let database = self.schema_of(name)?;
         let relation = last_part(name);
-        let path = database.object(folded(&relation));
-        if self.catalog.is_temporary(&path) || self.catalog.has_permanent(&path) {
-            return Ok(path);
+        let missing =
+            || rejection(SqlState::UndefinedTable, format!("relation \"{}\" does not exist", relation.value));
+        if is_exact {
+            return Err(missing());
         }
 
-        match declared_spelling(
-            &relation,
-            self.catalog.names(&database).iter().map(|(name, _)| name.as_str()),
-        ) {
-            Some(declared) => Ok(database.object(declared)),
-            None => Err(rejection(
-                SqlState::UndefinedTable,
-                format!("relation \"{}\" does not exist", relation.value),
-            )),
+        let path = database.object(folded(&relation));
+        if self.catalog.contains(&path) {
+            return Ok(path);
         }
+        let names = self.catalog.names(&database);
+        let declared = declared_spelling(&relation, names.iter().map(|(name, _)| name.as_str()));
+        declared.map(|declared| database.object(declared)).ok_or_else(missing)
     }
 
     /// The kind of an existing relation, whose stored definition may be invalid.

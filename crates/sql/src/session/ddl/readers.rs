@@ -152,6 +152,20 @@ impl Session {
         Ok(())
     }
 
+    /// Replaces the table names that end at `ends` with the qualified name of `path`.
+    pub(in crate::session) fn with_table_renamed(
+        &self,
+        text: &QueryText,
+        ends: &[Location],
+        path: &ObjectPath,
+    ) -> Result<QueryText> {
+        let public = "public".to_owned();
+        let is_public = self.catalog.path(&exact_name(&[&path.catalog, &public, &path.object]))? == *path;
+        let database =
+            if is_public && postgres_source(&text.query).is_some() { &public } else { &path.database };
+        text.with_table_renamed(ends, database, &path.object)
+    }
+
     /// Updates the `readers` of a relation that has moved from `path` to `new_path`.
     pub(super) fn follow_rename(
         &mut self,
@@ -159,13 +173,8 @@ impl Session {
         path: &ObjectPath,
         new_path: &ObjectPath,
     ) -> Result<()> {
-        let public = "public".to_owned();
-        let is_public =
-            self.catalog.path(&exact_name(&[&new_path.catalog, &public, &new_path.object]))? == *new_path;
-        self.edit_queries(readers, |reader| {
-            let is_postgres = postgres_source(&reader.text.query).is_some();
-            let database = if is_public && is_postgres { &public } else { &new_path.database };
-            reader.text.with_table_renamed(&reader.references, database, &new_path.object)
+        self.edit_queries(readers, |session, reader| {
+            session.with_table_renamed(&reader.text, &reader.references, new_path)
         })?;
 
         if self.stored_shape(new_path).is_none() {
@@ -227,7 +236,7 @@ impl Session {
             for reader in readers {
                 self.check_no_pending_definition(&reader.path)?;
             }
-            self.edit_queries(readers, |reader| {
+            self.edit_queries(readers, |_, reader| {
                 reader.text.with_previous_columns(&reader.references, &changes)
             })?;
         }
@@ -244,14 +253,14 @@ impl Session {
     fn edit_queries(
         &mut self,
         readers: &[Reader],
-        edit: impl Fn(&Reader) -> Result<QueryText>,
+        edit: impl Fn(&Self, &Reader) -> Result<QueryText>,
     ) -> Result<()> {
         let mut edited = Vec::new();
         for reader in readers.iter().filter(|reader| !reader.references.is_empty()) {
             if self.catalog.object(&reader.path).is_none() {
                 continue;
             }
-            let query = edit(reader).map_err(|error| reader.cannot_follow(&error.message))?.query;
+            let query = edit(self, reader).map_err(|error| reader.cannot_follow(&error.message))?.query;
             match self.catalog.object_mut(&reader.path) {
                 Some(CatalogObject::View(view)) => {
                     view.text = to_sql(&*query);

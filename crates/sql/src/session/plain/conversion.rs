@@ -9,7 +9,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::materialized_table::LocalTable;
@@ -65,6 +64,17 @@ fn adds_constraint(old: &CatalogTable, new: &CatalogTable) -> Result<bool> {
         || new.unique_keys().any(|key| old.unique_keys().all(|existing| existing != key)))
 }
 
+/// The new definition, in which each added column has the default of its own ADD clause.
+fn with_added_defaults(altered: &AlteredTable) -> Result<CatalogTable> {
+    let mut table = altered.table.clone();
+    let mut rules = table.rules()?;
+    rules.defaults.retain(|column, _| altered.origin_of(column).is_some());
+    rules.defaults.extend(altered.added_rules.defaults.clone());
+    rules.identities.extend(altered.added_rules.identities.clone());
+    table.set_rules(&rules);
+    Ok(table)
+}
+
 impl Conversion {
     /// Plans the conversion for the table at `path`. Returns `None` if its rows fit the new definition.
     pub(super) fn plan(
@@ -118,7 +128,7 @@ impl Conversion {
         let target = permanent_path(&path.database, &path.object);
         Ok(Some(Self {
             old_definition: scratch_definition(&permanent_path(DEFAULT_DATABASE, PREVIOUS), old)?,
-            new_definition: scratch_definition(&target, &altered.table)?,
+            new_definition: scratch_definition(&target, &with_added_defaults(altered)?)?,
             insert: format!(
                 "INSERT INTO {} ({}) {query}",
                 target.quoted(),
@@ -133,10 +143,11 @@ impl Conversion {
     pub(super) fn apply(
         &self,
         rows: &Arc<LocalTable>,
-        config: &Config,
+        session: &Session,
         host: &dyn TableHost,
     ) -> Result<Arc<LocalTable>> {
-        let mut scratch = Session::new(config.clone());
+        let mut scratch = Session::new(session.config.clone());
+        scratch.transaction_start_ms = session.transaction_start_ms;
         scratch.set(config::TIME_ZONE, &self.time_zone)?;
         scratch.defer_writes();
         let (old_key, old) = scratch.create_scratch_table(&self.old_definition)?;

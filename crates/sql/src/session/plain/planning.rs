@@ -113,14 +113,15 @@ impl Session {
     /// # Errors
     /// When the table has a connector, or lacks a column.
     pub fn plan_copy(&mut self, table: &ObjectName, columns: &[Ident]) -> Result<(PlannedWrite, Vec<Field>)> {
-        bounded(|| {
-            self.reset_statement_state();
-            let ctx = self.context();
-            let names = self.resolver(&ctx);
+        let plan = |session: &mut Self| {
+            session.reset_statement_state();
+            let ctx = session.context();
+            let names = session.resolver(&ctx);
             let mut binder = Binder::new(&names, &ctx);
             let (bound, fields) = binder.plain_copy(binder.postgres_target(table, "COPY FROM")?, columns)?;
-            Ok((self.planned_write(&bound, Rows::None)?, fields))
-        })?
+            Ok((session.planned_write(&bound, Rows::None)?, fields))
+        };
+        bounded(|| self.in_batch_mode(plan))?
     }
 
     fn write_job(&mut self, bound: BoundWrite) -> Result<PlannedJob> {

@@ -30,7 +30,7 @@ use super::change::Change;
 use super::direct_query::DirectQuery;
 use super::input::Rows;
 use super::write::PlannedWrite;
-use crate::session::Session;
+use crate::session::{Session, lock_lookups};
 
 /// A `numeric` argument has at least this many integer digits, so that values of different sizes share a plan.
 const MIN_INTEGER_DIGITS: u8 = 12;
@@ -150,7 +150,7 @@ impl Session {
                 return None;
             }
 
-            // In streaming mode, expressions read the clock when they are evaluated.
+            // In streaming mode, expressions read the clock when they are evaluated. The caller freezes it.
             let ctx = EvalContext { streaming: true, ..ctx };
             let fields: Vec<_> =
                 arguments.types.iter().map(|data_type| Field::new("argument", data_type.clone())).collect();
@@ -164,7 +164,9 @@ impl Session {
         let prepared = bounded(|| self.in_batch_mode(prepare));
 
         // A statement with warnings is planned for each execution, which reports them.
-        if self.take_warnings().is_empty() { prepared.ok()? } else { None }
+        let has_warnings = !self.take_warnings().is_empty();
+        let has_literal_time = lock_lookups(&self.lookups).statement_time.is_some();
+        if has_warnings || has_literal_time { None } else { prepared.ok()? }
     }
 }
 

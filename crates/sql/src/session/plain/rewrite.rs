@@ -207,7 +207,7 @@ impl Session {
 
         let locked_host = changes.renewing_lock(&host);
         for conversion in &copy.conversions {
-            rows = conversion.apply(&rows, &self.config, &locked_host)?;
+            rows = conversion.apply(&rows, self, &locked_host)?;
         }
         drop(locked_host);
 

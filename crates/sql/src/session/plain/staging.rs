@@ -24,8 +24,17 @@ pub enum DdlMode {
     Immediate,
     /// The caller stages the changes of existing tables, and calls [`Session::copy_altered_rows`].
     Autocommit,
-    /// The caller stages new tables too.
+    /// The caller stages new tables too, because other statements may share the implicit transaction.
+    Implicit,
+    /// Like [`Self::Implicit`], in a transaction block.
     InBlock,
+}
+
+impl DdlMode {
+    /// Whether a rollback undoes the creation of a table or view.
+    pub fn stages_creations(self) -> bool {
+        matches!(self, Self::Implicit | Self::InBlock)
+    }
 }
 
 /// The lock on a table of the cluster. The last clone releases it.

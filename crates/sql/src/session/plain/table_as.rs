@@ -10,7 +10,7 @@ use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable};
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{CreatedTable, DdlMode, object_path, to_validation_error};
+use super::{CreatedTable, object_path, to_validation_error};
 use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
 use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
 
@@ -96,7 +96,7 @@ impl Session {
         if let Some(key) = self.plain_key(&path) {
             // A rollback may restore an empty predecessor, which must not share the new table's rows.
             self.plain.rows.local.remove(&key).map_err(to_validation_error)?;
-            if key.1 == Storage::Cluster && self.plain.ddl_mode == DdlMode::InBlock {
+            if key.1 == Storage::Cluster && self.plain.ddl_mode.stages_creations() {
                 self.plain.rows.local.staged().objects.insert((path.database, path.object));
             }
         }
