@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import subprocess
 import threading
 import time
@@ -22,6 +23,7 @@ from harness.job import KEYS, Job, wait_for
 from harness.local_sql import run_sql
 from harness.paimon import needs_paimon, paimon_settings, snapshots
 from harness.paths import FOREIGN, ROOT
+from harness.releases import PREVIOUS, needs_previous_release
 from harness.runner import with_clause
 from processes import Cluster
 
@@ -193,7 +195,7 @@ class Commands:
         return True
 
     def await_checkpoint(self):
-        until("a checkpoint", lambda: self.is_alive() and list(self.directory.glob("*.mirror/*/*/_latest")), 120)
+        until("a checkpoint", lambda: self.is_alive() and list(self.directory.glob("*.mirror/*/*/chk-*/_completed")), 120)
 
 
 @pytest.fixture
@@ -533,6 +535,129 @@ def test_verify_takes_passwords_from_its_environment(create, mirror, cluster, mo
     assert "STREAMKEEPER_SOURCE_PASSWORD" in mirror.run("verify", job, *address, code=1)
 
 
+def test_local_mirror_listens_on_no_port_and_resumes_after_a_signal_or_kill(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    source.run(table("t") + table("daily"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t", "daily")
+    mirror.await_checkpoint()
+    assert [each for each in psutil.Process(mirror.process.pid).net_connections() if each.status == psutil.CONN_LISTEN] == []
+
+    # A new snapshot would overwrite this.
+    target.run("UPDATE t SET v = 'old' WHERE id = 1")
+    source.run("DROP TABLE daily")
+    state = mirror.directory / "pipeline.mirror"
+    until("the dropped table has no state", lambda: mirror.is_alive() and "daily" not in (state / "pipeline.json").read_text(), 120)
+    for key, how in [(3, signal.SIGTERM), (4, signal.SIGKILL)]:
+        mirror.process.send_signal(how)
+        assert mirror.process.wait(120) == -how
+        source.run(f"INSERT INTO t (id) VALUES ({key})")
+        mirror.start()
+        mirror.await_rows(target, "t", [row | {"v": "old"} if row["id"] == "1" else row for row in source.rows("t")])
+
+    source.run(table("daily", first=8))
+    mirror.await_copy(source, target, "daily")
+    until("only one lineage remains", lambda: len(list(state.glob("*/*/_owner"))) == 1, 120)
+    assert not any(b"w0rd" in file.read_bytes() for file in [state / "pipeline.json", mirror.log])
+
+
+@nightly
+@needs_previous_release
+@pytest.mark.parametrize("destination", ["postgres", "iceberg"])
+def test_directory_of_the_previous_release_resumes_without_a_snapshot(create, mirror, binary, destination):
+    source, target = create("postgres"), create(destination)
+    source.run(table("t") + table("other"))
+    mirror.define(source, target)
+    mirror.binary = PREVIOUS
+    mirror.start()
+    mirror.await_copy(source, target, "t", "other")
+    until("a checkpoint", lambda: list(mirror.directory.glob("*.mirror/*/*/_latest")), 120)
+    mirror.kill()
+
+    source.run("UPDATE t SET id = 3 WHERE id = 1; ALTER TABLE other ADD w int DEFAULT 7")
+    mirror.binary = binary
+    mirror.start()
+    mirror.await_copy(source, target, "t", "other")
+    log = mirror.log.read_text()
+    assert "Resuming" in log and "other is read again" in log and "public.t is read again" not in log, log
+    until("the old lineage is deleted", lambda: not list(mirror.directory.glob("*.mirror/*/*/_latest")), 120)
+
+
+@pytest.mark.parametrize(("side", "moment", "place"), [
+    ("target", "log", "local"),
+    *(pytest.param(*case, marks=nightly) for case in [("source", "log", "local"), ("source", "snapshot", "local"), ("target", "snapshot", "local"), ("source", "log", "cluster")]),
+])
+def test_bad_value_pauses_only_its_table(request, create, mirror, side, moment, place):
+    source = create("mysql" if side == "target" else "postgres")
+    target = create("postgres" if side == "target" else "iceberg")
+    source.run(table("other") + f"CREATE TABLE t (id int PRIMARY KEY, v {'text' if side == 'target' else 'numeric(5, 2)'}); INSERT INTO t VALUES (1, 1.25)")
+    bad_row = f"INSERT INTO t VALUES (2, {'CHAR(0)' if side == 'target' else repr('NaN')})"
+    if moment == "snapshot":
+        source.run(bad_row)
+    mirror.define(source, target)
+    timeout = "--set=table.exec.deferred-errors.timeout=200 ms"
+    if place == "local":
+        mirror.start("pipeline.yaml", timeout)
+    else:
+        cluster = request.getfixturevalue("cluster")
+        mirror.run("run", "pipeline.yaml", "-d", timeout, "-m", f"127.0.0.1:{cluster.rest['jm0']}")
+    if moment == "log":
+        mirror.await_copy(source, target, "t", "other")
+        source.run(bad_row)
+
+    if place == "local":
+        mirror.await_message(".t is paused with its old rows")
+        assert "--dead-letters" in mirror.log.read_text()
+    else:
+        until("the alert", lambda: "mirror-paused" in str(cluster.ask("/v1/streamkeeper/alerts")["firing"]), 120)
+    source.run("DELETE FROM other WHERE id = 1")
+    mirror.await_copy(source, target, "other")
+
+    source.run("UPDATE t SET v = 2.25 WHERE id = 2; DELETE FROM t WHERE id = 1")
+    mirror.await_copy(source, target, "t")
+
+
+@nightly
+@pytest.mark.parametrize("place", ["local", "cluster"])
+def test_migrations_do_not_stall_an_unrelated_table(request, create, mirror, parameters, place):
+    """Each migration adds a table, and alters it and an old one before the new snapshot can complete."""
+    psycopg = pytest.importorskip("psycopg")
+    given = parameters(tables=(30, 30), migrations=(4, 4), max_stall_s=(5, 5))
+    source, target = create("postgres"), create("postgres")
+    for first in range(0, given.tables, 10):
+        source.run("".join(table(f"t{n}") for n in range(first, first + 10)))
+    source.run(table("orders"))
+    mirror.define(source, target, pipeline={"schema.change.behavior": "evolve", "parallelism": 1})
+    start_mirror(request, mirror, place)
+    mirror.await_copy(source, target, "orders")
+
+    stalls = []
+    with psycopg.connect(source.url, autocommit=True) as shop, psycopg.connect(target.url, autocommit=True) as copy:
+        def place_orders(seconds):
+            deadline = time.monotonic() + seconds
+            while (started_at := time.monotonic()) < deadline:
+                key = 3 + len(stalls)
+                shop.execute("INSERT INTO orders (id) VALUES (%s)", [key])
+                until("the order", lambda key=key: copy.execute("SELECT 1 FROM orders WHERE id = %s", [key]).fetchall(), 120)
+                stalls.append(time.monotonic() - started_at)
+                time.sleep(0.1)
+
+        chance = random.Random(place)
+        for step in range(given.migrations):
+            shop.execute(table(f"added{step}"))
+            with shop.transaction():
+                shop.execute(f"ALTER TABLE added{step} RENAME v TO name")
+                time.sleep(chance.uniform(0, 2))
+                shop.execute(f"ALTER TABLE t{step} " + chance.choice(["RENAME v TO name", "DROP v", "ALTER n TYPE text", "ADD w int DEFAULT 7"]))
+            place_orders(chance.uniform(1, 6))
+        place_orders(5)
+
+    mirror.await_copy(source, target, *(f"{prefix}{step}" for prefix in ("t", "added") for step in range(given.migrations)))
+    print(f"the longest stalls were {[round(stall, 1) for stall in sorted(stalls)[-5:]]} s")
+    assert max(stalls) < given.max_stall_s, mirror.log.read_text()
+
+
 def test_local_mirror_is_verified_and_repaired_without_passwords(create, mirror, monkeypatch):
     source, target = create("mysql"), create("postgres")
     source.run(table("t") + table("other"))
@@ -793,7 +918,7 @@ def test_open_transaction_of_a_replaced_or_removed_sink_is_aborted(create, mirro
     # A writer on another machine leaves such a transaction when its checkpoint is aborted.
     topic = f"{target.schema}.t"
     pipeline = json.loads((mirror.directory / "pipeline.mirror/pipeline.json").read_text())["state"]["id"]
-    lineage = next(mirror.directory.glob("*.mirror/*/*/_latest")).parent.name
+    lineage = next(mirror.directory.glob("*.mirror/*/*/chk-*/_completed")).parents[1].name
     producer = kafka.producer(**{"transactional.id": f"{pipeline}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
     producer.init_transactions(120)
     producer.begin_transaction()

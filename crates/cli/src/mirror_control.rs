@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 const SOCKET_DIRECTORY: &str = "pipeline-control";
 const SOCKET_FILE: &str = "socket";
 const MAX_MESSAGE_BYTES: u64 = 256 << 20;
-/// How long a client can delay the mirror's controller.
+/// How long a client can delay the mirror's output.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
@@ -27,10 +27,12 @@ pub(crate) enum Request {
     Script,
     /// Returns the [`JobProgress`].
     Progress,
-    /// Takes an aligned checkpoint.
+    /// Takes a checkpoint, and returns whether all rows before its barrier have reached the sinks.
     Checkpoint,
-    /// Starts a version of the job that reads these CDC tables again.
+    /// Starts a version of the job that reads these CDC tables again, and returns the id of that upgrade.
     Reread(Vec<String>),
+    /// Returns whether the upgrade with this id is complete.
+    HasUpgraded(String),
 }
 
 /// A job's SQL, and what else determines its results.
@@ -44,7 +46,7 @@ pub(crate) struct JobScript {
 }
 
 /// How far a job has read its sources.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct JobProgress {
     /// Why the job is not running normally.
     pub(crate) obstacle: Option<String>,

@@ -288,6 +288,18 @@ pub const BACKFILL_WAITS: Rule = Rule {
     follows: &[],
 };
 
+/// A mirror does not copy all its tables.
+pub const MIRROR_PAUSED: Rule = Rule {
+    name: "mirror-paused",
+    severity: Severity::Error,
+    when: "a mirror has paused a table, or cannot follow its source's schema",
+    threshold: None,
+    time: RuleTiming::For(10 * SECOND),
+    means: "that target keeps its old rows, while the others continue",
+    change: "`streamkeeper info JOB` shows each cause with its remedy. The mirror then resumes the table by itself",
+    follows: &[],
+};
+
 /// Rows are lost.
 pub const ROWS_LOST: Rule = Rule {
     name: "rows-lost",
@@ -530,6 +542,7 @@ pub const ALL_RULES: &[Rule] = &[
     MALFORMED_ROWS,
     DEAD_LETTERS,
     BACKFILL_WAITS,
+    MIRROR_PAUSED,
     ROWS_LOST,
     LOSSY_PLAN,
     SLOTS,

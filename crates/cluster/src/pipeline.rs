@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::error::BadValue;
 use streamkeeper_dataflow::monitoring::table_status::TableStatus;
-
-/// A version has failed if it restarts this often before its first checkpoint.
-pub const MAX_FAILED_STARTS: u32 = 3;
 
 /// Why a pipeline is compared with its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +30,12 @@ pub struct PipelineJob<'a> {
     pub has_checkpoint: bool,
     /// Whether a suspended table blocks this version's checkpoints.
     pub is_blocked: bool,
+    /// Whether a task has failed, and the job waits for its next attempt.
+    pub is_restarting: bool,
+    /// Whether the job has ended without a checkpoint, so that its successor starts over.
+    pub starts_over: bool,
+    /// The values that have failed the job, or the version that was rolled back.
+    pub bad_values: Vec<BadValue>,
     /// The latest version and its error, if it has failed before its first checkpoint.
     pub failed_version: Option<(JobSpec, String)>,
 }
@@ -53,6 +57,12 @@ pub trait PipelineController {
     /// # Errors
     /// If the source or the target fails, or the request is invalid.
     fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String>;
+
+    /// Is called before the version that [`Self::revise`] has returned last is requested.
+    ///
+    /// # Errors
+    /// If that version must not start.
+    fn before_upgrade(&mut self) -> Result<(), String>;
 
     /// Whether jobs with these definitions may write the same targets. A job that is no pipeline has `null`.
     fn may_overlap(&self, definition: &Value, other: &Value) -> bool;

@@ -2,7 +2,9 @@
 //!
 //! Invariants: a written document is at most [`MAX_BYTES`] long, or compressed, and can be read back. A
 //! document that is read is within the same limit and has a supported version. Unknown fields are tolerated,
-//! so that a later release can add some.
+//! so that a later release can add some. Only an embedded cluster [lifts the limit](lift_size_limits).
+
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,6 +23,17 @@ pub const MAX_BYTES: usize = 256 * 1024;
 /// Size above which writing a document logs a warning, in bytes.
 pub(crate) const WARN_BYTES: usize = 64 * 1024;
 
+static IS_UNLIMITED: AtomicBool = AtomicBool::new(false);
+
+/// Lets this process write and read documents of any size. Its only cluster must be in its own memory.
+pub fn lift_size_limits() {
+    IS_UNLIMITED.store(true, Ordering::Relaxed);
+}
+
+fn exceeds(text: &[u8], max_bytes: usize) -> bool {
+    text.len() > max_bytes && !IS_UNLIMITED.load(Ordering::Relaxed)
+}
+
 /// A document, and the version of its znode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned<T> {
@@ -37,13 +50,13 @@ pub struct Versioned<T> {
 /// [`Error::InvalidDocument`] when the document is too large.
 pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
     let text = serialize_with_version(path, value)?;
-    if text.len() > MAX_BYTES {
+    if exceeds(&text, MAX_BYTES) {
         return Err(Error::InvalidDocument {
             scope: path.to_owned(),
             reason: format!("it has {} bytes, the limit is {MAX_BYTES}; make it smaller", text.len()),
         });
     }
-    if text.len() > WARN_BYTES {
+    if exceeds(&text, WARN_BYTES) {
         warn!(Growth, "{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
     }
     Ok(text)
@@ -55,7 +68,7 @@ pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
 /// [`Error::InvalidDocument`] if the document is too large even with compression.
 pub(crate) fn encode_large<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
     let text = serialize_with_version(path, value)?;
-    if text.len() <= MAX_BYTES {
+    if !exceeds(&text, MAX_BYTES) {
         return Ok(text);
     }
     packed::pack(&text).map_err(|reason| Error::InvalidDocument { scope: path.to_owned(), reason })
@@ -65,7 +78,7 @@ pub(crate) fn encode_large<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8
 /// compressed into a string. Returns `None` if that is still too large.
 pub fn embed<T: Serialize>(value: &T, max_bytes: usize) -> Option<Value> {
     let text = serde_json::to_vec(value).ok()?;
-    if text.len() <= max_bytes {
+    if !exceeds(&text, max_bytes) {
         return serde_json::to_value(value).ok();
     }
     // Leave room for the other fields of a document that is compressed as a whole.
@@ -105,7 +118,7 @@ fn serialize_with_version<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>
 /// Describes why the content is invalid.
 pub fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T, String> {
     let unpacked = packed::unpack(text)?;
-    if unpacked.is_none() && text.len() > MAX_BYTES {
+    if unpacked.is_none() && exceeds(text, MAX_BYTES) {
         return Err(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len()));
     }
 

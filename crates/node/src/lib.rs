@@ -8,6 +8,7 @@
 //! With the `cluster` feature:
 //!
 //! - `roles`: starts and stops the processes; `logging`: their logs
+//! - `embedded`: a cluster within one process, without ports
 //! - `hosts`, `host_keeper`: a cluster of several hosts, each with a member of the ZooKeeper ensemble
 //! - `live_config`: feeds configuration documents from ZooKeeper to a job
 //! - `credentials`: requires or generates the credentials of ports beyond loopback
@@ -22,6 +23,8 @@ pub mod application;
 mod config_subscriber;
 #[cfg(feature = "cluster")]
 pub mod credentials;
+#[cfg(feature = "cluster")]
+pub mod embedded;
 #[cfg(feature = "cluster")]
 mod exposure_warnings;
 #[cfg(feature = "cluster")]

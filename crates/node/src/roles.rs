@@ -64,7 +64,7 @@ impl Error {
         Self::Configuration(reason.to_string())
     }
 
-    fn failed(reason: impl std::fmt::Display) -> Self {
+    pub(crate) fn failed(reason: impl std::fmt::Display) -> Self {
         Self::Failed(reason.to_string())
     }
 }

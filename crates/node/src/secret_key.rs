@@ -68,6 +68,12 @@ pub(crate) fn init_from_directory(
     Key::give(keys, sharing).map_err(|error| key_error(&error))
 }
 
+/// Sets up the encryption key of a process that stores no passwords.
+pub(crate) fn init_transient() -> Result<(), Error> {
+    let key = format!("{}{}", random_secret()?, random_secret()?);
+    Key::give(key, Sharing::Alone).map_err(Error::configuration)
+}
+
 /// Sets up the encryption key that all processes of the cluster must share. Returns a warning if there is no
 /// key.
 pub(crate) fn init_from_config(config: &Config) -> Result<Option<ProcessWarning>, Error> {

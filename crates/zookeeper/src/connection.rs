@@ -2,7 +2,7 @@
 //! frames.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use streamkeeper_zk_client::client::{
@@ -12,7 +12,7 @@ use streamkeeper_zk_client::client::{
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::{Code, Request};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -140,7 +140,10 @@ impl Connector {
         request: SessionRequest<'_>,
     ) -> Result<Connection, ConnectionError> {
         let max_wait = self.options.silence_timeout(self.session_timeout);
-        let mut addresses: Vec<_> = within(max_wait, lookup_host(server)).await?.collect();
+        let mut addresses: Vec<SocketAddr> = match self.options.in_process {
+            Some(_) => vec![(Ipv4Addr::UNSPECIFIED, 0).into()],
+            None => within(max_wait, lookup_host(server)).await?.collect(),
+        };
         addresses.sort_by_key(|address| Some(*address) == self.last_address);
 
         let mut failure = ConnectionError::Unreachable("the host name resolves to no address".to_owned());
@@ -220,6 +223,12 @@ impl Connector {
         address: SocketAddr,
         max_wait: Duration,
     ) -> Result<Box<dyn Stream>, ConnectionError> {
+        if let Some(connect) = &self.options.in_process {
+            let socket = connect()?;
+            socket.set_nonblocking(true)?;
+            return Ok(Box::new(UnixStream::from_std(socket)?));
+        }
+
         let socket = within(max_wait, TcpStream::connect(address))
             .await
             .map_err(|error| ConnectionError::Unreachable(error.to_string()))?;

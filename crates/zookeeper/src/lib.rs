@@ -59,7 +59,7 @@ pub use four_letter::{four_letter_word, four_letter_word_by};
 pub use guest::set_guest_login;
 pub use metrics::Metrics;
 pub use multi::{Multi, Outcome};
-pub use options::{Access, Options};
+pub use options::{Access, InProcessServer, Options};
 pub use replicas::{DigestComparison, compare_digests, read_digests};
 pub use runtime::{SpawnedTask, block_on, spawn};
 pub use session::ZooKeeper;

@@ -1,5 +1,8 @@
 //! Client options: the connect string, credentials and timeouts.
 
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_zk_client::acl::{Acls, CREATOR_ALL_ACL, OPEN_ACL_UNSAFE};
@@ -26,6 +29,9 @@ impl Access {
         }
     }
 }
+
+/// Opens a connection to a server in this process.
+pub type InProcessServer = Arc<dyn Fn() -> io::Result<UnixStream> + Send + Sync>;
 
 /// The options of a [`crate::ZooKeeper`] handle.
 #[derive(Clone)]
@@ -54,6 +60,8 @@ pub struct Options {
     /// The maximum request size in bytes. It should match the servers' `jute.maxbuffer`, which defaults to
     /// one byte less than 1 MiB.
     pub max_request_bytes: usize,
+    /// If it is set, the client connects only to this server, and `quorum` merely names it.
+    pub in_process: Option<InProcessServer>,
 }
 
 impl Options {
@@ -70,6 +78,7 @@ impl Options {
             renew: true,
             max_backoff: Duration::from_secs(5),
             max_request_bytes: 0xf_ffff,
+            in_process: None,
         }
     }
 

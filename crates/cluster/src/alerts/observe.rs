@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{
     BACK_PRESSURE, BACKFILL_WAITS, DEAD_LETTERS, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS,
-    LOSSY_PLAN, MALFORMED_ROWS, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
+    LOSSY_PLAN, MALFORMED_ROWS, MIRROR_PAUSED, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
@@ -227,6 +227,22 @@ pub(super) fn detect_blocked_backfills(
         Some(AlertCondition::new(&BACKFILL_WAITS, &*job.id, text))
     };
     jobs.iter().filter_map(to_condition).collect()
+}
+
+/// Detects the mirrors that do not copy all their tables. `problems` has an entry for each pipeline job, which is
+/// `None` until this leader has checked the job.
+pub(super) fn detect_paused_mirrors(
+    jobs: &[JobView],
+    problems: &BTreeMap<String, Option<Vec<String>>>,
+) -> Vec<AlertCondition> {
+    let to_condition = |job: &JobView| {
+        let text = match problems.get(&job.id)? {
+            Some(problems) => Some(format!("{}: {}", job_label(job), problems.first()?)),
+            None => None,
+        };
+        Some(AlertCondition::new(&MIRROR_PAUSED, &*job.id, text))
+    };
+    jobs.iter().filter(|job| !job.state.is_terminal()).filter_map(to_condition).collect()
 }
 
 /// Detects a job whose plan can lose rows. The condition is unknown until this leader has planned the job.
@@ -479,6 +495,7 @@ mod tests {
         Arc::make_mut(&mut stalled.failures).add(Failure {
             at_ms: 0,
             is_deadlock: true,
+            bad_value: None,
             message,
             task: None,
             worker: String::new(),

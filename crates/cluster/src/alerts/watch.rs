@@ -36,7 +36,7 @@ use streamkeeper_zookeeper::{State as Session, block_on};
 
 use super::certificates::first_to_expire;
 use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected_peers};
-use super::observe::{JobObservations, detect_blocked_backfills};
+use super::observe::{JobObservations, detect_blocked_backfills, detect_paused_mirrors};
 use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
 use super::{AlertOptions, Alerts, DeliveryStatus, standby};
 use crate::jobmanager::JobManagerHandle;
@@ -403,6 +403,7 @@ impl AlertingThread {
         let mut conditions = leading.job_observations.evaluate(view, settings, now);
         conditions.extend(leading.task_manager_tracker.evaluate(view, settings, now));
         conditions.extend(detect_blocked_backfills(&view.jobs, self.handle.blocked_backfills().as_ref()));
+        conditions.extend(detect_paused_mirrors(&view.jobs, &self.handle.problems_of_pipelines()));
         conditions.extend(detect_full_disks(&self.disks, settings));
         conditions.extend(rejected_peers(&self.handle.rejected_peers()));
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
@@ -28,6 +28,7 @@ use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
 
+use super::abandoned;
 use super::backfill::running_comparisons::Comparisons;
 use super::catalog::CatalogCache;
 use super::claims::Claims;
@@ -38,6 +39,7 @@ use super::documents::desired;
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
+use super::pipeline_registry::PipelineRegistry;
 use super::view::placement::PlacementView;
 use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};
@@ -63,8 +65,7 @@ pub struct JobManagerHandle {
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
     pub(super) comparisons: Arc<Comparisons>,
-    /// The current problems of each pipeline job.
-    pub(super) pipeline_problems: Arc<Mutex<BTreeMap<JobId, Vec<String>>>>,
+    pub(super) pipelines: Arc<PipelineRegistry>,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
     pub(super) statement_lock: Arc<RwLock<()>>,
 }
@@ -101,6 +102,8 @@ pub(super) enum Sinks {
     /// The job is only checked, and not stored.
     Previewed,
     Undecided,
+    /// Like `Undecided`, but the checkpoint that the job restores is [abandoned].
+    Abandoned,
     /// An upgrade has compared it with the job that it resumes.
     Decided,
 }
@@ -125,7 +128,7 @@ impl JobManagerHandle {
             services,
             intent_cache: Arc::default(),
             comparisons: Arc::default(),
-            pipeline_problems: Arc::default(),
+            pipelines: Arc::default(),
             statement_lock: Arc::default(),
         }
     }
@@ -223,6 +226,10 @@ impl JobManagerHandle {
             return Err(fail(reason));
         }
 
+        if let (Sinks::Abandoned, Some(path)) = (sinks, &settings.recovery_path) {
+            abandoned::take_over(graph, path).map_err(|error| fail(error.to_string()))?;
+        }
+
         // The decision on a restored job has the more precise refusal: it names the sink that is still written.
         let claims = self.claims_of(&spec, &plan)?;
         if settings.recovery_path.is_none()
@@ -231,7 +238,7 @@ impl JobManagerHandle {
             return Ok(Submitted::repetition_of(running));
         }
         let warnings = match sinks {
-            Sinks::Undecided => self.decide_submission(job, &mut spec, &plan)?,
+            Sinks::Undecided | Sinks::Abandoned => self.decide_submission(job, &mut spec, &plan)?,
             Sinks::Decided => Vec::new(),
             // The decision on a restore stores the backfills that it needs.
             Sinks::Previewed if settings.recovery_path.is_some() => {

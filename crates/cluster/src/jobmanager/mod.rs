@@ -10,6 +10,8 @@
 //! use only those listed after them:
 //!
 //! - `shared_readers`: the jobs that read a database once for all its materialized tables
+//! - [`embedded`]: what a process needs that runs one pipeline on a cluster of its own
+//! - `pipelines`: follows the sources of pipeline jobs; `pipeline_status`: what it observes of such a job
 //! - `backfill`: upgrades that read their input again
 //! - `table_supervisor`: swaps and restores the jobs of materialized tables; `table_status`, `table_notices`: reports
 //!   on them
@@ -19,6 +21,7 @@
 //! - `table_sources`: releases the replication slots of retired refresh jobs
 //! - `upgrades`: validates and stores upgrade requests
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
+//! - `pipeline_registry`: the state that a pipeline's checks share; [`abandoned`]: the checkpoints of a dead cluster
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
 //!   `takeover`: when a standby replaces a live leader
 //! - `overview`: builds the cluster view from the main thread's state
@@ -32,6 +35,7 @@
 //! - [`view`]: read-only views of the cluster
 //! - `documents`: a job's ZooKeeper documents
 
+pub mod abandoned;
 pub(crate) mod backfill;
 pub(crate) mod backup;
 mod catalog;
@@ -40,6 +44,7 @@ mod connections;
 mod default_interval;
 mod dispatcher;
 pub(crate) mod documents;
+pub mod embedded;
 mod event;
 mod fence;
 mod files;
@@ -57,6 +62,8 @@ mod masters;
 mod names;
 mod overview;
 mod periodic_task;
+mod pipeline_registry;
+pub(crate) mod pipeline_status;
 pub(crate) mod pipelines;
 mod plain_tables;
 mod projects;
@@ -115,7 +122,7 @@ use crate::job_files::ChunkStore;
 use crate::planner::Planner;
 use crate::ports::listen_on_first_free;
 use crate::rpc::Heartbeat;
-use crate::rpc::server::Server;
+use crate::rpc::server::{InProcessServer, Server};
 use crate::rpc::stream::RpcTls;
 use crate::tables::directory::{Credentials, TableDirectory};
 
@@ -141,7 +148,7 @@ pub struct JobManagerOptions {
     /// The ZooKeeper client options.
     pub zookeeper: Options,
     /// Where to listen for TaskManagers and standbys: `jobmanager.bind-host` and `jobmanager.rpc.port`.
-    /// The port may be a range.
+    /// The port may be a range. If it is empty, only TaskManagers of this process can connect.
     pub bind: String,
     /// The advertised RPC host: `jobmanager.rpc.address`.
     pub host: String,
@@ -197,6 +204,7 @@ pub struct JobManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
+    in_process_server: Option<InProcessServer>,
     periodic_tasks: PeriodicTasks,
     zookeeper: ZooKeeper,
 }
@@ -228,18 +236,22 @@ impl JobManager {
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
 
-        let listen = |address: &str| {
-            let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
-            let on_hello = event::on_hello(leader_epoch.clone(), events.clone(), key);
-            Server::start(address, options.layout.base(), tls.clone(), on_hello)
+        let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
+        let on_hello = event::on_hello(leader_epoch.clone(), events.clone(), key);
+        let base = options.layout.base();
+        let (server, in_process_server, rpc_address) = if options.bind.is_empty() {
+            (None, Some(InProcessServer::start(id.clone(), base, on_hello)), id.clone())
+        } else {
+            let listen = |address: &str| Server::start(address, base, tls.clone(), on_hello.clone());
+            let server = listen_on_first_free(&options.bind, listen).map_err(|reason| Error::Bind {
+                key: "jobmanager.rpc.port",
+                address: options.bind.clone(),
+                reason,
+            })?;
+            let address = format!("{}:{}", options.host, server.address().port());
+            (Some(server), None, address)
         };
-        let server = listen_on_first_free(&options.bind, listen).map_err(|reason| Error::Bind {
-            key: "jobmanager.rpc.port",
-            address: options.bind.clone(),
-            reason,
-        })?;
 
-        let rpc_address = format!("{}:{}", options.host, server.address().port());
         let candidate = CandidateInfo {
             id: id.clone(),
             rpc_address: rpc_address.clone(),
@@ -272,7 +284,7 @@ impl JobManager {
             SharedServices {
                 directory,
                 files: Arc::new(files),
-                rejected: server.rejected(),
+                rejected: server.as_ref().map(Server::rejected).unwrap_or_default(),
                 checkpoint_directory: options.checkpoint_directory.as_path().into(),
             },
         );
@@ -333,7 +345,15 @@ impl JobManager {
             .name("jobmanager".into())
             .spawn(move || main.run(&inbox))
             .map_err(Error::Thread)?;
-        Ok(Self { handle, events, thread: Some(thread), server: Some(server), periodic_tasks, zookeeper })
+        Ok(Self {
+            handle,
+            events,
+            thread: Some(thread),
+            server,
+            in_process_server,
+            periodic_tasks,
+            zookeeper,
+        })
     }
 
     /// The handle that the REST API and the CLI use.
@@ -360,6 +380,7 @@ impl JobManager {
 
     fn stop_and_join(&mut self) {
         self.server = None;
+        self.in_process_server = None;
         self.periodic_tasks.stop();
         // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);

@@ -2,10 +2,12 @@
 //!
 //! Each job has its own thread, so that an unresponsive database delays no other pipeline.
 //!
-//! Invariant: all durable state is in the job's spec, so a new leader simply checks again.
+//! Invariants: all durable state is in the job's spec, so a new leader simply checks again. No check waits for a
+//! version that is blocked, restarts, or has stalled.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,18 +18,20 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::monitoring::table_status::{SourceStatus, TableStatus};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::snapshot::start::Choice;
 use streamkeeper_diagnostics::warn;
 
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
 };
-use super::documents::retained_spec;
+use super::documents::{current_spec, restore_point, retained_spec};
 use super::handle::JobManagerHandle;
-use super::view::ExecutionState;
+use super::pipeline_status::{
+    bad_values, has_checkpoint, is_blocked, is_on_trial, is_restarting, snapshot_progress, source_tables,
+};
 use super::view::JobView;
-use crate::pipeline::{MAX_FAILED_STARTS, PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use crate::pipeline::{PipelineAction, PipelineController, PipelineJob, RevisionCause};
 use crate::plan_version::generations;
 use crate::sealed::open_pipeline;
 
@@ -35,6 +39,11 @@ use crate::sealed::open_pipeline;
 /// The period must outlast an outage of the source, the target or the leader.
 const RESUME_PERIOD_MS: u64 = 24 * 3_600_000;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// A version has failed if it restarts this often before its first checkpoint.
+const MAX_FAILED_STARTS: u32 = 3;
+/// How long checks wait for the first checkpoint of a version whose snapshots make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a user's request waits for an upgrade that is in progress.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -60,28 +69,6 @@ fn needs_controller(job: &Job) -> bool {
         && retained_spec::load(result).is_some_and(|spec| is_pipeline(&spec))
 }
 
-/// The status of each CDC table of a job.
-pub(crate) fn source_tables(job: &JobView) -> Vec<TableStatus> {
-    let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-    SourceStatus::merge(subtasks.map(|subtask| subtask.source.clone())).into_tables()
-}
-
-fn is_blocked(job: &JobView) -> bool {
-    let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-    subtasks.any(|subtask| subtask.state == ExecutionState::Running && subtask.source.blocks_checkpoints)
-}
-
-fn is_on_trial(job: &JobView) -> bool {
-    job.upgrade.as_ref().is_some_and(|last| !last.has_ended())
-}
-
-fn has_checkpoint(job: &JobView) -> bool {
-    let is_upgraded = job.upgrade.as_ref().is_some_and(|last| last.state == UpgradeState::Completed);
-    // The history also has the checkpoints of earlier versions.
-    let awaits_first = is_on_trial(job) && !job.state.is_terminal();
-    is_upgraded || (job.history.completed > 0 && !awaits_first)
-}
-
 impl PipelineSupervisor {
     /// Starts the missing threads.
     pub(super) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
@@ -89,6 +76,8 @@ impl PipelineSupervisor {
         self.threads.retain(|id, (thread, is_for_failure)| {
             !thread.is_finished() || (*is_for_failure && jobs.job(&id.to_string()).is_some())
         });
+
+        handle.pipelines.retain(|id| jobs.job(&id.to_string()).is_some());
 
         for (id, documents) in jobs.jobs() {
             let Ok(job) = id.parse::<JobId>() else { continue };
@@ -123,12 +112,18 @@ impl JobManagerHandle {
     }
 
     pub(crate) fn problems_of_pipeline(&self, job: JobId) -> Vec<String> {
-        lock(&self.pipeline_problems).get(&job).cloned().unwrap_or_default()
+        self.pipelines.problems().remove(&job.to_string()).flatten().unwrap_or_default()
+    }
+
+    /// The problems of each pipeline job by id, or `None` for a job that this leader has not checked yet.
+    pub(crate) fn problems_of_pipelines(&self) -> BTreeMap<String, Option<Vec<String>>> {
+        self.pipelines.problems()
     }
 
     /// Checks a live job until it ends, or a failed job until one check has succeeded.
     fn follow_pipeline(&self, job: JobId, has_failed: bool) {
         let Some(mut controller) = self.planner().pipeline_controller() else { return };
+        let entry = self.pipelines.entry(job);
         let mut delay = Duration::ZERO;
         while matches!(self.leadership(), Ok((true, _)))
             && let Ok(Some(jobs)) = self.job_documents()
@@ -136,36 +131,83 @@ impl JobManagerHandle {
             && documents.result.is_some() == has_failed
             && needs_controller(documents)
         {
+            if self.postpones_check(job, documents).unwrap_or(true) {
+                std::thread::park_timeout(POLL_INTERVAL);
+                continue;
+            }
+
+            let step_guard = lock(&entry.step_lock);
             let checked = if has_failed {
                 self.resume_pipeline(job, &mut *controller)
-            } else if self.awaits_upgrade(job, documents).unwrap_or(true) {
-                std::thread::park_timeout(controller.interval());
-                continue;
             } else {
                 self.check_pipeline(job, documents, &mut *controller)
             };
+            drop(step_guard);
 
             let mut problems = controller.problems();
-            match checked {
-                Ok(()) if has_failed => break,
-                Ok(()) => delay = Duration::ZERO,
-                Err(error) => {
-                    let reason = match error {
-                        Error::InvalidJob { reason, .. } => reason.to_string(),
-                        other => other.to_string(),
-                    };
-                    problems.push(format!("cannot follow the source's schema: {reason}"));
-                    delay = (delay * 2 + controller.interval()).min(MAX_RETRY_DELAY);
+            let mut error = checked.as_ref().err().map(|error| match error {
+                Error::InvalidJob { reason, .. } => reason.to_string(),
+                other => other.to_string(),
+            });
+            let is_upgraded = matches!(checked, Ok(true));
+            // Back off after an attempt that has failed, because each one interrupts the job.
+            let setback = last_upgrade(documents)
+                .filter(|last| is_upgraded && last.has_ended() && last.state != UpgradeState::Completed);
+            delay = if error.is_some() || setback.is_some() {
+                (delay * 2 + controller.interval()).min(MAX_RETRY_DELAY)
+            } else {
+                Duration::ZERO
+            };
+            // The problem of a paused table explains a rollback better.
+            if let Some(last) =
+                setback.filter(|last| last.state == UpgradeState::Refused || problems.is_empty())
+            {
+                error = last.reason;
+            }
+            problems.extend(error.map(|reason| format!("cannot follow the source's schema: {reason}")));
+
+            // A problem is solved only once the version that retries its table has a checkpoint.
+            let is_solution_pending = is_upgraded && problems.is_empty();
+            // A failed job's successor reports the problems that remain.
+            let is_resumed = has_failed && is_upgraded;
+            if !is_solution_pending && !is_resumed {
+                self.report_problems(job, problems);
+            }
+            if has_failed {
+                entry.has_tried_resuming.store(true, Ordering::Release);
+                if checked.is_ok() {
+                    break;
                 }
             }
-            self.report_problems(job, problems);
-            std::thread::park_timeout(controller.interval().max(delay));
+            std::thread::park_timeout(
+                if is_upgraded { POLL_INTERVAL } else { controller.interval() }.max(delay),
+            );
         }
-        lock(&self.pipeline_problems).remove(&job);
+        *lock(&entry.problems) = Some(Vec::new());
+    }
+
+    /// Whether a check would come too early.
+    fn postpones_check(&self, job: JobId, documents: &Job) -> Result<bool> {
+        if documents.result.is_some() {
+            // The controller would take a job that is still ending for a running one.
+            return Ok(self.job(job)?.is_some_and(|view| !view.state.is_terminal()));
+        }
+        if last_upgrade(documents).is_some() {
+            return self.awaits_upgrade(job, documents);
+        }
+        let is_reading = |view: &JobView| !has_checkpoint(view) && snapshot_progress(view).unread_tables > 0;
+        Ok(self.job(job)?.is_some_and(|view| is_reading(&view) && self.may_complete_checkpoint(job, &view)))
+    }
+
+    /// Whether a version's first checkpoint is worth waiting for. It follows the tables that are read again, which
+    /// frequent DDL must not starve.
+    fn may_complete_checkpoint(&self, job: JobId, view: &JobView) -> bool {
+        let stalled_for = self.pipelines.entry(job).stalled_for(snapshot_progress(view));
+        !is_blocked(view) && !is_restarting(view) && stalled_for < STALL_TIMEOUT
     }
 
     fn report_problems(&self, job: JobId, problems: Vec<String>) {
-        let known = lock(&self.pipeline_problems).insert(job, problems.clone()).unwrap_or_default();
+        let known = lock(&self.pipelines.entry(job).problems).replace(problems.clone()).unwrap_or_default();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             warn!(Retry, "job {job}: {problem}");
             self.journal()
@@ -173,41 +215,31 @@ impl JobManagerHandle {
         }
     }
 
+    /// Returns whether the job gets a new version.
     fn check_pipeline(
         &self,
         job: JobId,
         documents: &Job,
         controller: &mut dyn PipelineController,
-    ) -> Result<()> {
-        let Some(spec) = documents.spec.as_ref().map(|spec| &spec.value) else { return Ok(()) };
-        let action = self.run_controller(controller, job, spec, RevisionCause::Check)?;
-        if let PipelineAction::Fail(reason) = action {
-            return self.fail_job(job, reason);
-        }
-
-        let is_upgraded = self.apply_revision(action, job, spec, JobId::random(), false)?;
-        match last_upgrade(documents) {
-            // Back off, because each attempt interrupts the job.
-            Some(last) if is_upgraded && last.has_ended() && last.state != UpgradeState::Completed => {
-                Err(invalid(spec, last.reason.unwrap_or_default()))
-            }
-            _ => Ok(()),
+    ) -> Result<bool> {
+        let Some(spec) = documents.spec.as_ref().map(|spec| &spec.value) else { return Ok(false) };
+        match self.run_controller(controller, job, spec, RevisionCause::Check)? {
+            PipelineAction::Fail(reason) => self.fail_job(job, reason).map(|()| false),
+            // The controller has prepared the targets, but the job has since failed or got another version.
+            PipelineAction::Upgrade(..) if !self.is_current(job, spec, false)? => Ok(false),
+            action => self.apply_revision(controller, action, job, spec, JobId::random(), false),
         }
     }
 
-    fn resume_pipeline(&self, job: JobId, controller: &mut dyn PipelineController) -> Result<()> {
-        let Some(spec) = self.spec_of(job)? else { return Ok(()) };
+    /// Returns whether the job gets a successor.
+    fn resume_pipeline(&self, job: JobId, controller: &mut dyn PipelineController) -> Result<bool> {
+        let Some(spec) = self.spec_of(job)? else { return Ok(false) };
         if self.is_superseded(job, &spec, controller)? {
-            return Ok(());
+            return Ok(false);
         }
-        // The controller would take the job for a running one, and wait for it.
-        if self.job(job)?.is_some_and(|view| !view.state.is_terminal()) {
-            return Err(invalid(&spec, "the job is still ending".to_owned()));
-        }
-
         match self.run_controller(controller, job, &spec, RevisionCause::Check)? {
-            PipelineAction::Fail(_) => Ok(()),
-            action => self.apply_revision(action, job, &spec, JobId::random(), true).map(drop),
+            PipelineAction::Fail(_) => Ok(false),
+            action => self.apply_revision(controller, action, job, &spec, JobId::random(), true),
         }
     }
 
@@ -249,6 +281,8 @@ impl JobManagerHandle {
             return Ok(true);
         }
 
+        let entry = self.pipelines.entry(job);
+        let _step_guard = lock(&entry.step_lock);
         let started_at = Instant::now();
         while self.is_upgrading(job)? && started_at.elapsed() < UPGRADE_TIMEOUT {
             std::thread::sleep(POLL_INTERVAL);
@@ -259,14 +293,21 @@ impl JobManagerHandle {
             let reason = "it was not started from a pipeline, or its script was not retained".to_owned();
             return Err(Error::invalid_job(job.to_string(), reason));
         };
-        self.check_is_current(job, &spec)?;
+        let check_is_current = || match self.is_current(job, &spec, has_ended)? {
+            true => Ok(()),
+            false => {
+                Err(invalid(&spec, "another upgrade is in progress: retry once that has ended".to_owned()))
+            }
+        };
+        check_is_current()?;
 
         let mut wanted = spec.clone();
         if let (Some(edited), JobRole::Pipeline { definition, .. }) = (definition, &mut wanted.details.role) {
             *definition = edited;
         }
         let action = self.run_controller(&mut *controller, job, &wanted, cause)?;
-        self.apply_revision(action, job, &spec, id, has_ended)
+        check_is_current()?;
+        self.apply_revision(&mut *controller, action, job, &spec, id, has_ended)
     }
 
     fn run_controller(
@@ -278,12 +319,21 @@ impl JobManagerHandle {
     ) -> Result<PipelineAction> {
         let view = self.job(job)?;
         let view = view.as_ref();
+        let has_ended = view.is_none_or(|view| view.state.is_terminal());
+        let starts_over = has_ended
+            && !spec.configuration.contains_key(RECOVERY_PATH)
+            && self
+                .read_job_documents(job)?
+                .is_some_and(|documents| restore_point(&documents, now_ms()).is_none());
         let current = PipelineJob {
             spec,
             definition: open_pipeline(spec),
-            tables: view.filter(|view| !view.state.is_terminal()).map(source_tables),
+            tables: view.filter(|_| !has_ended).map(source_tables),
             has_checkpoint: view.is_some_and(has_checkpoint),
             is_blocked: view.is_some_and(is_blocked),
+            is_restarting: view.is_some_and(is_restarting),
+            starts_over,
+            bad_values: view.map(bad_values).unwrap_or_default(),
             failed_version: view.map_or(Ok(None), |view| self.failed_version(view, spec))?,
         };
         controller.revise(&current, cause).map_err(|reason| invalid(spec, reason))
@@ -312,29 +362,27 @@ impl JobManagerHandle {
         live.map_or(Ok(false), |documents| self.awaits_upgrade(job, &documents))
     }
 
-    /// Whether an upgrade is in progress, and can end. A new version whose checkpoints are blocked must be
-    /// replaced instead.
+    /// Whether an upgrade is in progress, and can end. A new version that gets no checkpoint must be replaced
+    /// instead.
     fn awaits_upgrade(&self, job: JobId, documents: &Job) -> Result<bool> {
         let Some(last) = last_upgrade(documents).filter(|last| !last.has_ended()) else { return Ok(false) };
         let stored = documents.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
         let has_switched = stored.is_some_and(|stored| stored.id == last.id);
-        Ok(!has_switched || !self.job(job)?.as_ref().is_some_and(is_blocked))
+        Ok(!has_switched || self.job(job)?.is_none_or(|view| self.may_complete_checkpoint(job, &view)))
     }
 
-    /// Fails if another upgrade has replaced `spec`, or is about to.
-    fn check_is_current(&self, job: JobId, spec: &JobSpec) -> Result<()> {
-        if self.is_upgrading(job)? || self.spec_of(job)?.as_ref() != Some(spec) {
-            return Err(invalid(
-                spec,
-                "another upgrade is in progress: retry once that has ended".to_owned(),
-            ));
-        }
-        Ok(())
+    /// Whether the job still has `spec` and is live or ended as before, and no upgrade is about to change that.
+    fn is_current(&self, job: JobId, spec: &JobSpec, has_ended: bool) -> Result<bool> {
+        let Some(documents) = self.read_job_documents(job)? else { return Ok(false) };
+        Ok(documents.result.is_some() == has_ended
+            && current_spec(&documents).as_ref() == Some(spec)
+            && (has_ended || !self.awaits_upgrade(job, &documents)?))
     }
 
     /// Returns whether the job gets a new version. Unless `resumes` is set, a job that has ended stays so.
     fn apply_revision(
         &self,
+        controller: &mut dyn PipelineController,
         action: PipelineAction,
         job: JobId,
         current: &JobSpec,
@@ -346,7 +394,7 @@ impl JobManagerHandle {
             PipelineAction::Fail(reason) => return Err(invalid(current, reason)),
             PipelineAction::Upgrade(spec, reason) => (*spec, reason),
         };
-        self.check_is_current(job, current)?;
+        controller.before_upgrade().map_err(|reason| invalid(current, reason))?;
         tracing::info!("the pipeline of job {job} ({}) has changed: {reason}", spec.name);
 
         if resumes {

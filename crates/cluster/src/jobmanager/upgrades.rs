@@ -17,16 +17,13 @@ use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest};
+use super::documents::retained_spec::MAX_UPGRADE_BYTES;
 use super::documents::{current_spec, restore_point};
 use super::handle::JobManagerHandle;
 use super::{default_interval, key_groups};
 use crate::job_files::content::PackedFile;
 use crate::plan_version::{self, plan_record};
 use crate::tables::{TableMarker, plain, table_path};
-
-/// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
-/// holds other data too.
-const MAX_UPGRADE_BYTES: usize = 192 << 10;
 
 /// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
 const MAX_READ_ATTEMPTS: usize = 10;

@@ -11,7 +11,6 @@ use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
-use streamkeeper_dataflow::api::source::CHECKPOINT_DEFERRED;
 use streamkeeper_dataflow::base::ids::Subtask;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanInfo};
@@ -19,7 +18,7 @@ use streamkeeper_dataflow::snapshot::plan::{LATEST_VERSION, PlanInfo};
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, pipelines, upgrade};
 use crate::jobmanager::Submitted;
-use crate::jobmanager::pipelines::source_tables;
+use crate::jobmanager::pipeline_status::source_tables;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, VertexView};
 
 /// The endpoint at which a JobManager reports the leader, from its local state.
@@ -175,10 +174,8 @@ fn pending_checkpoint_json(job: &JobView, checkpoint: &CheckpointView) -> Value 
 
     let has_passed = |task: &Subtask| checkpoint.passed.contains_key(task);
     let has_written = |task: &Subtask| checkpoint.acknowledged.contains_key(task);
-    let is_deferring = |(vertex, subtask): Subtask| {
-        let metrics = &job.vertices[vertex].subtasks[subtask].own;
-        metrics.iter().any(|(name, value)| name == CHECKPOINT_DEFERRED && *value > 0.0)
-    };
+    let is_deferring =
+        |(vertex, subtask): Subtask| job.vertices[vertex].subtasks[subtask].source.defers_checkpoint;
     json!({
         "id": checkpoint.id,
         "for_ms": now_ms() - checkpoint.triggered_ms,

@@ -74,6 +74,7 @@ pub(super) fn exceptions(api: &ApiState, request: &RestRequest) -> Result<Reply,
             at_ms: saturating_i64(job.ended_ms),
             message: error.to_string(),
             is_deadlock: false,
+            bad_value: None,
             task: None,
             worker: String::new(),
         };

@@ -70,6 +70,34 @@ pub(crate) struct Server {
     rejected: Arc<RejectedPeers>,
 }
 
+/// The handler of each [`InProcessServer`], by address.
+static IN_PROCESS_SERVERS: Mutex<BTreeMap<String, Arc<HelloHandler>>> = Mutex::new(BTreeMap::new());
+
+/// Accepts the connections of this process without a port, until it is dropped.
+pub(crate) struct InProcessServer {
+    address: String,
+}
+
+impl InProcessServer {
+    /// `address` must be unique in the process, and have no port, so that it is never dialed.
+    pub(crate) fn start(address: String, cluster: &str, on_hello: Arc<HelloHandler>) -> Self {
+        let cluster = cluster.to_owned();
+        let handler = move |hello, stream| {
+            if let Err(error) = admit(hello, stream, &cluster, on_hello.as_ref()) {
+                tracing::debug!("an RPC handshake failed: {error}");
+            }
+        };
+        lock(&IN_PROCESS_SERVERS).insert(address.clone(), Arc::new(handler));
+        Self { address }
+    }
+}
+
+impl Drop for InProcessServer {
+    fn drop(&mut self) {
+        lock(&IN_PROCESS_SERVERS).remove(&self.address);
+    }
+}
+
 /// Accepts or rejects a connection: sends the response, and may keep the stream.
 pub(crate) type HelloHandler = dyn Fn(Hello, Stream) + Send + Sync;
 
@@ -207,6 +235,11 @@ fn accept_handshake(
 
     let hello = hello?;
     rejected.accept(&peer);
+    admit(hello, stream, cluster, on_hello)
+}
+
+/// Hands over a connection, unless its peer belongs to another cluster.
+fn admit(hello: Hello, mut stream: Stream, cluster: &str, on_hello: &HelloHandler) -> io::Result<()> {
     if hello.cluster != cluster {
         let refusal = format!("this is cluster {cluster}, not {}", hello.cluster);
         return send_welcome(&mut stream, &Welcome::Refused(refusal));
@@ -302,6 +335,14 @@ pub(crate) fn responds_to_handshake(address: &str, tls: &RpcTls) -> bool {
 }
 
 fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
+    let in_process_handler = lock(&IN_PROCESS_SERVERS).get(address).cloned();
+    if let Some(on_hello) = in_process_handler {
+        let (mut client, server) = Stream::pair()?;
+        on_hello(hello.clone(), server);
+        let welcome = frame::read(&mut client, &mut Vec::new())?;
+        return Ok((client, welcome));
+    }
+
     let socket = dial(address, HANDSHAKE_TIMEOUT)?;
     socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;

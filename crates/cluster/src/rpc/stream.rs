@@ -5,6 +5,8 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -40,7 +42,7 @@ impl RpcTls {
     /// # Errors
     /// When the handshake or the verification of the peer fails.
     pub(crate) fn client(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
-        let Some(tls) = &self.0 else { return Ok(Stream { socket, tls: None }) };
+        let Some(tls) = &self.0 else { return Ok(socket.into()) };
         let connection = ClientConnection::new(tls.client(), server_name(address)?);
         Stream::handshake(socket, connection.map_err(io::Error::other)?.into())
     }
@@ -50,7 +52,7 @@ impl RpcTls {
     /// # Errors
     /// As [`Self::client`].
     pub(crate) fn server(&self, socket: TcpStream) -> io::Result<Stream> {
-        let Some(tls) = &self.0 else { return Ok(Stream { socket, tls: None }) };
+        let Some(tls) = &self.0 else { return Ok(socket.into()) };
         let connection = ServerConnection::new(tls.server());
         Stream::handshake(socket, connection.map_err(io::Error::other)?.into())
     }
@@ -64,25 +66,35 @@ struct TlsSession {
     write_lock: Mutex<()>,
 }
 
-/// A TCP connection with optional TLS.
+/// A TCP connection with optional TLS, or a connection within this process.
 pub(crate) struct Stream {
     socket: TcpStream,
+    /// Whether `socket` is an end of a socket pair, which supports everything but TCP's options and addresses.
+    is_in_process: bool,
     tls: Option<Arc<TlsSession>>,
 }
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self { socket, tls: None }
+        Self { socket, is_in_process: false, tls: None }
     }
 }
 
 impl Stream {
+    /// Both ends of a connection within this process.
+    pub(crate) fn pair() -> io::Result<(Self, Self)> {
+        let wrap =
+            |end: UnixStream| Self { socket: OwnedFd::from(end).into(), is_in_process: true, tls: None };
+        let (one, other) = UnixStream::pair()?;
+        Ok((wrap(one), wrap(other)))
+    }
+
     fn handshake(mut socket: TcpStream, mut connection: Connection) -> io::Result<Self> {
         while connection.is_handshaking() {
             connection.complete_io(&mut socket)?;
         }
         let session = TlsSession { connection: Mutex::new(connection), write_lock: Mutex::default() };
-        Ok(Self { socket, tls: Some(Arc::new(session)) })
+        Ok(Self { socket, is_in_process: false, tls: Some(Arc::new(session)) })
     }
 
     /// Creates another handle to the same stream.
@@ -90,7 +102,7 @@ impl Stream {
     /// # Errors
     /// When the socket cannot be cloned.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone() })
+        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone(), ..*self })
     }
 
     /// Shuts the stream down for all handles.
@@ -104,7 +116,9 @@ impl Stream {
     /// # Errors
     /// When a socket option cannot be set.
     pub(crate) fn configure(&self, timeout: Duration) -> io::Result<()> {
-        self.socket.set_nodelay(true)?;
+        if !self.is_in_process {
+            self.socket.set_nodelay(true)?;
+        }
         self.socket.set_read_timeout(Some(timeout))?;
         self.socket.set_write_timeout(Some(timeout))
     }

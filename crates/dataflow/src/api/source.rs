@@ -17,9 +17,6 @@ use crate::snapshot::state::SnapshotFn;
 /// The name of the metric that shows [`SourceReader::pending_records`].
 pub const PENDING_RECORDS: &str = "pendingRecords";
 
-/// The metric that is 1 while a reader [defers](SourceReader::defers_checkpoint) a barrier for long.
-pub const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
-
 /// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
 /// it.
 pub const ASSIGNED_SPLITS: &str = "numAssignedSplits";

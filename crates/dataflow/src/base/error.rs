@@ -16,6 +16,16 @@ pub struct OperatorError {
     error: CodedError,
     recoverable: bool,
     cause: FailureCause,
+    bad_value: Option<Box<BadValue>>,
+}
+
+/// A value that has failed a task. The job can continue without the tables that it may stem from.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct BadValue {
+    /// The names of the source tables from which the failed operator's rows derive.
+    pub source_tables: Vec<String>,
+    /// The error message, without a remedy.
+    pub reason: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -37,7 +47,12 @@ impl OperatorError {
     /// A failure that retains the SQLSTATE of `error`. Secrets are redacted, because a message can quote job options
     /// and appears in logs, events and the job's status.
     pub fn coded(error: impl Into<CodedError>, recoverable: bool) -> Self {
-        Self { error: error.into().redacted(), recoverable, cause: FailureCause::Unspecified }
+        Self {
+            error: error.into().redacted(),
+            recoverable,
+            cause: FailureCause::Unspecified,
+            bad_value: None,
+        }
     }
 
     fn new(message: impl std::fmt::Display, recoverable: bool) -> Self {
@@ -105,7 +120,7 @@ impl OperatorError {
     /// Returns a copy of this error with a rewritten message.
     #[must_use]
     pub fn map_message(&self, rewrite: impl FnOnce(&str) -> String) -> Self {
-        Self { error: self.error.clone().map_message(rewrite).redacted(), ..*self }
+        Self { error: self.error.clone().map_message(rewrite).redacted(), ..self.clone() }
     }
 
     /// Attributes the error to the values of a row, so that the policy for bad rows applies. The failed call
@@ -119,6 +134,20 @@ impl OperatorError {
     #[must_use]
     pub fn of_task(self) -> Self {
         if self.is_bad_row() { Self { cause: FailureCause::Unspecified, ..self } } else { self }
+    }
+
+    /// Records that a row of these tables fails the task.
+    #[must_use]
+    pub(crate) fn of_source_tables(mut self, source_tables: &[String]) -> Self {
+        let reason = self.error.message.clone();
+        self.bad_value
+            .get_or_insert_with(|| Box::new(BadValue { source_tables: source_tables.to_vec(), reason }));
+        self
+    }
+
+    /// The value that has failed the task, if the error is that of a bad row.
+    pub fn bad_value(&self) -> Option<&BadValue> {
+        self.bad_value.as_deref()
     }
 
     /// Whether the error is [attributed to a row](Self::of_bad_row).

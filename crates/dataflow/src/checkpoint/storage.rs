@@ -31,7 +31,7 @@ pub use super::pointer::{CheckpointStore, Pointer};
 use crate::base::ids::CheckpointId;
 use crate::snapshot::entry::StateEntry;
 
-pub(crate) const MANIFEST_FILE: &str = "_metadata";
+pub const MANIFEST_FILE: &str = "_metadata";
 
 /// The end of the name of an object that holds one shared file.
 const SHARED_FILE_SUFFIX: &str = ".run";

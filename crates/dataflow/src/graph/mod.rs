@@ -584,6 +584,19 @@ impl JobGraph {
         self.vertices.iter().any(|vertex| !vertex.committers.is_empty())
     }
 
+    /// One committer, with its vertex, for each [namespace](Committer::output_namespace) of pending output.
+    pub(crate) fn committers_by_namespace(&self) -> BTreeMap<&str, (&Vertex, &Arc<dyn Committer>)> {
+        let mut namespaces = BTreeMap::new();
+        for vertex in &self.vertices {
+            for (_, committer) in &vertex.committers {
+                if let Some(namespace) = committer.output_namespace() {
+                    namespaces.insert(namespace, (vertex, committer));
+                }
+            }
+        }
+        namespaces
+    }
+
     /// Whether the job is unbounded, and has a [latency-sensitive](Committer::is_latency_sensitive) committer.
     pub fn needs_early_checkpoints(&self) -> bool {
         let mut committers = self.vertices.iter().flat_map(|vertex| &vertex.committers);

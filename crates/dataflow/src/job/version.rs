@@ -125,6 +125,19 @@ pub fn commit_pending_output(
     result
 }
 
+/// Aborts all pending output that a dead job with this `lineage` has left in the sinks of `graph`. The output of
+/// its last checkpoint must have been committed.
+///
+/// # Errors
+/// If a sink fails.
+pub fn abort_pending_output(graph: &JobGraph, lineage: &str) -> Result<(), Error> {
+    for (vertex, committer) in graph.committers_by_namespace().into_values() {
+        let failed = |source| Error::Task { operator: vertex.name.clone(), subtask: 0, attempt: 0, source };
+        committer.abort_stale_output(lineage, None).map_err(failed)?;
+    }
+    Ok(())
+}
+
 /// Whether a checkpoint has output that may not be committed yet.
 pub fn has_pending_output(manifest: &Manifest) -> bool {
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0)

@@ -17,6 +17,9 @@ const FIELDS: [&str; 4] = ["phase", "rows", "lagMs", "position"];
 /// The gauge for [`SourceStatus::blocks_checkpoints`].
 const CHECKPOINTS_BLOCKED: &str = "checkpointsBlocked";
 
+/// The gauge for [`SourceStatus::defers_checkpoint`].
+const CHECKPOINT_DEFERRED: &str = "checkpointDeferred";
+
 /// What a source is doing with a table. The discriminant is the value of the gauge `phase`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TablePhase {
@@ -59,6 +62,8 @@ pub struct SourceStatus {
     pub tables: BTreeMap<String, TableStatus>,
     /// Whether the source lets no further barrier pass. The job can then continue only from its last checkpoint.
     pub blocks_checkpoints: bool,
+    /// Whether the source has been deferring a barrier for some time.
+    pub defers_checkpoint: bool,
 }
 
 impl SourceStatus {
@@ -68,6 +73,7 @@ impl SourceStatus {
         for status in statuses {
             merged.tables.extend(status.tables);
             merged.blocks_checkpoints |= status.blocks_checkpoints;
+            merged.defers_checkpoint |= status.defers_checkpoint;
         }
         merged
     }
@@ -88,6 +94,12 @@ impl TaskMetrics {
     pub fn block_checkpoints(&self) {
         lock(&self.source_status).blocks_checkpoints = true;
         self.own.status_level(CHECKPOINTS_BLOCKED.to_owned()).set(1.0);
+    }
+
+    /// Publishes whether the task's source defers a barrier.
+    pub(crate) fn set_defers_checkpoint(&self, defers: bool) {
+        lock(&self.source_status).defers_checkpoint = defers;
+        self.own.status_level(CHECKPOINT_DEFERRED.to_owned()).set(u8::from(defers).into());
     }
 }
 
@@ -142,7 +154,8 @@ mod tests {
             TableReporter::register(&task, &table.to_string());
         }
         task.block_checkpoints();
-        assert!(task.source_status().blocks_checkpoints);
+        task.set_defers_checkpoint(true);
+        assert!(task.source_status().blocks_checkpoints && task.source_status().defers_checkpoint);
         assert!(task.own.snapshot().contains(&(CHECKPOINTS_BLOCKED.to_owned(), 1.0)));
     }
 }

@@ -22,7 +22,6 @@ use crate::data::batch::Batch;
 use crate::data::element::Barrier;
 use crate::data::transaction_marker::TransactionMarker;
 use crate::monitoring::calls::CallPurpose;
-use crate::monitoring::user_metrics::Level;
 use crate::processing::chain::ChainLink;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::task::aligned::SourceAlignment;
@@ -69,8 +68,8 @@ struct SourceTask<S, B> {
     deferred_barriers: Vec<Barrier>,
     /// When to report next that the barriers are still deferred.
     report_deferral_at: Option<Instant>,
-    /// The metric [`CHECKPOINT_DEFERRED`](crate::api::source::CHECKPOINT_DEFERRED), while it is 1.
-    deferral_gauge: Option<Arc<Level>>,
+    /// Whether the task's status says that the reader defers a barrier.
+    has_published_deferral: bool,
     /// When the next transaction boundary is due, if the task emits any.
     boundary_at: Option<Instant>,
     /// The tick of the last transaction boundary.
@@ -138,7 +137,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         early_barriers: Vec::new(),
         deferred_barriers: Vec::new(),
         report_deferral_at: None,
-        deferral_gauge: None,
+        has_published_deferral: false,
         // A job that serves a table publishes only at checkpoints.
         boundary_at: (setup.aligns_transactions && !setup.tracks_activity).then(monotonic::now),
         tick: 0,

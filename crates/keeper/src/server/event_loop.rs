@@ -335,6 +335,7 @@ impl EventLoop {
                     // Ignore a send error: the requesting thread may have exited.
                     let _ = result_sender.send(restored);
                 }
+                Command::Connect(stream) => self.register_in_process_client(stream),
                 Command::Stop => self.stopping = true,
             }
         }

@@ -1,6 +1,8 @@
 //! The handle through which other threads send commands to the event loop.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender, SyncSender};
 
@@ -17,6 +19,8 @@ pub(crate) enum Command {
     Query(CoreQuery),
     /// Replaces all data with this tree and these sessions, and responds with the new zxid.
     Restore(Box<Tree>, BTreeMap<i64, i32>, SyncSender<Result<i64, StorageError>>),
+    /// Serves a client of this process, at the other end of this non-blocking socket.
+    Connect(UnixStream),
     Stop,
 }
 
@@ -52,6 +56,17 @@ impl CoreHandle {
         let (result_sender, result_receiver) = mpsc::sync_channel(1);
         self.send_command(Command::Restore(Box::new(tree), sessions, result_sender))?;
         result_receiver.recv().ok()
+    }
+
+    /// Opens a connection for a client in this process. The server needs no client port for it.
+    ///
+    /// # Errors
+    /// The process is out of file descriptors, or the server has stopped.
+    pub fn connect(&self) -> io::Result<UnixStream> {
+        let (client, server) = UnixStream::pair()?;
+        server.set_nonblocking(true)?;
+        self.send_command(Command::Connect(server)).ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok(client)
     }
 
     /// Asks the server to stop. [`Keeper::wait`](super::Keeper::wait) returns once it has.

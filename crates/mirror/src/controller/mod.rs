@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::base::error::BadValue;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
 use streamkeeper_diagnostics::warn;
@@ -81,6 +82,12 @@ pub struct JobObservation {
     pub has_checkpoint: bool,
     /// Whether a suspended table blocks the job's checkpoints.
     pub is_blocked: bool,
+    /// Whether a task has failed, so that the job makes no progress until its next attempt.
+    pub is_restarting: bool,
+    /// Whether the job has ended without a checkpoint, so that its successor starts over.
+    pub starts_over: bool,
+    /// The values that have failed the job, or the version that was rolled back.
+    pub bad_values: Vec<BadValue>,
     /// The latest version, if it has failed.
     pub failed_version: Option<FailedVersion>,
     /// The user's request.
@@ -124,6 +131,7 @@ struct SettledStep {
     tables: Vec<SourceTable>,
     state: State,
     failed_version: Option<FailedVersion>,
+    bad_values: Vec<BadValue>,
     at: Instant,
 }
 
@@ -178,7 +186,9 @@ impl Controller {
         if previous.is_none() {
             inventory.add_obstacles(&mut tables);
         }
-        self.reconcile(&tables, previous, job, false)?.ok_or_else(|| Error::invalid(self.problems.join("\n")))
+        let revision = self.reconcile(&tables, previous, job, false)?;
+        self.prepare_for_start_over(&tables, revision, job)?
+            .ok_or_else(|| Error::invalid(self.problems.join("\n")))
     }
 
     /// Returns the job's next version, if the one with `state` no longer fits.
@@ -197,6 +207,7 @@ impl Controller {
             last.tables == tables
                 && last.state == *state
                 && last.failed_version == job.failed_version
+                && last.bad_values == job.bad_values
                 && (self.problems.is_empty() || last.at.elapsed() < RETRY_INTERVAL)
         });
         if is_quiet && is_settled {
@@ -204,23 +215,53 @@ impl Controller {
         }
 
         self.settled = None;
+        // While the job restarts or commits nothing, a wait would hold up all its tables.
+        let makes_progress = job.is_running && !job.is_restarting && !job.is_blocked;
         let may_wait =
-            job.is_running && self.waiting_since.is_none_or(|since| since.elapsed() < SUSPENSION_TIMEOUT);
+            makes_progress && self.waiting_since.is_none_or(|since| since.elapsed() < SUSPENSION_TIMEOUT);
         let expanded = self.reconcile(&tables, Some(state), job, may_wait)?;
         if expanded.is_none() && !job.is_running {
             return Err(Error::invalid("the job cannot resume until a table can be mirrored"));
         }
 
         let revision = expanded.filter(|next| next.state != *state);
-        if revision.is_none() && self.waiting_since.is_none() {
+        if revision.is_some() {
+            return self.prepare_for_start_over(&tables, revision, job);
+        }
+        if self.waiting_since.is_none() {
             self.settled = Some(SettledStep {
                 tables,
                 state: state.clone(),
                 failed_version: job.failed_version.clone(),
+                bad_values: job.bad_values.clone(),
                 at: Instant::now(),
             });
         }
-        Ok(revision)
+        Ok(None)
+    }
+
+    /// Makes a version that starts without state replace the rows of all its targets. The failed job may have
+    /// written rows that the source has deleted since.
+    fn prepare_for_start_over(
+        &mut self,
+        tables: &[SourceTable],
+        revision: Option<Revision>,
+        job: &JobObservation,
+    ) -> Result<Option<Revision>> {
+        let needs_rereads = job.starts_over && self.definition.source.takes_snapshot();
+        let Some(Revision { state, changes, .. }) = revision.as_ref().filter(|_| needs_rereads) else {
+            return Ok(revision);
+        };
+
+        let mut names = BTreeSet::new();
+        for target in targets(&self.definition, tables).into_iter().flatten() {
+            if state.writes(&target.id.to_string()) {
+                names.extend(target.table_names());
+            }
+        }
+        let request = JobObservation { rereads: Rereads::Tables(names), ..JobObservation::default() };
+        let next = self.reconcile(tables, Some(state), &request, false)?;
+        Ok(next.map(|next| Revision { changes: changes.clone(), ..next }))
     }
 
     fn with_source<T>(&mut self, query: impl FnOnce(&mut Connection, &Definition) -> Result<T>) -> Result<T> {

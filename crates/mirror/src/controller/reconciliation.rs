@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use streamkeeper_diagnostics::warn;
 
 use super::preflight::Plan;
-use super::{JobObservation, Rereads, Revision, describe, no_tables_error};
+use super::{JobObservation, Rereads, Revision, describe, no_tables_error, short_name};
 use crate::definition::{Definition, SchemaChangeBehavior};
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{StoredColumn, alterations};
@@ -19,6 +19,9 @@ use crate::expansion::state::{State, TargetState, query_digest};
 use crate::expansion::target::Target;
 use crate::schema::{Column, SourceTable, find_column};
 use crate::systems::TargetSystem;
+
+const BAD_VALUE_REMEDY: &str = "Correct the value at the source, declare another type in `column-types` \
+    (--column-type TABLE.COLUMN=TYPE), or skip such rows with `dead-letters` (--dead-letters DIR)";
 
 pub(super) struct Reconciliation<'a> {
     pub(super) definition: &'a Definition,
@@ -65,14 +68,18 @@ impl<'a> Reconciliation<'a> {
         }
         self.check_requested_tables(&planned)?;
 
+        state.drop_targets_without_tables(self.definition, tables);
         let queries = self.tracked_queries(&planned);
-        let after_failure = self.rereads_after_failure(&state, &queries);
+        let after_failure = self
+            .rereads_after_bad_values(&state, &planned, &queries, &mut problems)
+            .or_else(|| self.rereads_after_failure(&state, &queries));
         let has_failure = after_failure.is_some();
         let mut rereads =
             after_failure.unwrap_or_else(|| self.continued_rereads(&state, &queries, is_edited));
         planned.retain(|target| {
-            let Some(cause) = rereads.pause_cause(&target.id.to_string()) else { return true };
-            problems.push(paused_error(target, cause));
+            let name = target.id.to_string();
+            let Some(cause) = rereads.pause_cause(&name) else { return true };
+            problems.push(paused_error(&name, cause, rereads.has_bad_value(&name)));
             false
         });
         if self.may_wait && planned.iter().any(|target| self.would_fail_writes(target)) {
@@ -135,6 +142,49 @@ impl<'a> Reconciliation<'a> {
             return Queries::new();
         }
         planned.iter().map(|target| (target.id.to_string(), query_digest(target, self.definition))).collect()
+    }
+
+    /// Pauses the targets whose values have failed the job. Returns `None` if there are none, or no other target.
+    fn rereads_after_bad_values(
+        &self,
+        state: &State,
+        planned: &[Target<'_>],
+        queries: &Queries,
+        problems: &mut Vec<Error>,
+    ) -> Option<PendingRereads> {
+        let previous = self.previous?;
+        if self.job.bad_values.is_empty()
+            || previous.rules != state.rules
+            || self.job.rereads != Rereads::None
+        {
+            return None;
+        }
+
+        let mut rereads = state.rereads.clone();
+        rereads.follow(queries);
+        if self.job.has_checkpoint {
+            rereads.complete();
+        }
+
+        let attempt = self.job.failed_version.as_ref().map(|failed| &failed.state.rereads);
+        let mut paused = Vec::new();
+        for target in planned {
+            let name = target.id.to_string();
+            let is_of_target = |table: &String| target.table_names().any(|own| own == short_name(table));
+            let bad_value =
+                self.job.bad_values.iter().find(|value| value.source_tables.iter().any(is_of_target));
+            if let Some((value, query)) = bad_value.zip(queries.get(&name)) {
+                rereads.pause_for_bad_value(&name, query, &value.reason, attempt, self.now_ms);
+                paused.push(name);
+            }
+        }
+
+        if !paused.is_empty() && rereads.pauses_all(queries) {
+            let names = paused.join(", ");
+            problems.push(Error::invalid(format!("no table remains without {names}. {BAD_VALUE_REMEDY}")));
+            return None;
+        }
+        (!paused.is_empty()).then_some(rereads)
     }
 
     fn rereads_after_failure(&self, state: &State, queries: &Queries) -> Option<PendingRereads> {
@@ -304,13 +354,15 @@ impl<'a> Reconciliation<'a> {
                     || (self.is_suspended(target) && may_reread)
                     || self.is_partly_replaced(target, previous)
             }
-            // An earlier run, or an interrupted attempt to add the table, may leave rows that were deleted since.
+            // An earlier run, a dropped table or an interrupted attempt to add the table may leave other rows.
             // The first snapshots of a pipeline replace nothing, so that they can resume after a failure.
             None if stored.is_none() => self.previous.is_some(),
             None => has_earlier_rows,
         };
 
-        let mut next = previous.cloned().unwrap_or_default();
+        let is_marked = stored.is_none() || has_earlier_rows;
+        let mut next =
+            previous.cloned().unwrap_or_else(|| TargetState { is_marked, ..TargetState::default() });
         if is_requested || is_outdated {
             next.reread(self.now_ms);
         }
@@ -367,15 +419,21 @@ fn warn_of_notes(target: &Target<'_>) {
     }
 }
 
-fn paused_error(target: &Target<'_>, cause: &str) -> Error {
-    Error::invalid(format!(
-        "{} is paused with its old rows, and will be retried. While it was read again: {cause}",
-        target.id
-    ))
+fn paused_error(target: &str, cause: &str, is_bad_value: bool) -> Error {
+    let explanation = match is_bad_value {
+        true => format!("It has a bad value: {cause}. {BAD_VALUE_REMEDY}"),
+        false => format!("While it was read again: {cause}"),
+    };
+    Error::invalid(format!("{target} is paused with its old rows, and will be retried. {explanation}"))
 }
 
 fn changes(previous: &State, next: &State) -> Vec<String> {
     let mut changes = Vec::new();
+    for name in
+        previous.targets.keys().filter(|name| previous.writes(name) && !next.targets.contains_key(*name))
+    {
+        changes.push(format!("{name} is no longer mirrored, and keeps its rows"));
+    }
     for (name, target) in &next.targets {
         match (previous.interruptions.may_lag(name), next.interruptions.may_lag(name)) {
             (false, true) => changes.push(format!(

@@ -1,5 +1,7 @@
 //! Tests of the controller's reaction to a version that has failed, or whose checkpoints are blocked.
 
+use streamkeeper_dataflow::base::error::BadValue;
+
 use super::reconciliation::{Outcome, Reconciliation};
 use super::{FailedVersion, JobObservation, Rereads, Revision};
 use crate::definition::Definition;
@@ -97,6 +99,45 @@ fn failed_reread_is_paused_unless_ddl_on_another_table_explains_the_failure() {
 
     let explained = next_state(Some(&failed), &job, &tables(&["id"]));
     assert_eq!(explained.rereads.pause_cause("ods.a"), None);
+}
+
+#[test]
+fn bad_value_pauses_only_its_target_until_that_is_read_again() {
+    let tables = [table("a", &["id"]), table("other", &["id"])];
+    let running = next_state(None, &JobObservation::default(), &tables);
+    let source_tables = vec!["default_catalog.default_database.app.a -> ods.a".to_owned()];
+    let bad_values = vec![BadValue { source_tables, reason: "NaN".to_owned() }];
+    let failed = JobObservation { bad_values, has_checkpoint: true, ..JobObservation::default() };
+
+    let paused = next_revision(DATABASE, Some(&running), &failed, &tables);
+    assert_eq!(paused.changes, ["ods.a is paused"]);
+    assert!(!paused.statements.concat().contains("ods.a"));
+
+    let altered = [table("a", &["id", "v"]), table("other", &["id"])];
+    let healthy = JobObservation { is_running: true, has_checkpoint: true, ..JobObservation::default() };
+    assert_eq!(next_state(Some(&paused.state), &healthy, &tables), paused.state);
+    assert_eq!(
+        next_revision(DATABASE, Some(&paused.state), &healthy, &altered).changes,
+        ["ods.a is read again"]
+    );
+
+    let alone = next_state(None, &JobObservation::default(), &tables[..1]);
+    assert_eq!(next_state(Some(&alone), &failed, &tables[..1]), alone, "the job should stay failed");
+}
+
+#[test]
+fn dropped_table_leaves_state_only_if_its_target_does_not_name_the_mirror() {
+    let tables = [table("a", &["id"]), table("daily", &["id"])];
+    let job = JobObservation { is_running: true, has_checkpoint: true, ..JobObservation::default() };
+    let mut both = next_state(None, &JobObservation::default(), &tables);
+
+    let unmarked = next_state(Some(&both), &job, &tables[..1]);
+    assert!(next_state(Some(&unmarked), &job, &tables).targets["app.daily"].reread_ms.is_some());
+
+    both.targets.values_mut().for_each(|target| target.is_marked = true);
+    let dropped = next_revision(DATABASE, Some(&both), &job, &tables[..1]);
+    assert_eq!(dropped.changes, ["app.daily is no longer mirrored, and keeps its rows"]);
+    assert!(dropped.state.targets.keys().eq(["ods.a"]));
 }
 
 #[test]

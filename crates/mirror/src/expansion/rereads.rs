@@ -2,7 +2,8 @@
 //!
 //! A version of the job completes no checkpoint until all its rereads are complete. If it fails before that,
 //! these targets are paused, and the next version runs without them. They return in groups of half the size,
-//! which isolates the cause, whether it is in the source or in the target. A target that fails alone backs off.
+//! which isolates the cause, whether it is in the source or in the target. A target that fails alone backs off,
+//! and so does one with a bad value.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +39,9 @@ struct Pause {
     /// The number of targets that may return together.
     group_size: usize,
     cause: String,
+    /// Whether `cause` is the error of a value, which a restart alone does not correct.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_bad_value: bool,
 }
 
 impl PendingRereads {
@@ -61,6 +65,31 @@ impl PendingRereads {
     /// Why a target is paused, if it is.
     pub(crate) fn pause_cause(&self, target: &str) -> Option<&str> {
         Some(&self.0.get(target)?.pause.as_ref()?.cause)
+    }
+
+    pub(crate) fn has_bad_value(&self, target: &str) -> bool {
+        self.0.get(target).and_then(|reread| reread.pause.as_ref()).is_some_and(|pause| pause.is_bad_value)
+    }
+
+    /// Pauses a target whose value has failed a version. `attempt` has the rereads of that version, if it had no
+    /// checkpoint.
+    pub(crate) fn pause_for_bad_value(
+        &mut self,
+        target: &str,
+        query: &str,
+        cause: &str,
+        attempt: Option<&Self>,
+        now_ms: u64,
+    ) {
+        let running =
+            attempt.and_then(|attempt| attempt.0.get(target)).filter(|reread| reread.pause.is_none());
+        let mut reread =
+            running.cloned().unwrap_or_else(|| Reread { started_ms: now_ms, ..Reread::default() });
+        query.clone_into(&mut reread.query);
+        let until_ms = reread.back_off(now_ms);
+        let cause = cause.chars().take(MAX_CAUSE_CHARS).collect();
+        reread.pause = Some(Pause { until_ms, group_size: 1, cause, is_bad_value: true });
+        self.0.insert(target.to_owned(), reread);
     }
 
     /// Drops the targets that `queries` lacks. DDL ends a pause, because it may have removed the cause.
@@ -87,7 +116,8 @@ impl PendingRereads {
         for reread in next.0.values_mut().filter(|reread| reread.pause.is_none()) {
             let until_ms = if count == 1 { reread.back_off(now_ms) } else { 0 };
             let cause = cause.chars().take(MAX_CAUSE_CHARS).collect();
-            reread.pause = Some(Pause { until_ms, group_size: count.div_ceil(2), cause });
+            reread.pause =
+                Some(Pause { until_ms, group_size: count.div_ceil(2), cause, is_bad_value: false });
         }
         next.follow(queries);
 

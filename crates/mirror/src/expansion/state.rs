@@ -3,7 +3,7 @@
 //! Invariant: a target gets a new snapshot id whenever its existing rows may differ from those of its new
 //! query. The job then reads the target's shards again, and replaces its contents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +52,9 @@ pub(crate) struct TargetState {
     pub(crate) reread_ms: Option<u64>,
     /// The backoff after `reread_ms`, for a table that is suspended again and again.
     pub(crate) reread_delay_ms: u64,
+    /// Whether the target itself names its owner. Otherwise only this state shows that it has the mirror's rows.
+    #[serde(default)]
+    pub(crate) is_marked: bool,
 }
 
 impl State {
@@ -75,6 +78,18 @@ impl State {
             rereads,
             interruptions,
         }
+    }
+
+    /// Drops the marked targets of tables that no longer exist. If such a table returns, it is a new one.
+    pub(crate) fn drop_targets_without_tables(&mut self, definition: &Definition, tables: &[SourceTable]) {
+        let targets = tables.iter().flat_map(|table| definition.targets_of(&table.id));
+        let names = BTreeSet::from_iter(targets.map(|target| target.to_string()));
+        self.targets.retain(|name, target| !target.is_marked || names.contains(name));
+    }
+
+    /// Whether this version writes a target.
+    pub(crate) fn writes(&self, target: &str) -> bool {
+        self.targets.get(target).is_some_and(|target| target.query.is_some())
     }
 
     /// Whether the first checkpoint of this version waits for tables that are read again.

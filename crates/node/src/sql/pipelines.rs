@@ -1,5 +1,6 @@
 //! Stores a pipeline in its job's spec, and connects its controller to the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -58,8 +59,26 @@ pub(super) fn start_for_client(request: &Value, defaults: &Config) -> Result<Val
     Ok(json!({ "revision": revision }))
 }
 
+/// Stores a pipeline's state outside ZooKeeper, for a cluster whose ZooKeeper data does not last.
+pub trait VersionObserver: Send + Sync {
+    /// Is called before a version with this state and these changes can start.
+    ///
+    /// # Errors
+    /// If the version must not start.
+    fn before_version(&self, state: &State, changes: &[String]) -> Result<(), String>;
+
+    /// Is called once or more after the version with this state has completed a checkpoint.
+    ///
+    /// # Errors
+    /// If the state cannot be stored.
+    fn on_checkpoint(&self, state: &State) -> Result<(), String>;
+}
+
 #[derive(Default)]
 pub(super) struct MirrorController {
+    observer: Option<Arc<dyn VersionObserver>>,
+    /// The state and the changes of the version that was returned last.
+    next_version: Option<(State, Vec<String>)>,
     /// The controller, and the definition that it was created from.
     current: Option<(Controller, Value)>,
     /// The job's JARs, which must exist for as long as the controller uses them.
@@ -86,6 +105,10 @@ fn session_with_jars(spec: &JobSpec, files: &LocalCopies) -> Result<Session, Str
 }
 
 impl MirrorController {
+    pub(super) fn new(observer: Option<Arc<dyn VersionObserver>>) -> Self {
+        Self { observer, ..Self::default() }
+    }
+
     fn controller_for(&mut self, job: &PipelineJob<'_>) -> Result<&mut Controller, String> {
         let controller = match self.current.take() {
             Some((controller, definition)) if definition == job.definition => controller,
@@ -104,11 +127,18 @@ impl MirrorController {
 
 impl PipelineController for MirrorController {
     fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String> {
-        let controller = self.controller_for(job)?;
         let state = stored_state(job.spec)?.ok_or("cannot read the stored pipeline: it has no state")?;
+        if let Some(observer) = self.observer.as_ref().filter(|_| job.has_checkpoint) {
+            observer.on_checkpoint(&state)?;
+        }
+
+        let controller = self.controller_for(job)?;
         let mut observation = job.tables.as_deref().map(JobObservation::of_running).unwrap_or_default();
         observation.has_checkpoint = job.has_checkpoint;
         observation.is_blocked = job.is_blocked;
+        observation.is_restarting = job.is_restarting;
+        observation.starts_over = job.starts_over;
+        observation.bad_values.clone_from(&job.bad_values);
         // The failed version may be the user's upgrade to a SQL script.
         if let Some((spec, error)) = &job.failed_version
             && let Some(state) = stored_state(spec)?
@@ -141,8 +171,17 @@ impl PipelineController for MirrorController {
             spec.configuration.extend(controller.definition().settings.clone());
         }
         let reason = revision.changes.join("; ");
+        let next_version = (revision.state.clone(), revision.changes.clone());
         set_revision(&mut spec, controller.definition(), revision);
+        self.next_version = Some(next_version);
         Ok(PipelineAction::Upgrade(Box::new(spec), reason))
+    }
+
+    fn before_upgrade(&mut self) -> Result<(), String> {
+        match self.observer.as_ref().zip(self.next_version.take()) {
+            Some((observer, (state, changes))) => observer.before_version(&state, &changes),
+            None => Ok(()),
+        }
     }
 
     fn may_overlap(&self, definition: &Value, other: &Value) -> bool {

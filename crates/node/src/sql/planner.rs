@@ -48,7 +48,7 @@ use streamkeeper_sql_planner::catalog::{Database, ExternalChanges, ObjectPath};
 use super::Doctor;
 use super::catalog_validation::ValidatedCatalog;
 use super::job_files::{LocalCopies, collect};
-use super::pipelines::MirrorController;
+use super::pipelines::{MirrorController, VersionObserver};
 use super::scripts::ScriptPlanner;
 use super::{shared_readers, table_inputs};
 use crate::config_subscriber;
@@ -66,6 +66,7 @@ pub struct SqlPlanner {
     is_job_manager: bool,
     doctor: Doctor,
     validated: Mutex<ValidatedCatalog>,
+    version_observer: Option<Arc<dyn VersionObserver>>,
 }
 
 impl SqlPlanner {
@@ -84,7 +85,13 @@ impl SqlPlanner {
         if crate::address_space::is_address_space_limited() {
             reserve_stack();
         }
-        Self { defaults, is_job_manager, doctor, validated: Mutex::default() }
+        Self { defaults, is_job_manager, doctor, validated: Mutex::default(), version_observer: None }
+    }
+
+    /// Reports the versions of pipeline jobs to `observer`.
+    #[must_use]
+    pub fn with_version_observer(self, observer: Arc<dyn VersionObserver>) -> Self {
+        Self { version_observer: Some(observer), ..self }
     }
 
     /// Returns the spec with this process's current ZooKeeper quorum, which is the default for the job's
@@ -397,7 +404,7 @@ impl Planner for SqlPlanner {
     }
 
     fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
-        Some(Box::<MirrorController>::default())
+        Some(Box::new(MirrorController::new(self.version_observer.clone())))
     }
 
     fn console(&self) -> Option<Arc<dyn SqlConsole>> {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::name_conflict_reason;
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{JobObservation, Rereads, Revision, check_options, printable_script};
@@ -129,10 +130,19 @@ pub(super) fn expand_and_submit(
     session.inherit_settings(&settings::fetch(client)?);
 
     let revision = first_revision(pipeline, client, &session, &observation)?;
-    let submission = plan_submissions(&revision.statements.join(";\n"), None, &mut session)?.pop();
+    submit(client, job_id, &pipeline_spec(pipeline, revision, &mut session)?)
+}
+
+/// Plans a pipeline's first version.
+pub(crate) fn pipeline_spec(
+    pipeline: &Pipeline,
+    revision: Revision,
+    session: &mut Session,
+) -> Result<JobSpec, Failure> {
+    let submission = plan_submissions(&revision.statements.join(";\n"), None, session)?.pop();
     let mut spec = submission.ok_or_else(|| Failure::usage("the pipeline defines no job"))?.spec;
     set_revision(&mut spec, &pipeline.definition, revision);
-    submit(client, job_id, &spec)
+    Ok(spec)
 }
 
 /// The id of the live job that runs this pipeline. Fails if a different job has its name.

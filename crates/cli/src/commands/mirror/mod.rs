@@ -1,9 +1,11 @@
 //! `streamkeeper mirror`: copies a database, and follows its changes.
 //!
-//! - `local`: runs a pipeline in this process; `state_directory`: what it resumes from; `status`: its output
+//! - `embedded`: submits a pipeline to a cluster in this process, and waits for it
+//! - `state_directory`: what that resumes from; `status`: its output; `requests`: serves `verify`
 
 mod dry_run;
-mod local;
+mod embedded;
+mod requests;
 mod state_directory;
 mod status;
 
@@ -158,5 +160,5 @@ pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
     let default_path =
         || pipeline.definition.name.replace(|c: char| !c.is_alphanumeric() && c != '-', "_") + ".mirror";
     let directory = StateDirectory::open(args.state.clone().unwrap_or_else(|| default_path().into()))?;
-    local::run(&pipeline, config, &directory, args.quiet)
+    embedded::run(&pipeline, config, directory, args.quiet)
 }

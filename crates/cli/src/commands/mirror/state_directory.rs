@@ -7,19 +7,25 @@ use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore};
+use streamkeeper_cluster::jobmanager::abandoned;
+use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private;
 use streamkeeper_mirror::State;
 
 use crate::Failure;
+use crate::local_job::remove_checkpoints;
 
 const STATE_FILE: &str = "pipeline.json";
 const CHECKPOINTS: &str = "pipeline-checkpoints";
-const FORMAT_VERSION: u32 = 1;
+const TRASH: &str = ".deleted";
+/// With version 1, the checkpoints are those of a run without a cluster. Its readers know no others.
+const FORMAT_VERSION: u32 = 2;
 
 /// A process that was just killed holds the lock until its memory is freed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,11 +38,19 @@ struct StateFile {
 
 pub(super) struct StateDirectory {
     path: PathBuf,
+    /// The absolute path of the checkpoint directory.
+    checkpoints: PathBuf,
     locked: File,
+    /// The state that this process has stored last.
+    stored: Mutex<Option<State>>,
+}
+
+fn describe(path: &Path, error: impl Display) -> String {
+    format!("cannot use the mirror's state in {}: {error}", path.display())
 }
 
 fn failure(path: &Path, error: impl Display) -> Failure {
-    Failure::job(format!("cannot use the mirror's state in {}: {error}", path.display()))
+    Failure::job(describe(path, error))
 }
 
 impl StateDirectory {
@@ -46,13 +60,15 @@ impl StateDirectory {
                 "--state must be a local directory: use a cluster for remote checkpoints",
             ));
         }
-        private::create_dir_all(&path.join(CHECKPOINTS)).map_err(|error| failure(&path, error))?;
+        let checkpoints =
+            std::path::absolute(path.join(CHECKPOINTS)).map_err(|error| failure(&path, error))?;
+        private::create_dir_all(&checkpoints).map_err(|error| failure(&path, error))?;
         let locked = File::open(&path).map_err(|error| failure(&path, error))?;
 
         let started_at = Instant::now();
         loop {
             match locked.try_lock() {
-                Ok(()) => return Ok(Self { path, locked }),
+                Ok(()) => return Ok(Self { path, checkpoints, locked, stored: Mutex::default() }),
                 Err(TryLockError::Error(error)) => return Err(failure(&path, error)),
                 Err(TryLockError::WouldBlock) if started_at.elapsed() > LOCK_TIMEOUT => {
                     return Err(failure(
@@ -69,8 +85,8 @@ impl StateDirectory {
         &self.path
     }
 
-    pub(super) fn checkpoints(&self) -> PathBuf {
-        self.path.join(CHECKPOINTS)
+    pub(super) fn checkpoints(&self) -> &Path {
+        &self.checkpoints
     }
 
     pub(super) fn load(&self) -> Result<Option<State>, Failure> {
@@ -80,7 +96,7 @@ impl StateDirectory {
             read => read.map_err(|error| failure(&path, error))?,
         };
         match serde_json::from_slice(&bytes) {
-            Ok(StateFile { v: FORMAT_VERSION, state }) => Ok(Some(state)),
+            Ok(StateFile { v: 1..=FORMAT_VERSION, state }) => Ok(Some(state)),
             Ok(_) => Err(failure(&path, "a later release has written it")),
             Err(error) => {
                 Err(failure(&path, format!("{error}. Delete the file, and all tables are read again")))
@@ -88,36 +104,58 @@ impl StateDirectory {
         }
     }
 
-    pub(super) fn store(&self, state: &State) -> Result<(), Failure> {
-        let text = serde_json::json!(StateFile { v: FORMAT_VERSION, state: state.clone() }).to_string();
-        let written = private::write(&self.path.join(STATE_FILE), text.as_bytes());
-        written.and_then(|()| self.locked.sync_all()).map_err(|error| failure(&self.path, error))
+    pub(super) fn store(&self, state: &State) -> Result<(), String> {
+        self.write(&mut self.stored.lock().unwrap_or_else(PoisonError::into_inner), state.clone())
     }
 
-    /// The directory of the run that has completed a checkpoint, if there is one.
-    pub(super) fn resumable_run(&self) -> Result<Option<PathBuf>, Failure> {
-        let root = self.checkpoints();
-        for entry in std::fs::read_dir(&root).map_err(|error| failure(&root, error))? {
-            let run = entry.map_err(|error| failure(&root, error))?;
-            if !run.path().is_dir() {
-                continue;
-            }
-            let storage = CheckpointStorage::directory(&root, &run.file_name().to_string_lossy());
-            let pointer = storage
-                .map_err(|error| failure(&root, error))?
-                .load()
-                .map_err(|error| failure(&root, error))?;
-            if pointer.is_some_and(|pointer| !pointer.retained.is_empty()) {
-                return Ok(Some(run.path()));
-            }
+    /// Records that the version with this `state` has completed a checkpoint, unless a later state is stored.
+    pub(super) fn complete_rereads(&self, state: &State) -> Result<(), String> {
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        if !state.is_rereading() || stored.as_ref() != Some(state) {
+            return Ok(());
         }
-        Ok(None)
+        let mut completed = state.clone();
+        completed.complete_rereads();
+        self.write(&mut stored, completed)
+    }
+
+    fn write(&self, stored: &mut Option<State>, state: State) -> Result<(), String> {
+        let file = StateFile { v: FORMAT_VERSION, state };
+        let written =
+            private::write(&self.path.join(STATE_FILE), serde_json::json!(file).to_string().as_bytes());
+        *stored = Some(file.state);
+        written.and_then(|()| self.locked.sync_all()).map_err(|error| describe(&self.path, error))
+    }
+
+    /// The checkpoint from which the mirror resumes, if there is one.
+    pub(super) fn latest_checkpoint(&self) -> Result<Option<PathBuf>, Failure> {
+        let latest = abandoned::latest_checkpoint(&self.checkpoints).map_err(|error| {
+            failure(&self.path, format!("{error}. With --resnapshot, all tables are read again"))
+        })?;
+        Ok(latest.map(|checkpoint| checkpoint.path()))
+    }
+
+    /// The lineages of the mirror's jobs. Each start, and each resumption of a failed job, begins a new one.
+    pub(super) fn lineages(&self) -> Result<Vec<String>, Failure> {
+        abandoned::lineages(&self.checkpoints).map_err(|error| failure(&self.path, error))
+    }
+
+    /// Deletes a lineage, once a later one has a checkpoint of its own.
+    pub(super) fn remove_lineage(&self, lineage: &str) {
+        // A start must not come across a part of it.
+        let trash = self.checkpoints.join(TRASH);
+        remove_checkpoints(&trash);
+        match std::fs::rename(self.checkpoints.join(lineage), &trash) {
+            Ok(()) => remove_checkpoints(&trash),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => warn!(Growth, "cannot delete old checkpoints in {}: {error}", self.path.display()),
+        }
+        prune_archive(&self.checkpoints, lineage);
     }
 
     pub(super) fn discard_checkpoints(&self) -> Result<(), Failure> {
-        let root = self.checkpoints();
-        std::fs::remove_dir_all(&root)
-            .and_then(|()| private::create_dir_all(&root))
-            .map_err(|error| failure(&root, error))
+        std::fs::remove_dir_all(&self.checkpoints)
+            .and_then(|()| private::create_dir_all(&self.checkpoints))
+            .map_err(|error| failure(&self.checkpoints, error))
     }
 }

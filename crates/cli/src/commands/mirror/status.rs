@@ -1,10 +1,9 @@
-//! Prints the progress and the problems of a local mirror.
+//! Prints the progress of a local mirror.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::monitoring::table_status::{TablePhase, TableStatus};
-use streamkeeper_diagnostics::warn;
 
 use crate::output::numbers::count;
 use crate::output::progress::WaitIndicator;
@@ -20,27 +19,18 @@ pub(super) struct StatusPrinter {
     indicator: WaitIndicator,
     listed: BTreeMap<String, TableStatus>,
     listed_at: Instant,
-    problems: Vec<String>,
 }
 
 impl StatusPrinter {
     pub(super) fn new(is_quiet: bool) -> Self {
         let indicator = WaitIndicator::start("Mirroring", is_quiet);
-        Self { is_quiet, indicator, listed: BTreeMap::new(), listed_at: Instant::now(), problems: Vec::new() }
+        Self { is_quiet, indicator, listed: BTreeMap::new(), listed_at: Instant::now() }
     }
 
     pub(super) fn message(&self, text: &str) {
         if !self.is_quiet {
             self.indicator.suspend(|| print_message(text));
         }
-    }
-
-    /// Warns of the problems that are new.
-    pub(super) fn problems(&mut self, problems: Vec<String>) {
-        for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            self.indicator.suspend(|| warn!(Retry, "{problem}"));
-        }
-        self.problems = problems;
     }
 
     /// Updates the summary line, and lists the tables that have changed.

@@ -50,7 +50,8 @@ impl Dispatcher {
     fn begin_upgrade(&mut self, id: JobId) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(request) = &job.upgrade.request else { return };
-        let timer = *job.upgrade.timer.get_or_insert_with(|| FallbackTimer::start(&request.spec, self.now));
+        let timer =
+            *job.upgrade.timer.get_or_insert_with(|| FallbackTimer::start_upgrade(&request.spec, self.now));
         let obstacle = match job.savepoint_obstacle(timer, self.now) {
             Some(Obstacle::Backpressure) if job.upgrade.awaits_barrier => None,
             obstacle => obstacle,

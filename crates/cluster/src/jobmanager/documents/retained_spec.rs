@@ -14,6 +14,10 @@ const SPEC_KEY: &str = "spec";
 /// Maximum compressed size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
+/// Maximum compressed size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
+/// holds other data too.
+pub(crate) const MAX_UPGRADE_BYTES: usize = 192 << 10;
+
 pub(crate) const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
 const DEPRECATED_CLAIM_MODE_KEY: &str = "execution.savepoint-restore-mode";
 
@@ -23,8 +27,10 @@ pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
     if is_complete || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
     }
+    // The leader resumes a failed pipeline by itself, from this spec.
+    let max_bytes = if spec.role().is_pipeline() { MAX_UPGRADE_BYTES } else { MAX_BYTES };
     // A table job's role must stay readable without decompression.
-    if let Some(json) = embed(spec, MAX_BYTES)
+    if let Some(json) = embed(spec, max_bytes)
         && (json.is_object() || !spec.role().is_table())
     {
         details[SPEC_KEY] = json;

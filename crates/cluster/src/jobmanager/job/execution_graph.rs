@@ -68,6 +68,7 @@ impl ExecutionGraph {
                     at_ms: now.unix_ms,
                     message: error.to_string(),
                     is_deadlock: false,
+                    bad_value: error.bad_value().cloned(),
                     task: Some((name.unwrap_or_default(), task.subtask, task.attempt)),
                     worker: worker.clone(),
                 });
@@ -184,7 +185,14 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.checkpoints).record_abort(checkpoint, reason, at);
             }
             MasterAction::Restart { reason: message, is_deadlock } => {
-                let failure = Failure { at_ms: at, message, is_deadlock, task: None, worker: String::new() };
+                let failure = Failure {
+                    at_ms: at,
+                    message,
+                    is_deadlock,
+                    bad_value: None,
+                    task: None,
+                    worker: String::new(),
+                };
                 Arc::make_mut(&mut self.failures).add(failure);
             }
             MasterAction::NextTry(in_ms) => self.next_try_ms = at.saturating_add(in_ms),
@@ -235,6 +243,7 @@ impl ExecutionGraph {
                 at_ms: now.unix_ms,
                 message: format!("TaskManager {worker} was lost"),
                 is_deadlock: false,
+                bad_value: None,
                 task: None,
                 worker: worker.clone(),
             });

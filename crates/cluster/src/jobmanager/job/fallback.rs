@@ -45,15 +45,24 @@ pub(crate) struct FallbackTimer {
     pub(super) requested: ClockReading,
     /// 0 disables the fallback.
     pub(super) timeout_ms: u64,
+    grace_period_ms: u64,
 }
 
 impl FallbackTimer {
     pub(crate) fn start(spec: &JobSpec, now: ClockReading) -> Self {
         let timeout = duration_setting(spec, SAVEPOINT_FALLBACK_TIMEOUT);
-        Self { requested: now, timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) }
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        Self { requested: now, timeout_ms, grace_period_ms: GRACE_PERIOD_MS }
+    }
+
+    /// The timer of an upgrade to `spec`. A pipeline's job often restarts until its next version runs, so that
+    /// version does not wait for it.
+    pub(crate) fn start_upgrade(spec: &JobSpec, now: ClockReading) -> Self {
+        let timer = Self::start(spec, now);
+        if spec.role().is_pipeline() { Self { grace_period_ms: 0, ..timer } } else { timer }
     }
 
     pub(crate) fn is_past_grace_period(self, now: ClockReading) -> bool {
-        now.ms.saturating_sub(self.requested.ms) >= GRACE_PERIOD_MS.min(self.timeout_ms)
+        now.ms.saturating_sub(self.requested.ms) >= self.grace_period_ms.min(self.timeout_ms)
     }
 }

@@ -40,6 +40,9 @@ use crate::spec_details::event_time_reset;
 /// checkpoint pointer in ZooKeeper. The delay gives a new version time to fail on its first rows.
 const MAX_AWAITED_CHECKPOINT_DELAY_MS: i64 = 5_000;
 
+/// That delay for a pipeline, whose targets and next version wait for the checkpoint.
+const MAX_PIPELINE_CHECKPOINT_DELAY_MS: i64 = 200;
+
 /// Plans a job, starts its master, and reports the result to the main thread.
 pub(crate) fn start(context: &LeaderContext, request: StartRequest, fence: Arc<Fence>) {
     let job = request.job;
@@ -185,7 +188,12 @@ fn try_start(
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
     let completes_upgrade = trial.is_some() || (is_unplaced && spec.details.resumes.is_some());
-    let awaits_checkpoint = completes_upgrade || is_pointer_outdated;
+    let max_first_checkpoint_delay_ms =
+        if spec.role().is_pipeline() && (completes_upgrade || restored.is_some()) {
+            Some(MAX_PIPELINE_CHECKPOINT_DELAY_MS)
+        } else {
+            (completes_upgrade || is_pointer_outdated).then_some(MAX_AWAITED_CHECKPOINT_DELAY_MS)
+        };
     let highest_attempt =
         Arc::new(AtomicU32::new(recovered.details.as_ref().map_or(0, AssignmentDetails::highest_attempt)));
     let workers = JobWorkers {
@@ -206,7 +214,7 @@ fn try_start(
         slot_shortage,
         handover,
         highest_attempt: highest_attempt.clone(),
-        max_first_checkpoint_delay_ms: awaits_checkpoint.then_some(MAX_AWAITED_CHECKPOINT_DELAY_MS),
+        max_first_checkpoint_delay_ms,
     };
 
     let pointer = PointerInZooKeeper {

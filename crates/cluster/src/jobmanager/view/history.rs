@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use streamkeeper_dataflow::base::error::BadValue;
 use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask, VertexId};
 use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::task::BarrierTimings;
@@ -302,6 +303,8 @@ pub struct Failure {
     pub message: String,
     /// Whether tasks have waited for each other in a cycle.
     pub is_deadlock: bool,
+    /// The value that has failed the task, if a bad row is the cause.
+    pub bad_value: Option<BadValue>,
     /// The failed task's name, subtask index and attempt; `None` if no single task failed.
     pub task: Option<(String, usize, u32)>,
     /// The TaskManager on which the failure occurred, if any.
@@ -414,6 +417,7 @@ mod tests {
                 at_ms,
                 message: String::new(),
                 is_deadlock: false,
+                bad_value: None,
                 task: None,
                 worker: String::new(),
             });

@@ -113,7 +113,7 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
   const isExplained = jobAlerts.some((one) => ["task-hangs", "skew"].includes(one.rule));
   const slow = showsTasks && !isExplained && job.state === "RUNNING" ? bottleneck(job.vertices, loads) : null;
-  const shownAlerts = jobAlerts.filter((one) => !["job-failed", "backfill-waits"].includes(one.rule) && (one.rule !== "back-pressure" || !slow));
+  const shownAlerts = jobAlerts.filter((one) => !["job-failed", "backfill-waits", "mirror-paused"].includes(one.rule) && (one.rule !== "back-pressure" || !slow));
   // The alert names the slow function, and the metrics only its operator.
   const backpressure = jobAlerts.find((one) => one.rule === "back-pressure");
   const alertTexts = shownAlerts.map((one) => one.text).join("\n");

@@ -26,7 +26,7 @@ impl ErrorMonitor {
             stage: Stage::Decode,
             timeout: None,
             disposal: Disposal::DeadLetter,
-            source_tables: String::new(),
+            source_tables: Vec::new(),
             copied_sources: Vec::new(),
             inexact_columns: Vec::new(),
         };

@@ -80,7 +80,7 @@ pub struct BadRowPolicy {
     pub timeout: Option<ErrorTimeout>,
     pub disposal: Disposal,
     /// The names of the tables from which the operator's rows derive.
-    pub source_tables: String,
+    pub source_tables: Vec<String>,
     /// The sources from which a row of the operator can stem. Such a source lists itself.
     pub copied_sources: Vec<CopiedSource>,
     /// The input columns in which a retraction can differ from its row, such as metadata.

@@ -91,7 +91,7 @@ impl OperatorErrors {
 
     /// Finalizes an error, so that no upstream operator of the chain takes it for the error of its own row.
     pub(super) fn with_remedy(&self, error: OperatorError) -> OperatorError {
-        let error = error.of_task();
+        let error = error.of_task().of_source_tables(&self.policy.source_tables);
         match self.policy.disposal {
             Disposal::Fail | Disposal::DeadLetter => error,
             Disposal::FailWithRemedy => error.map_message(|error| {
@@ -268,7 +268,8 @@ impl ErrorMonitor {
                 );
             }
 
-            let origin = Origin { uid, name, stage: policy.stage, source_tables: &policy.source_tables };
+            let source_tables = &policy.source_tables.join(", ");
+            let origin = Origin { uid, name, stage: policy.stage, source_tables };
             for letters in letters.chunks(MAX_BATCH_LETTERS) {
                 batches.push(to_batch(letters, &origin, clock.now_ms())?);
             }

@@ -4,7 +4,6 @@
 //! Invariants: all sinks have committed the restored checkpoint first. Only output of attempts before the
 //! durable assignment is aborted, so no running task loses any.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_diagnostics::WarningKind;
@@ -29,15 +28,7 @@ impl Master {
             return Ok(());
         }
 
-        let mut namespaces = BTreeMap::new();
-        for vertex in &self.graph.vertices {
-            for (_, committer) in &vertex.committers {
-                if let Some(namespace) = committer.output_namespace() {
-                    namespaces.insert(namespace, (vertex, committer));
-                }
-            }
-        }
-
+        let namespaces = self.graph.committers_by_namespace();
         if !is_new_run {
             let removed = self.handover.take_committers(|namespace| !namespaces.contains_key(namespace));
             self.abort_in_background(removed, attempt);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{SourceTask, encode_split};
-use crate::api::source::CHECKPOINT_DEFERRED;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
@@ -36,17 +35,17 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             // Report restore progress to reset the checkpoint's timeout: the checkpoint is delayed, not
             // stuck.
             self.shared.report(TaskEvent::Restoring);
-            self.deferral_gauge
-                .get_or_insert_with(|| self.shared.metrics.own.level(CHECKPOINT_DEFERRED))
-                .set(1.0);
+            if !std::mem::replace(&mut self.has_published_deferral, true) {
+                self.shared.metrics.set_defers_checkpoint(true);
+            }
         }
         Ok(())
     }
 
     pub(super) fn pass_deferred(&mut self) -> OperatorResult<()> {
         self.report_deferral_at = None;
-        if let Some(gauge) = self.deferral_gauge.take() {
-            gauge.set(0.0);
+        if std::mem::take(&mut self.has_published_deferral) {
+            self.shared.metrics.set_defers_checkpoint(false);
         }
         std::mem::take(&mut self.deferred_barriers)
             .into_iter()

@@ -1,7 +1,9 @@
 //! Client socket I/O: passes incoming bytes to the core, and writes the core's responses.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
 use mio::{Interest, Token};
@@ -41,6 +43,12 @@ impl EventLoop {
             };
             self.register_client(stream, peer, secure);
         }
+    }
+
+    pub(super) fn register_in_process_client(&mut self, stream: UnixStream) {
+        // The loop only reads, writes and shuts down a client's socket, which works on any stream socket.
+        let stream = mio::net::TcpStream::from_std(OwnedFd::from(stream).into());
+        self.register_client(stream, (Ipv4Addr::LOCALHOST, 0).into(), false);
     }
 
     fn register_client(&mut self, mut stream: mio::net::TcpStream, peer: SocketAddr, secure: bool) {

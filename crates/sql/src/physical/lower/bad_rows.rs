@@ -121,7 +121,7 @@ impl Lowering<'_> {
         for node in &mut self.plan.nodes {
             let of_inputs = node.inputs.iter().flat_map(|edge| &upstream_tables[edge.from]);
             let tables: BTreeSet<String> = of_inputs.chain(&node.source_table).cloned().collect();
-            let source_tables = Vec::from_iter(tables.iter().map(String::as_str)).join(", ");
+            let source_tables = Vec::from_iter(tables.iter().cloned());
             upstream_tables.push(tables);
 
             let (stage, timeout, disposal) = match stage(node) {

@@ -1,6 +1,5 @@
 //! The job of a `streamkeeper mirror` process on this host.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -13,9 +12,6 @@ use super::positions::POLL_INTERVAL;
 use crate::Failure;
 use crate::mirror_control::{JobProgress, JobScript, Request, call};
 use crate::output::progress::WaitIndicator;
-
-/// A repair has failed once the job has started this often.
-const MAX_REPAIR_ATTEMPTS: usize = 8;
 
 pub(super) struct LocalMirror<'a> {
     pub(super) state_directory: &'a Path,
@@ -48,27 +44,15 @@ impl MirrorJob for LocalMirror<'_> {
     }
 
     fn checkpoint(&self, _: &WaitIndicator) -> Result<bool, Failure> {
-        self.call(&Request::Checkpoint).map(|()| true)
+        self.call(&Request::Checkpoint)
     }
 
     fn reread(&self, copies: &[TableCopy]) -> Result<(), Failure> {
         let tables = Vec::from_iter(copies.iter().flat_map(|copy| &copy.sources).map(CopiedTable::name));
-        self.call::<()>(&Request::Reread(tables.clone()))?;
-
-        let mut attempts = BTreeSet::new();
-        while attempts.len() < MAX_REPAIR_ATTEMPTS {
-            let progress = self.progress()?;
-            attempts.insert(progress.attempt);
-            if progress.obstacle.is_some() || progress.positions.is_empty() {
-                std::thread::sleep(POLL_INTERVAL);
-            } else if tables.iter().all(|table| progress.positions.contains_key(table)) {
-                return Ok(());
-            } else {
-                return Err(Failure::job(format!("the repair failed: {}", progress.problems.join("\n"))));
-            }
+        let upgrade = Request::HasUpgraded(self.call(&Request::Reread(tables))?);
+        while !self.call::<bool>(&upgrade)? {
+            std::thread::sleep(POLL_INTERVAL);
         }
-        Err(Failure::job(
-            "the repair failed: the job keeps restarting, and the mirror's output has the cause",
-        ))
+        Ok(())
     }
 }

@@ -1,0 +1,59 @@
+//! The in-memory state that the checks of a pipeline job share with each other and with users' requests.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use streamkeeper_cluster_common::lock::lock;
+use streamkeeper_dataflow::base::job_id::JobId;
+
+/// The entry of each pipeline job that this leader has followed.
+#[derive(Default)]
+pub(super) struct PipelineRegistry(Mutex<BTreeMap<JobId, Arc<PipelineEntry>>>);
+
+#[derive(Default)]
+pub(super) struct PipelineEntry {
+    /// Why some tables are not mirrored. `None` before the first check.
+    pub(super) problems: Mutex<Option<Vec<String>>>,
+    /// Is held from a controller's step to the request of its version, so that two steps never overlap.
+    pub(super) step_lock: Mutex<()>,
+    /// Whether the leader has tried to resume the job since it failed.
+    pub(super) has_tried_resuming: AtomicBool,
+    /// The last observed progress, and when it was first observed.
+    progress: Mutex<Option<(SnapshotProgress, Instant)>>,
+}
+
+/// How far a version has come towards its first checkpoint.
+#[derive(PartialEq, Eq)]
+pub(super) struct SnapshotProgress {
+    /// The id of the upgrade that has started the version.
+    pub(super) upgrade: Option<String>,
+    pub(super) unread_tables: usize,
+    /// The rows that were read from those tables.
+    pub(super) rows: u64,
+}
+
+impl PipelineRegistry {
+    pub(super) fn entry(&self, job: JobId) -> Arc<PipelineEntry> {
+        Arc::clone(lock(&self.0).entry(job).or_default())
+    }
+
+    pub(super) fn retain(&self, is_needed: impl Fn(JobId) -> bool) {
+        lock(&self.0).retain(|job, _| is_needed(*job));
+    }
+
+    /// The problems of each job, by id.
+    pub(super) fn problems(&self) -> BTreeMap<String, Option<Vec<String>>> {
+        lock(&self.0).iter().map(|(job, entry)| (job.to_string(), lock(&entry.problems).clone())).collect()
+    }
+}
+
+impl PipelineEntry {
+    /// Records a version's progress, and returns for how long it has been the same.
+    pub(super) fn stalled_for(&self, progress: SnapshotProgress) -> Duration {
+        let mut last = lock(&self.progress);
+        last.take_if(|(known, _)| *known != progress);
+        last.get_or_insert_with(|| (progress, Instant::now())).1.elapsed()
+    }
+}
