@@ -28,7 +28,7 @@ use super::executions::Executions;
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::origin_check;
-use super::projects::{ProjectLocks, run_fenced};
+use super::project_fence::ProjectLocks;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
 use super::script_output::ScriptOutput;
@@ -36,6 +36,7 @@ use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::JobView;
 use crate::peer::forward_signature::ForwardSigner;
 use crate::peer::{self, PeerClient};
+use crate::projects::FENCE_PARAMETER;
 use crate::tables::plain::WriteSummary;
 use crate::trends::Trends;
 
@@ -325,8 +326,10 @@ pub(super) fn serve(
             // Hold the permit until the handler returns, even if the client disconnects.
             let _worker_permit = worker_permit;
             let mut request = request;
-            let result =
-                api.resolve_job_name(&mut request).and_then(|()| run_fenced(&api, &request, handler));
+            let result = api.resolve_job_name(&mut request).and_then(|()| {
+                let fence = request.query(FENCE_PARAMETER);
+                api.project_locks.run_fenced(&api.handle, fence, || handler(&api, &request))
+            });
             if is_journaled && method != MethodFilter::GET {
                 api.handle.journal().record(requests::journal_entry(&uri, &request, &result));
             }

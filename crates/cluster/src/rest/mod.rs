@@ -47,6 +47,7 @@ mod origin_check;
 mod ownership;
 mod page;
 mod pipelines;
+mod project_fence;
 mod projects;
 mod prometheus;
 mod reply;

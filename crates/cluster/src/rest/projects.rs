@@ -1,13 +1,5 @@
-//! REST handlers for `streamkeeper apply`, and the fence that keeps two applies of a project apart.
-//!
-//! An apply begins by writing its project's record, and names the record's new version in each further request. The
-//! next apply writes the record again, so it needs no lease to take over from a client that was killed.
-//! Invariant: on one leader, that write waits for the step in progress, and no step of the earlier apply follows it.
+//! REST handlers for `streamkeeper apply`.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-
-use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -17,40 +9,8 @@ use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::projects::ProjectRecord;
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{ApiState, Reply, RestError, RestHandler, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::projects::{DesiredObject, FENCE_PARAMETER};
-
-/// The lock of each project with a request in progress.
-#[derive(Default)]
-pub(super) struct ProjectLocks(Mutex<BTreeMap<String, Arc<Mutex<()>>>>);
-
-impl ProjectLocks {
-    fn of(&self, project: &str) -> Arc<Mutex<()>> {
-        let mut locks = lock(&self.0);
-        locks.retain(|_, project_lock| Arc::strong_count(project_lock) > 1);
-        locks.entry(project.to_owned()).or_default().clone()
-    }
-}
-
-/// Runs a handler. If the request is a step of an apply, that must still be its project's latest one.
-pub(super) fn run_fenced(
-    api: &ApiState,
-    request: &RestRequest,
-    handler: RestHandler,
-) -> Result<Reply, RestError> {
-    let Some(fence) = request.query(FENCE_PARAMETER) else { return handler(api, request) };
-    let parsed = fence.rsplit_once(':').and_then(|(project, version)| Some((project, version.parse().ok()?)));
-    let (project, version) = parsed.ok_or_else(|| invalid_parameter("query", FENCE_PARAMETER, fence))?;
-
-    let project_lock = api.project_locks.of(project);
-    let _step_guard = lock(&project_lock);
-    if block_on(api.handle.cluster().project_version(project)).map_err(Error::from)? != Some(version) {
-        let message =
-            format!("another apply of the project `{project}` has taken over, so this one ends here");
-        return Err(RestError::new(StatusCode::CONFLICT, message));
-    }
-    handler(api, request)
-}
 
 fn parse_body<T: DeserializeOwned>(request: &RestRequest) -> Result<T, RestError> {
     serde_json::from_slice(&request.body)
