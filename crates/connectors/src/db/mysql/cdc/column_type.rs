@@ -17,6 +17,8 @@ pub(super) struct ColumnType {
     name: String,
     /// The length, or the precision and the scale, as far as they are given.
     arguments: Vec<u32>,
+    #[serde(default)]
+    is_unsigned: bool,
     is_nullable: bool,
     is_auto_increment: bool,
     is_generated: bool,
@@ -32,6 +34,7 @@ impl ColumnType {
         Self {
             name: name.to_owned(),
             arguments: arguments.iter().filter_map(|argument| { *argument }.name()?.parse().ok()).collect(),
+            is_unsigned: has("UNSIGNED") || has("ZEROFILL"),
             is_nullable: !(is_auto_increment || has("NOT NULL") || has("PRIMARY")),
             is_auto_increment,
             is_generated: has("AS"),
@@ -97,6 +100,16 @@ impl ColumnType {
     }
 }
 
+fn is_read_as_text(field: &Field) -> bool {
+    matches!(field.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_))
+}
+
+/// Whether `field` can distinguish a date such as `1985-00-00` from the zero date.
+pub(super) fn reads_partial_dates(layout: &TableLayout, field: &Field) -> bool {
+    is_read_as_text(field)
+        && layout.column(&field.name).is_some_and(|column| matches!(column.kind, Kind::Date | Kind::DateTime))
+}
+
 /// Whether two definitions differ at most in attributes such as the default, the comment or nullability.
 fn has_same_type(old: &Column, new: &Column) -> bool {
     let (Some(from), Some(to)) = (&old.column_type, &new.column_type) else { return false };
@@ -116,15 +129,19 @@ fn keeps_values(old: &Column, new: &Column, field: &Field, is_strict: bool) -> b
     let (Some(from), Some(to)) = (&old.column_type, &new.column_type) else { return false };
     // A TIMESTAMP replaces NULL with the current time, even in strict mode.
     let replaces_nulls = from.is_nullable && !to.is_nullable && (!is_strict || new.kind == Kind::Timestamp);
-    if replaces_nulls || to.is_generated || (to.is_auto_increment && !from.is_auto_increment) {
+    let replaces_negatives = to.is_unsigned && !from.is_unsigned && !is_strict && old.kind != Kind::Unsigned;
+    if replaces_nulls
+        || replaces_negatives
+        || to.is_generated
+        || (to.is_auto_increment && !from.is_auto_increment)
+    {
         return false;
     }
 
     let has_same_size = from.name == to.name && from.arguments == to.arguments;
     // More fractional digits change the text of a value.
-    let is_read_as_text = matches!(field.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_));
     let keeps_fraction = |old_digits: u32, new_digits: u32| {
-        new_digits == old_digits || (new_digits > old_digits && !is_read_as_text)
+        new_digits == old_digits || (new_digits > old_digits && !is_read_as_text(field))
     };
     match (&old.kind, &new.kind) {
         (Kind::Signed | Kind::Unsigned, Kind::Signed | Kind::Unsigned) if is_strict => true,
@@ -288,6 +305,7 @@ mod tests {
             ("int", "MODIFY a int unsigned"),
             ("int", "MODIFY a int NOT NULL"),
             ("decimal(10, 2)", "MODIFY a decimal(5, 2)"),
+            ("double", "MODIFY a double unsigned"),
             ("text", "CONVERT TO CHARACTER SET latin1"),
         ] {
             assert!(may_change(old_type, clauses, false), "{old_type}: {clauses}");

@@ -20,7 +20,8 @@ const HARMLESS_COMMANDS: &[&str] = &[
     "UNINSTALL",
 ];
 
-/// The objects whose DDL the [applier](super::statements::DdlApplier) interprets.
+/// The commands that the [applier](super::statements::DdlApplier) interprets, and the objects whose DDL it does.
+const TRACKED_COMMANDS: &[&str] = &["REPAIR TABLE", "REPAIR TABLES", "TRUNCATE"];
 const TRACKED_OBJECTS: &[&str] = &["DATABASE", "SCHEMA", "TABLE", "TABLES"];
 
 /// The objects through which a statement can write other tables, and the modifiers that precede them.
@@ -143,7 +144,7 @@ pub(super) fn stores_own_rows(engine: &str) -> bool {
 
 /// Whether a statement is DDL or a command that is known to run no DML. It may still be a CREATE TABLE with a query.
 pub(super) fn is_known_definition(mut words: TokenCursor<'_>) -> bool {
-    if words.0.is_empty() || words.take_any(HARMLESS_COMMANDS) || words.take("TRUNCATE") {
+    if words.0.is_empty() || words.take_any(HARMLESS_COMMANDS) || words.take_any(TRACKED_COMMANDS) {
         return true;
     }
     if !words.take_any(&["CREATE OR REPLACE", "CREATE", "ALTER", "DROP", "RENAME"]) {

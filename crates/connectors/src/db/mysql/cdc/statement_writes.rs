@@ -143,8 +143,7 @@ mod tests {
 
     #[test]
     fn only_listed_statements_are_no_writes() {
-        for text in ["SELECT `shop`.`f`()", "ANALYZE UPDATE t SET a = 1", "REPAIR TABLE t", "DROP NOVELTY t"]
-        {
+        for text in ["SELECT `shop`.`f`()", "ANALYZE UPDATE t SET a = 1", "DROP NOVELTY t"] {
             let write = StatementWrite::parse(&statement(text));
             assert!(matches!(write, Some(StatementWrite::Unlisted(_))), "{text}");
         }

@@ -8,7 +8,7 @@ use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
-use super::column_type::Redefinition;
+use super::column_type::{Redefinition, reads_partial_dates};
 use super::events::Query;
 use super::harmless::{find_unlisted_clause, leading_keywords, unsupported_property};
 use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset};
@@ -179,7 +179,7 @@ impl DdlApplier<'_> {
             };
             let pairs = words.split_at_commas().into_iter().filter_map(pair).collect();
             self.rename_tables(pairs)?;
-        } else if words.take_any(&["DROP TABLE", "DROP TABLES"]) {
+        } else if words.take_any(&["DROP TABLE", "DROP TABLES", "CREATE OR REPLACE SEQUENCE"]) {
             words.take("IF EXISTS");
             let names: Vec<Name> = words
                 .split_at_commas()
@@ -200,6 +200,12 @@ impl DdlApplier<'_> {
             if let Some(name) = name.filter(|name| self.find_captured_table(name).is_some()) {
                 self.report_unretracted(&name, "truncated")?;
                 self.affected_tables.push(name);
+            }
+        } else if words.take_any(&["REPAIR TABLE", "REPAIR TABLES"]) {
+            for mut item in words.split_at_commas() {
+                if let Some(name) = self.statement.parse_table_name(&mut item) {
+                    self.report_changed_rows(name, "REPAIR TABLE")?;
+                }
             }
         }
         Ok(())
@@ -412,14 +418,18 @@ impl DdlApplier<'_> {
         let partner =
             unlisted.and_then(|clause| self.statement.parse_table_name(&mut clause.after("TABLE")?));
         for name in std::iter::once(name.clone()).chain(partner) {
-            self.changes.push(TableChange::Replaced(name.clone()));
-            if self.pattern.matches_table(&name.database, &name.table) {
-                self.divergence.report(format_args!(
-                    "ALTER TABLE may have added or removed rows of table {name} (`{keywords}`), which the binlog does \
-                     not contain"
-                ))?;
-                self.affected_tables.push(name);
-            }
+            self.report_changed_rows(name, &format!("ALTER TABLE … {keywords}"))?;
+        }
+        Ok(())
+    }
+
+    fn report_changed_rows(&mut self, name: Name, command: &str) -> OperatorResult<()> {
+        self.changes.push(TableChange::Replaced(name.clone()));
+        if self.pattern.matches_table(&name.database, &name.table) {
+            self.divergence.report(format_args!(
+                "{command} may have added or removed rows of table {name}, which the binlog does not contain"
+            ))?;
+            self.affected_tables.push(name);
         }
         Ok(())
     }
@@ -473,7 +483,11 @@ impl DdlApplier<'_> {
             return Ok(());
         }
 
-        if let Some(field) = self.columns.iter().find(|field| redefinition.may_change(field)) {
+        let may_change = |field: &&Field| {
+            redefinition.may_change(field)
+                || (self.statement.syntax.zeroes_partial_dates() && reads_partial_dates(&table.layout, field))
+        };
+        if let Some(field) = self.columns.iter().find(may_change) {
             let cause = format!(
                 "ALTER TABLE may have changed the values of column `{}` in table {}, which the binlog does not contain",
                 field.name, table.name

@@ -14,6 +14,7 @@ pub(super) enum Token {
 const ANSI_QUOTES: u64 = 1 << 2;
 const NO_BACKSLASH_ESCAPES: u64 = 1 << 20;
 const STRICT_MODES: u64 = 1 << 21 | 1 << 22;
+const NO_ZERO_IN_DATE: u64 = 1 << 23;
 
 /// The server and session settings under which a statement was parsed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,6 +27,11 @@ impl Syntax {
     /// Whether `sql_mode` has STRICT_TRANS_TABLES or STRICT_ALL_TABLES.
     pub(super) fn is_strict(self) -> bool {
         self.sql_mode & STRICT_MODES != 0
+    }
+
+    /// Whether a statement that copies a table replaces a date such as `1985-00-00` with the zero date.
+    pub(super) fn zeroes_partial_dates(self) -> bool {
+        self.sql_mode & NO_ZERO_IN_DATE != 0 && !self.is_strict()
     }
 
     /// Whether a backslash is an escape character between these quotes.

@@ -126,6 +126,8 @@ fn ddl_that_changes_rows_fails_the_job_in_fail_mode() {
     };
     for statement in [
         "TRUNCATE t",
+        "CREATE OR REPLACE SEQUENCE t",
+        "REPAIR TABLE other, t QUICK",
         "DROP TABLE t",
         "DROP DATABASE shop",
         "CREATE OR REPLACE TABLE t (a int)",
