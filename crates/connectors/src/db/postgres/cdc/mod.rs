@@ -87,7 +87,7 @@ use crate::db::cdc::{
     takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Connection, Tls};
-use crate::db::values::{LEGACY_CONVERSIONS, ReadRules};
+use crate::db::values::{LEGACY_CONVERSIONS, ReadRules, VERBATIM_TIMESTAMPS};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
@@ -103,6 +103,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.uses_time_zone = |_| false;
     capabilities.operational_options = &[
         LEGACY_CONVERSIONS.name,
+        VERBATIM_TIMESTAMPS.name,
         "hostname",
         "port",
         "connect.*",
