@@ -332,5 +332,6 @@ def test_value_that_another_kind_of_database_lacks_is_not_replaced(mirror, postg
     source, target = PostgresDatabase(postgres), MySqlDatabase(mysql)
     source.run(f"CREATE TABLE t (id int PRIMARY KEY, odd {kind}); INSERT INTO t VALUES (1, '{value}')")
     mirror.start(source.url, target.url)
-    until("the error", lambda: "column `odd`" in mirror.log.read_text(), 120)
+    until("the error", lambda: mirror.process.poll() is not None or "column `odd`" in mirror.log.read_text(), 120)
+    assert "column `odd`" in mirror.log.read_text()
     assert target.run("SELECT * FROM t") == []
