@@ -136,7 +136,7 @@ KEY_TYPES = [
     ('text COLLATE "C"', "(ARRAY['я', 'ё', 'Ё', 'А'])[id % 4 + 1] || id"),
     ('varchar(20) COLLATE "en-x-icu"', "(ARRAY['a', 'B', '_', chr(92) || chr(39), 'Z'])[id % 5 + 1] || id"),
     ("char(9)", "id"),
-    ("numeric", "(id - 30000) / 10.0::numeric(2, 1) * 1.0"),
+    ("numeric", "(id - 30000) * 0.1"),
     ("date", "'0001-01-01'::date + (id - 30000)"),
     ("inet", "'9.255.200.0'::inet + id"),
     ("int[]", "ARRAY[id % 11, -id]"),
