@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import random
+import re
 import subprocess
 from pathlib import Path
 
@@ -13,10 +14,13 @@ import pytest
 from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
 from harness.mirrors.databases import DatabaseError, IcebergDatabase, create_database
+from harness.runner import with_clause
+from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres", "mariadb")
 
 NAMES = (f"p{n}" for n in itertools.count())
+CHECKPOINTS = "execution.checkpointing.interval=300 ms"
 nightly = pytest.mark.nightly
 
 
@@ -50,19 +54,20 @@ class Mirror:
     """The pipeline file in a test's directory, and its process."""
 
     def __init__(self, binary, directory):
-        self.command = [binary, "mirror", "pipeline.yaml", "--set", "execution.checkpointing.interval=300 ms"]
+        self.command = [binary, "mirror", "pipeline.yaml", "--set", CHECKPOINTS]
         self.directory, self.process = Path(directory), None
         self.log = self.directory / "mirror.log"
 
     def define(self, source, target, source_options=None, pipeline=None, **sections):
         route = {"source-table": rf"{source.name}.\.*", "sink-table": f"{target.name}.<>", "replace-symbol": "<>"}
-        file = {"source": source.source_options | (source_options or {}), "sink": target.sink_options, "route": [route],
+        options = {key: value for key, value in (source.source_options | (source_options or {})).items() if value is not None}
+        file = {"source": options, "sink": target.sink_options, "route": [route],
                 "pipeline": {"schema.check.interval": "300 ms", "schema.change.behavior": "evolve"} | (pipeline or {})} | sections
         (self.directory / "pipeline.yaml").write_text(json.dumps(file, indent=1))
 
     def run(self, *arguments, code=0):
         done = subprocess.run([*self.command, *arguments], cwd=self.directory, check=False, capture_output=True, text=True, timeout=300)
-        assert code is None or done.returncode == code, done.stdout + done.stderr
+        assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
     def start(self, *arguments):
@@ -177,6 +182,76 @@ def test_unique_index_without_nulls_serves_as_the_key(create, mirror, identity):
     mirror.await_copy(source, target, "links")
 
 
+@pytest.mark.parametrize("destination", ["mariadb", pytest.param("postgres", marks=nightly)])
+def test_shards_with_equal_keys_are_merged_as_the_error_advises(create, mirror, destination):
+    source, target = create("mariadb"), create(destination)
+    source.execute("CREATE TABLE s1 (id int PRIMARY KEY, v int); CREATE TABLE s2 LIKE s1; INSERT INTO s1 VALUES (1, 1); INSERT INTO s2 VALUES (1, 2)")
+    shards = rf"{source.name}.s\.*"
+    route = [{"source-table": shards, "sink-table": f"{target.name}.merged"}]
+    mirror.define(source, target, route=route, sink={"type": "kafka", "properties.bootstrap.servers": "unused.invalid:9092"})
+    advice = dict(re.findall(r"`([a-z-]+): ([^`]+)`", mirror.run("--print-sql", code=2))[:2])
+
+    mirror.define(source, target, {"scan.startup.mode": "snapshot"}, route=route, transform=[{"source-table": shards} | advice])
+    mirror.run()
+    assert sorted(int(row["v"]) for row in target.rows("merged")) == [1, 2]
+
+
+@nightly
+def test_server_that_cannot_log_rows_is_rejected_before_a_target_is_created(create, mirror, cleanup):
+    source, target = create("mariadb"), create("postgres")
+    source.execute("CREATE TABLE t (id int PRIMARY KEY); SET GLOBAL binlog_format = STATEMENT")
+    cleanup.callback(source.execute, "SET GLOBAL binlog_format = ROW")
+    mirror.define(source, target)
+    assert "binlog_format" in mirror.run("--dry-run", code=2) and "binlog_format" in mirror.run(code=2)
+    assert not table_names(target)
+
+
+@nightly
+def test_trigger_is_rejected_unless_the_user_may_write_as_a_replica(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    user = f"{target.name}_writer"
+    source.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE added (LIKE t INCLUDING ALL)")
+    target.execute(f"""CREATE TABLE t (id int PRIMARY KEY); CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE $$fired$$; END';
+        CREATE TRIGGER audit BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION fail();
+        CREATE ROLE {user} LOGIN; GRANT ALL ON t TO {user}; GRANT USAGE ON SCHEMA {target.name} TO {user}""")
+    mirror.define(source, target, {"scan.startup.mode": "snapshot"}, sink=target.sink_options | {"username": user})
+    output = mirror.run(code=2)
+    assert "trigger audit" in output and "may not create it" in output
+
+    target.execute(f"ALTER ROLE {user} SET session_replication_role = replica; GRANT CREATE ON SCHEMA {target.name} TO {user}")
+    mirror.run()
+    assert target.rows("t") == [{"id": 1}]
+
+
+@nightly
+def test_cluster_checks_a_pipeline_with_its_secrets_and_edits_its_dead_letters(create, mirror, binary, directory, cleanup, monkeypatch):
+    monkeypatch.setenv("STREAMKEEPER_SECRET_KEY", "5a" * 32)
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=1, keys=[])
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+
+    def command(*arguments):
+        address = ["-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+        done = subprocess.run([binary, *arguments, *address], cwd=directory, check=False, capture_output=True, text=True, timeout=300)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    source, target = create("mariadb"), create("postgres")
+    source.execute("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a'), (2, CHAR(0))")
+    command("sql", "-e", "CREATE CONNECTION shop " + with_clause({"type": "mysql-cdc"} | source.options))
+    connection = {"connection": "shop", "password": None}
+    mirror.define(source, target, connection, {"dead-letters": "rejected"})
+    assert "1 table can be mirrored" in command("mirror", "pipeline.yaml", "--dry-run")
+    assert not table_names(target)
+
+    job = json.loads(command("run", "pipeline.yaml", "-d", "--json", "--set", CHECKPOINTS))["jobid"]
+    until("the bad row is a dead letter", mirror.dead_letters, 120)
+    mirror.define(source, target, connection, **{"column-types": {"t.v": "BYTES"}})
+    command("upgrade", job, "-f", "pipeline.yaml")
+    until("the value is copied", lambda: {row["v"] for row in target.rows("t")} == {b"a", b"\0"}, 120)
+
+
 def random_mysql_table(generator):
     """The columns and options of a table near one of MySQL's limits, and a row for it."""
     charset, char_bytes, letter = generator.choice([("latin1", 1, "é"), ("utf8mb3", 3, "€"), ("utf8mb4", 4, "€"), ("ascii", 1, "a")])
@@ -225,7 +300,7 @@ def is_accepted(database, statement):
 @nightly
 def test_target_changes_its_layout_when_a_column_is_added(create, mirror):
     source, target = create("mariadb"), create("mariadb")
-    source.execute(f"CREATE TABLE t (k int PRIMARY KEY, {', '.join(f'c{n} varchar(255)' for n in range(64))}) CHARSET latin1; INSERT INTO t (k, c0) VALUES (1, 'é')")
+    source.execute(f"CREATE TABLE t (k int PRIMARY KEY, {', '.join(f'c{n} varchar(255)' for n in range(64))}) CHARSET utf8mb3; INSERT INTO t (k, c0) VALUES (1, 'é')")
     mirror.define(source, target)
     mirror.start()
     mirror.await_copy(source, target, "t")
@@ -272,6 +347,6 @@ def test_bad_value_becomes_a_dead_letter_or_fits_an_overridden_type(create, mirr
 
     mirror.define(source, target, **{"column-types": {f"{source.name}.t.v": sql_type}})
     mirror.start()
-    mirror.wait_until("the value is copied", lambda: stored in [str(row["v"]) for row in target.rows("t")])
+    mirror.wait_until("the value is copied", lambda: stored in [str(row.get("v")) for row in target.rows("t")])
     source.execute("UPDATE t SET id = 3 WHERE id = 2; DELETE FROM t WHERE id = 1")
     mirror.wait_until("the changes are copied", lambda: [(int(row["id"]), str(row["v"])) for row in target.rows("t")] == [(3, stored)])

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::preflight::Plan;
 use super::reconciliation::Reconciliation;
-use super::{Controller, JobObservation, no_tables_error};
-use crate::error::Result;
+use super::{Controller, JobObservation, Rereads, no_tables_error};
+use crate::error::{ErrorKind, Result};
 use crate::expansion::target::Target;
 use crate::expansion::validation::check_options;
 use crate::schema::Column;
 use crate::systems::inventory::{Inventory, SizeEstimate, inventory};
+use crate::systems::prerequisites::check_source;
 use crate::systems::{TargetSystem, catalog, open_targets};
 
 /// The result of [`Controller::dry_run`].
@@ -19,7 +20,7 @@ use crate::systems::{TargetSystem, catalog, open_targets};
 pub struct DryRun {
     /// The targets that have no problems.
     pub tables: Vec<PlannedTable>,
-    /// Human-readable notes on what is skipped.
+    /// Human-readable notes on skipped tables, and on transforms that differ from SQL.
     pub notes: Vec<String>,
     /// Why the pipeline cannot start.
     pub problems: Vec<String>,
@@ -43,37 +44,48 @@ pub struct PlannedTable {
 }
 
 impl Controller {
-    /// Validates a new pipeline as [`Self::start`] does, but creates nothing.
+    /// Validates a new pipeline as [`Self::start`] does, but creates nothing. With `resnapshots`, it may take
+    /// over the targets of other owners.
     ///
     /// # Errors
     /// If an option is invalid, or a system fails.
-    pub fn dry_run(&mut self, job: &JobObservation) -> Result<DryRun> {
+    pub fn dry_run(&mut self, resnapshots: bool) -> Result<DryRun> {
         check_options(&self.definition)?;
         let mut tables = self.with_source(catalog::captured_tables)?;
         let inventory =
             self.with_source(|connection, definition| inventory(connection, definition, &tables))?;
+        let server_problem = match check_source(&self.definition, &tables) {
+            Err(error) if error.kind != ErrorKind::Invalid => return Err(error),
+            result => result.err(),
+        };
         inventory.add_obstacles(&mut tables);
 
         let mut system = open_targets(&self.definition.sink, &self.directory, &self.jars)?;
         let writes_to_source = system.is_database(&self.with_source(|connection, _| connection.identity())?);
+        let rereads = if resnapshots { Rereads::All } else { Rereads::None };
         let mut reconciliation = Reconciliation {
             definition: &self.definition,
             system: &mut *system,
             previous: None,
-            job,
+            job: &JobObservation { rereads, ..JobObservation::default() },
             may_wait: false,
             writes_to_source,
             now_ms: 0,
         };
         let Plan { targets, mut problems } = reconciliation.plan(&tables, true)?;
+        problems.extend(server_problem);
         if tables.is_empty() {
             problems.push(no_tables_error(&self.definition));
         }
 
+        let mut notes = inventory.notes.clone();
+        for shard in targets.iter().flat_map(|target| &target.shards) {
+            notes.extend(shard.notes.iter().map(|note| format!("table {}: {note}", shard.table.id)));
+        }
         let planned = targets.iter().map(|target| planned_table(target, &mut *system, &inventory));
         Ok(DryRun {
             tables: planned.collect::<Result<_>>()?,
-            notes: inventory.notes,
+            notes,
             problems: problems
                 .iter()
                 .flat_map(|problem| problem.message.lines())

@@ -40,6 +40,7 @@ use crate::expansion::validation::check_options;
 use crate::schema::SourceTable;
 use crate::systems::connection::Connection;
 use crate::systems::inventory::inventory;
+use crate::systems::prerequisites::check_source;
 use crate::systems::{catalog, open_targets};
 
 /// How long DDL that would fail the job's writes waits for the reader to suspend the table.
@@ -184,6 +185,7 @@ impl Controller {
             warn!(NoEffect, "{note}");
         }
         if previous.is_none() {
+            check_source(&self.definition, &tables)?;
             inventory.add_obstacles(&mut tables);
         }
         let revision = self.reconcile(&tables, previous, job, false)?;

@@ -17,7 +17,7 @@ use super::target::Target;
 use super::transform::{Branch, Output, Shard};
 use super::verbatim::{copied_column, has_verbatim_timestamps};
 use crate::definition::{Definition, Engine, Options, SinkKind};
-use crate::schema::{Column, find_column};
+use crate::schema::{Column, SourceTable, find_column};
 use crate::types::ColumnType;
 
 /// The connector option with which both sides spell a `timestamp` like the `datetime` that stores it.
@@ -56,7 +56,7 @@ impl<'a> Script<'a> {
 
     pub(super) fn add_with_sink(&mut self, target: &Target<'_>, scan: &Scan, sink: &Options) {
         for shard in &target.shards {
-            let options = self.with_clause(&self.source_options(shard, scan));
+            let options = self.with_clause(&self.source_options(shard.table, scan));
             self.tables.push(format!("{} {options}", target.source_table(shard)));
         }
         let options = self.with_clause(sink);
@@ -86,9 +86,8 @@ impl<'a> Script<'a> {
         format!("WITH (\n{}\n)", Vec::from_iter(entries).join(",\n"))
     }
 
-    fn source_options(&self, shard: &Shard<'_>, scan: &Scan) -> Options {
+    pub(crate) fn source_options(&self, table: &SourceTable, scan: &Scan) -> Options {
         let source = &self.definition.source;
-        let table = shard.table;
         let mut options = source.options.clone();
         let mut set_default = |key: &str, value: &str| {
             options.entry(key.to_owned()).or_insert_with(|| value.to_owned());

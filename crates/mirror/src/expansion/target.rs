@@ -73,9 +73,8 @@ impl<'a> Target<'a> {
                 first.table.id, other.table.id
             )));
         }
-        // A topic retains the changes of all rows with a key.
+        // This also holds for a topic: compaction and consumers apply its records by key.
         if let [first, second, ..] = &shards[..]
-            && definition.sink.kind != SinkKind::Kafka
             && shards.iter().any(|shard| !shard.has_declared_key)
         {
             let key = first.key.join(", ");

@@ -17,7 +17,7 @@ const POSTGRES_RELATIONS: &str = "
             THEN 'EXTENSION' WHEN row_security_active(c.oid) THEN 'ROW SECURITY' END,
         COALESCE(rn.nspname, n.nspname), COALESCE(r.relname, c.relname),
         CASE WHEN c.relkind = 'p' THEN 0 ELSE c.reltuples::bigint END,
-        (c.relpages::bigint + COALESCE(toast.relpages, 0)) * current_setting('block_size')::bigint
+        (GREATEST(c.relpages, 0)::bigint + COALESCE(toast.relpages, 0)) * current_setting('block_size')::bigint
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         LEFT JOIN pg_class r ON c.relispartition AND r.oid = pg_partition_root(c.oid)
         LEFT JOIN pg_namespace rn ON rn.oid = r.relnamespace LEFT JOIN pg_class toast ON toast.oid = c.reltoastrelid

@@ -44,11 +44,20 @@ pub(super) fn print_for_client(request: &Value) -> Result<Value, String> {
     Ok(json!({ "script": script }))
 }
 
+fn requested_controller(request: &Value, defaults: &Config) -> Result<Controller, String> {
+    let directory = request["directory"].as_str().unwrap_or_default();
+    Ok(Controller::new(requested_definition(request)?, directory.into(), &Session::new(defaults.clone())))
+}
+
+/// Returns the dry run of a pipeline, for a client that cannot connect to its source and targets.
+pub(super) fn check_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
+    let report = requested_controller(request, defaults)?.dry_run(request["rereads_all"] == true);
+    Ok(json!({ "report": report.map_err(|error| error.message)? }))
+}
+
 /// Creates a pipeline's targets and returns its first version, for a client that cannot connect to them.
 pub(super) fn start_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
-    let directory = request["directory"].as_str().unwrap_or_default();
-    let mut controller =
-        Controller::new(requested_definition(request)?, directory.into(), &Session::new(defaults.clone()));
+    let mut controller = requested_controller(request, defaults)?;
     let rereads = if request["rereads_all"] == true { Rereads::All } else { Rereads::None };
     let observation = JobObservation { rereads, ..JobObservation::default() };
 

@@ -222,6 +222,7 @@ impl Planner for SqlPlanner {
     fn inspect(&self, request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
         Ok(match request["operation"].as_str() {
             Some("print_pipeline") => super::pipelines::print_for_client(request)?,
+            Some("check_pipeline") => super::pipelines::check_for_client(request, &self.defaults)?,
             Some("start_pipeline") => super::pipelines::start_for_client(request, &self.defaults)?,
             _ => super::delegation::serve(request).map_err(|error| error.to_string())?,
         })

@@ -70,7 +70,9 @@ pub(crate) use self::events::{EventsArgs, events};
 pub(crate) use self::gc::{GcArgs, gc};
 pub(crate) use self::jobs::{CancelArgs, JobArgs, ListArgs, cancel, info, list};
 pub(crate) use self::logs::{LogsArgs, logs};
-pub(crate) use self::pipeline::{pipeline_spec, print_pipeline, read_pipeline, submit_pipeline};
+pub(crate) use self::pipeline::{
+    check_pipeline, pipeline_spec, print_pipeline, read_pipeline, submit_pipeline,
+};
 pub(crate) use self::query::QueryEnd;
 pub(crate) use self::remote::RemoteCluster;
 pub(crate) use self::rerun::{RerunArgs, rerun};

@@ -7,7 +7,7 @@ use streamkeeper_cluster::name_conflict_reason;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_mirror::{JobObservation, Rereads, Revision, check_options, printable_script};
+use streamkeeper_mirror::{DryRun, JobObservation, Rereads, Revision, check_options, printable_script};
 use streamkeeper_node::sql::pipelines::set_revision;
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
@@ -53,6 +53,26 @@ pub(super) fn script_of(pipeline: &Pipeline, client: &Client) -> Result<String, 
     check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
     let request = json!({ "operation": "print_pipeline", "definition": pipeline.definition });
     Ok(str_field(&client.post(INSPECT_PATH, &request)?, "script").to_owned())
+}
+
+/// Has the JobManager make the dry run of a pipeline, with secrets that only the cluster can read.
+pub(crate) fn check_pipeline(
+    pipeline: &Pipeline,
+    target: &ClusterTarget,
+    config: &Config,
+    resnapshots: bool,
+) -> Result<DryRun, Failure> {
+    check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
+    let request = json!({
+        "operation": "check_pipeline",
+        "definition": pipeline.definition,
+        "directory": std::env::current_dir().map_err(Failure::usage)?.to_string_lossy(),
+        "rereads_all": resnapshots,
+    });
+    serde_json::from_value(Client::new(target, config)?.post(INSPECT_PATH, &request)?["report"].take())
+        .map_err(|error| {
+            Failure::job(format!("cannot parse the JobManager's report on the pipeline: {error}"))
+        })
 }
 
 /// Creates a pipeline's targets, and returns its first version.

@@ -1,26 +1,29 @@
 //! `streamkeeper mirror --dry-run`: prints a pipeline's targets and problems, and changes nothing.
 
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_mirror::{DryRun, JobObservation, PlannedTable, Rereads, SizeEstimate};
+use streamkeeper_mirror::{DryRun, PlannedTable, SizeEstimate};
 use streamkeeper_sql::session::Session;
 
 use crate::Failure;
+use crate::commands::cluster::{ClusterTarget, check_pipeline};
 use crate::output::numbers::{count, format_size};
 use crate::output::print;
 use crate::pipeline::Pipeline;
 
-pub(super) fn run(pipeline: &Pipeline, config: Config, resnapshots: bool) -> Result<(), Failure> {
-    if pipeline.definition.has_cluster_secrets() {
-        return Err(Failure::usage(
-            "--dry-run connects from this process, which cannot read the cluster's secrets: set `password` in the \
-             pipeline file for the dry run",
-        ));
-    }
-
-    let rereads = if resnapshots { Rereads::All } else { Rereads::None };
-    let observation = JobObservation { rereads, ..JobObservation::default() };
-    let mut controller = pipeline.controller(&Session::new(config));
-    let report = controller.dry_run(&observation).map_err(|error| pipeline.failure(&error))?;
+/// Prints the report. Fails if it has problems.
+pub(super) fn run(
+    pipeline: &Pipeline,
+    cluster: Option<&ClusterTarget>,
+    config: Config,
+    resnapshots: bool,
+) -> Result<(), Failure> {
+    let report = match cluster.filter(|_| pipeline.definition.has_cluster_secrets()) {
+        Some(cluster) => check_pipeline(pipeline, cluster, &config, resnapshots)?,
+        None => {
+            let mut controller = pipeline.controller(&Session::new(config));
+            controller.dry_run(resnapshots).map_err(|error| pipeline.failure(&error))?
+        }
+    };
     print(&format_report(&report))?;
 
     match report.problems.len() {
@@ -40,16 +43,13 @@ fn format_report(report: &DryRun) -> String {
         rows: sizes.iter().map(|size| size.rows).sum(),
         bytes: sizes.iter().map(|size| size.bytes).sum(),
     };
-    let unknown = match report.tables.len() - sizes.len() {
-        0 => String::new(),
-        tables => format!(", plus {tables} without statistics"),
+    let size = match (sizes.len(), report.tables.len() - sizes.len()) {
+        (0, _) => String::new(),
+        (_, 0) => format!(": {}", format_estimate(total)),
+        (_, unknown) => format!(": {}, plus {unknown} without statistics", format_estimate(total)),
     };
     let noun = if report.tables.len() == 1 { "table" } else { "tables" };
-    lines.push(format!(
-        "{} {noun} can be mirrored: {}{unknown}. Nothing was changed.\n",
-        report.tables.len(),
-        format_estimate(total)
-    ));
+    lines.push(format!("{} {noun} can be mirrored{size}. Nothing was changed.\n", report.tables.len()));
     lines.join("\n")
 }
 
