@@ -77,6 +77,20 @@ def source(binary, directory, postgres, cleanup):
     return create
 
 
+@pytest.fixture(scope="module")
+def kafka(module_directory):
+    """A broker with Kafka's default retention."""
+    from harness.kafka import Broker
+
+    broker = Broker(module_directory, ["log.retention.ms=604800000"])
+    try:
+        broker.start()
+        broker.wait()
+        yield broker
+    finally:
+        broker.stop()
+
+
 def topic_rows(kafka, topic):
     """Applies the events as a multiset, so that a missing, repeated or inexact delete shows."""
     if topic not in kafka.producer().list_topics(timeout=20).topics:
@@ -133,7 +147,7 @@ def test_topic_of_another_producer_is_rejected_until_it_is_recreated(source, kaf
     producer.produce(topic, "foreign")
     assert producer.flush(60) == 0
 
-    assert "another writer" in first.copy_once(kafka_sink(kafka), code=2)
+    assert "another writer" in second.copy_once(kafka_sink(kafka), code=2)
     assert [record.value() for record in kafka.read(topic)] == [b"foreign"]
     assert topic_config(kafka, topic, "retention.ms") != "-1"
 

@@ -19,6 +19,7 @@ RESULTS = Path(__file__).with_name("flink_cdc_transforms.json")
 DIFFERENCES = {
     "(a + 1) * 2": {"1": "16", "2": "-14", "4": "20", "6": "2", "7": "8", "8": "602", "9": "4"},
     "a > 0 AND (id = 1 OR b > 5)": {"6": "false"},
+    "CAST(t AS DECIMAL(6, 1))": {"8": "300"},
 }
 QUICK_FILTERS = ["WHERE s NOT IN ('x', 'yes')", "WHERE NOT (a < b)", "WHERE a < b", "filter on a computed column", "filtered rows do not reach a later rule"]
 

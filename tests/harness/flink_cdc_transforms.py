@@ -46,7 +46,8 @@ VALUES = [
     "UPPER(s)", "TRIM(s)", "CHAR_LENGTH(s)", "SUBSTR(s, 1, 2)", "REGEXP_REPLACE(s, 'l+', '_')",
     "DATE_FORMAT(seen, 'yyyyMMdd')", "TIMESTAMP_DIFF('DAY', TO_TIMESTAMP('2024-01-01 00:00:00'), seen)",
     *(f"CAST({column} AS {target})" for column in ("t", "a", "big", "price", "ratio", "flag")
-      for target in ("BOOLEAN", "TINYINT", "SMALLINT", "INT", "BIGINT", "DOUBLE", "DECIMAL(6, 1)", "VARCHAR")),
+      for target in ("BOOLEAN", "BIGINT", "DOUBLE", "DECIMAL(6, 1)", "VARCHAR")),
+    "CAST(CASE WHEN id <> 7 THEN t END AS INT)", "CAST(CASE WHEN id < 7 THEN t END AS TINYINT)", "CAST(a AS SMALLINT)", "CAST(price AS INT)", "CAST(flag AS INT)",
     "CAST(s AS BOOLEAN)", "CAST(s AS VARCHAR(2))", "CAST(a AS CHAR(5))", "CAST(seen AS VARCHAR)", "CAST('x' AS INT)",
 ]
 

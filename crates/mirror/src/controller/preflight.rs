@@ -86,14 +86,17 @@ impl Reconciliation<'_> {
         Ok(problems.into_iter().map(context).collect())
     }
 
-    /// Rejects an existing target of another writer. Returns whether a mirror may have left rows in it.
+    /// Rejects an existing target of another writer. Returns whether it already names this pipeline as its owner.
     pub(super) fn check_owner(&mut self, target: &Target<'_>, stored: &[StoredColumn]) -> Result<bool> {
         let claimant = Claimant {
             owner: &target.owner,
-            sink: self.definition.sink.kind,
-            has_written: self.previous_state(target).is_some(),
-            takes_over: self.job.rereads == Rereads::All,
+            definition: self.definition,
+            // A savepoint does not record its targets.
+            has_written: self.previous_state(target).is_some()
+                || (self.previous.is_none() && self.job.rereads == Rereads::All),
+            takes_over: self.job.takes_over,
         };
-        claimant.check(&self.system.current_claim(target)?, stored)
+        let claimed_by = self.system.claimed_by(target)?;
+        claimant.check(claimed_by.as_deref(), stored, || self.system.has_rows(target))
     }
 }

@@ -18,50 +18,44 @@ pub(crate) fn owner_id(definition: &Definition) -> String {
     digest(&(&definition.name, source))
 }
 
-/// The claim on an existing target.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Claim {
-    /// The id of the mirror that has claimed the target.
-    By(String),
-    /// No mirror has claimed the target, and it is not known to have rows.
-    Vacant,
-    /// No mirror has claimed the target, but it has rows.
-    Occupied,
-}
-
 /// A pipeline that is about to write an existing target.
 pub(crate) struct Claimant<'a> {
     pub(crate) owner: &'a str,
-    pub(crate) sink: SinkKind,
-    /// Whether the previous version of its job has the target.
+    pub(crate) definition: &'a Definition,
+    /// Whether an earlier version of its job has written the target.
     pub(crate) has_written: bool,
     /// Whether the user has passed `--resnapshot`.
     pub(crate) takes_over: bool,
 }
 
 impl Claimant<'_> {
-    /// Rejects a foreign target. Returns whether a mirror may have left rows in it.
-    pub(crate) fn check(&self, claim: &Claim, columns: &[StoredColumn]) -> Result<bool> {
-        let (owner, is_admitted) = match claim {
-            Claim::By(owner) => (Some(owner.as_str()), self.takes_over),
-            // Comments outlast a takeover, so they do not count against a pipeline that has written the target.
-            _ => (columns.iter().find_map(StoredColumn::owner), self.takes_over || self.has_written),
-        };
-        let conflict = match owner {
-            _ if is_admitted => None,
-            Some(owner) if owner != self.owner => {
-                Some("a mirror with another name or source owns it, and each would delete the other's rows")
-            }
-            None if *claim == Claim::Occupied => {
-                Some("it has the rows of another writer, which the mirror would overwrite and delete")
-            }
-            _ => None,
-        };
-        let Some(conflict) = conflict else { return Ok(owner.is_some()) };
+    /// Rejects a foreign target. Returns whether the target already names this pipeline as its owner.
+    pub(crate) fn check(
+        &self,
+        claimed_by: Option<&str>,
+        columns: &[StoredColumn],
+        has_rows: impl FnOnce() -> Result<bool>,
+    ) -> Result<bool> {
+        let owner = claimed_by.or_else(|| columns.iter().find_map(StoredColumn::owner));
+        if owner == Some(self.owner) {
+            return Ok(true);
+        }
+        // Comments outlast a takeover, so only a claim counts against a pipeline that has written the target.
+        if self.takes_over || (self.has_written && claimed_by.is_none()) {
+            return Ok(false);
+        }
 
-        let remedy = match self.sink {
+        // A pipeline without snapshots continues an earlier copy, and never replaces its rows.
+        let conflict = if owner.is_some() {
+            "a mirror with another name or source owns it, and each would delete the other's rows"
+        } else if self.definition.source.takes_snapshot() && has_rows()? {
+            "it already has rows of another writer, which the mirror would overwrite and delete"
+        } else {
+            return Ok(false);
+        };
+        let remedy = match self.definition.sink.kind {
             SinkKind::Kafka => {
-                "Choose other topics with kafka://HOST:PORT?topic.prefix=NAME or the sink's `topic.prefix`"
+                "Choose other topics with `topic.prefix`, as a parameter of the URL or an option of the sink"
             }
             _ => "Choose another target",
         };
@@ -75,25 +69,28 @@ mod tests {
 
     #[test]
     fn foreign_target_is_written_only_after_a_takeover() {
-        let by = |owner: &str| Claim::By(owner.to_owned());
+        let file = "{source: {type: mysql, hostname: s, username: u, tables: a.b}, \
+                    sink: {type: kafka, properties.bootstrap.servers: k}}";
+        let definition = Definition::from_yaml(file, "test", &|_| None).unwrap();
+
         // Whether a new pipeline and one that has written the target are admitted.
-        for (claim, comment, expected) in [
-            (Claim::Vacant, "", [true, true]),
-            (Claim::Vacant, "Mirrored as INT by other", [false, true]),
-            (Claim::Occupied, "", [false, true]),
-            (Claim::Occupied, "Mirrored as INT by own", [true, true]),
-            (by("own"), "Mirrored as INT by other", [true, true]),
-            (by("other"), "Mirrored as INT by own", [false, false]),
+        for (claimed_by, comment, has_rows, expected) in [
+            (None, "", false, [true, true]),
+            (None, "", true, [false, true]),
+            (None, "Mirrored as INT by other", false, [false, true]),
+            (None, "Mirrored as INT by own", true, [true, true]),
+            (Some("own"), "Mirrored as INT by other", true, [true, true]),
+            (Some("other"), "Mirrored as INT by own", false, [false, false]),
         ] {
             let columns = [StoredColumn { name: "id".to_owned(), comment: comment.to_owned(), is_key: true }];
             let is_admitted = |has_written, takes_over| {
-                let claimant = Claimant { owner: "own", sink: SinkKind::Iceberg, has_written, takes_over };
-                claimant.check(&claim, &columns).is_ok()
+                let claimant = Claimant { owner: "own", definition: &definition, has_written, takes_over };
+                claimant.check(claimed_by, &columns, || Ok(has_rows)).is_ok()
             };
             assert_eq!(
                 [is_admitted(false, false), is_admitted(true, false)],
                 expected,
-                "{claim:?} {comment}"
+                "{claimed_by:?} {comment}"
             );
             assert!(is_admitted(false, true) && is_admitted(true, true));
         }

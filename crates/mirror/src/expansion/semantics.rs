@@ -1,7 +1,7 @@
 //! Rewrites an expression of Flink CDC 3.6 as the Flink SQL that has the same values.
 //!
 //! Flink CDC evaluates transforms as Java: a comparison is never NULL, and a cast rarely fails. Where it throws
-//! an exception for NULL, as in `UPPER(name)`, SQL's result applies.
+//! an exception for NULL, as in `UPPER(name)`, SQL's result applies. An integer that overflows is an error here.
 //!
 //! Invariant: an expression is rewritten only if its result can differ from SQL's. A target is read again
 //! whenever its SQL changes.
@@ -17,6 +17,7 @@ use streamkeeper_sql_parser::parser::to_sql;
 use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use crate::error::{Error, Result};
+use crate::types::ColumnType;
 
 /// Matches the zeros that Java omits at the end of a timestamp with nine fractional digits.
 const OMITTED_ZEROS: &str = r"(:00\.0{9}|\.0{9}|0{6}|0{3})$";
@@ -149,6 +150,12 @@ fn timestamp_diff(call: &Function) -> Option<Rewrite> {
     Some(Rewrite::plain(format!("TIMESTAMPDIFF({}, {from}, {to})", unit.trim_matches('\''))))
 }
 
+fn holds(wide: &TypeKind, narrow: &TypeKind) -> bool {
+    ColumnType::from_sql(wide)
+        .zip(ColumnType::from_sql(narrow))
+        .is_some_and(|(wide, narrow)| wide.holds(&narrow))
+}
+
 impl Context<'_> {
     /// Errs on the side of true.
     fn may_be_null(&self, expression: &Expr) -> bool {
@@ -240,7 +247,7 @@ impl Context<'_> {
                 lenient,
             ),
             (Char(_) | Varchar(_), TinyInt | SmallInt | Int) => {
-                (format!("CAST(CAST(TRY_CAST({value} AS DOUBLE) AS INT) AS {to})"), lenient)
+                (format!("CAST(TRY_CAST({value} AS DOUBLE) AS {to})"), lenient)
             }
             (Char(_) | Varchar(_), Float | Double | Decimal { .. }) => {
                 (format!("TRY_CAST({value} AS {to})"), lenient)
@@ -248,13 +255,10 @@ impl Context<'_> {
             (Char(_) | Varchar(_), Boolean) => {
                 (format!("(LOWER({value}) = 'true')"), "CAST returns false for any text other than 'true'")
             }
-            (BigInt, TinyInt | SmallInt | Int) => (
-                format!("CAST(CAST(CAST({value} AS DOUBLE) AS INT) AS {to})"),
-                "CAST limits a BIGINT to the range of INT",
+            (_, Decimal { .. }) if from != Boolean && !holds(&to, &from) => (
+                format!("TRY_CAST({value} AS {to})"),
+                "CAST returns NULL for a number that a DECIMAL cannot hold",
             ),
-            (Float | Double | Decimal { .. }, Boolean) => {
-                return Some(Rewrite::plain(format!("(({value}) <> 0)")));
-            }
             (Boolean, Char(_) | Varchar(_)) => {
                 (format!("LOWER(CAST({value} AS STRING))"), "CAST writes a BOOLEAN in lower case")
             }

@@ -12,7 +12,7 @@ use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
-use crate::expansion::ownership::{Claim, OWNER_PROPERTY};
+use crate::expansion::ownership::OWNER_PROPERTY;
 use crate::expansion::target::Target;
 use crate::schema::{Column, TableId};
 
@@ -81,18 +81,16 @@ impl TargetSystem for Iceberg {
         Ok(Some(columns.into_iter().map(stored).collect()))
     }
 
-    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
-        if let Some(owner) = self.owners.get(&target.id) {
-            return Ok(Claim::By(owner.clone()));
+    fn claimed_by(&mut self, target: &Target<'_>) -> Result<Option<String>> {
+        if !self.owners.contains_key(&target.id) {
+            self.describe(target)?;
         }
+        Ok(self.owners.get(&target.id).cloned())
+    }
 
-        let Some(ExternalTable { mut options, .. }) = self.load(target)? else { return Ok(Claim::Vacant) };
-        if let Some(owner) = options.remove(OWNER_PROPERTY) {
-            return Ok(Claim::By(owner));
-        }
-        let has_rows =
-            iceberg::has_data_files(&options, &self.directory, &target.id.schema, &target.id.name)?;
-        Ok(if has_rows { Claim::Occupied } else { Claim::Vacant })
+    fn has_rows(&mut self, target: &Target<'_>) -> Result<bool> {
+        let Some(table) = self.load(target)? else { return Ok(false) };
+        Ok(iceberg::has_data_files(&table.options, &self.directory, &target.id.schema, &target.id.name)?)
     }
 
     fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {

@@ -7,7 +7,6 @@ use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn};
-use crate::expansion::ownership::Claim;
 use crate::expansion::target::Target;
 use crate::schema::Column;
 
@@ -39,13 +38,12 @@ impl TargetSystem for Kafka {
         Ok(self.topics.contains(&target.id.dotted()).then(|| target.columns.iter().map(stored).collect()))
     }
 
-    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
-        let topic = target.id.dotted();
-        Ok(match self.admin.current_claim(&topic)? {
-            Some(claim) => Claim::By(claim.owner),
-            None if self.admin.was_written(&topic)? => Claim::Occupied,
-            None => Claim::Vacant,
-        })
+    fn claimed_by(&mut self, target: &Target<'_>) -> Result<Option<String>> {
+        Ok(self.admin.current_claim(&target.id.dotted())?.map(|claim| claim.owner))
+    }
+
+    fn has_rows(&mut self, target: &Target<'_>) -> Result<bool> {
+        Ok(self.admin.was_written(&target.id.dotted())?)
     }
 
     fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {

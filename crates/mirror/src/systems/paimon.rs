@@ -13,7 +13,7 @@ use super::TargetSystem;
 use crate::definition::Options;
 use crate::error::{Error, ErrorKind, Result};
 use crate::expansion::alteration::{Alteration, StoredColumn, column_comment};
-use crate::expansion::ownership::{Claim, OWNER_PROPERTY};
+use crate::expansion::ownership::OWNER_PROPERTY;
 use crate::expansion::target::Target;
 use crate::schema::Column;
 
@@ -83,8 +83,8 @@ impl TargetSystem for Paimon {
         Ok(columns.map(|columns| columns.into_iter().map(stored).collect()))
     }
 
-    fn current_claim(&mut self, target: &Target<'_>) -> Result<Claim> {
-        Ok(self.stored_options(target)?.remove(OWNER_PROPERTY).map_or(Claim::Vacant, Claim::By))
+    fn claimed_by(&mut self, target: &Target<'_>) -> Result<Option<String>> {
+        Ok(self.stored_options(target)?.remove(OWNER_PROPERTY))
     }
 
     fn claim(&mut self, target: &mut Target<'_>) -> Result<()> {

@@ -106,7 +106,7 @@ impl LocalMirror {
         let may_resume = previous.is_some() && !is_requested && !pipeline.definition.is_bounded();
         let checkpoint = if may_resume { self.directory.latest_checkpoint()? } else { None };
 
-        let mut observation = JobObservation::default();
+        let mut observation = JobObservation { takes_over: is_requested, ..JobObservation::default() };
         if let Some(checkpoint) = &checkpoint {
             set(&mut config, RECOVERY_PATH, &checkpoint.display().to_string())?;
         } else if is_requested || previous.is_some() || !self.directory.lineages()?.is_empty() {
