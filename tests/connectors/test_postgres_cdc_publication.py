@@ -173,11 +173,18 @@ def test_reader_is_no_synchronous_standby(database, start, cleanup):
         database.ask("SELECT pg_reload_conf()")
 
     job = start(Shape(PLAIN))
-    until("a confirmed position", lambda: database.ask("SELECT 1 FROM pg_stat_replication WHERE flush_lsn IS NOT NULL"))
+    until("a confirmed position", lambda: database.ask("SELECT 1 FROM pg_stat_replication WHERE replay_lsn IS NOT NULL AND flush_lsn IS NULL"))
     # A failed assertion must not leave the following tests waiting for a standby.
     cleanup.callback(configure, "RESET synchronous_standby_names")
-    configure("SET synchronous_standby_names = 'ANY 1 (other, *)'")
-    assert job.process.wait(30)
+    configure("SET synchronous_standby_names = 'FIRST 1 (other, *)'")
+
+    def has_failed():
+        assert not database.ask("SELECT 1 FROM pg_stat_replication WHERE sync_state <> 'async'")
+        # New WAL makes the job confirm a position.
+        database.ask("SET synchronous_commit = local; UPDATE t SET v = v")
+        return job.process.poll()
+
+    until("the job fails", has_failed)
     job.start()
     assert job.process.wait(30)
     assert Path(job.log).read_text().count("lets the job become a synchronous standby") >= 2

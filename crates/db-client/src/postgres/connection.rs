@@ -493,10 +493,12 @@ impl Connection {
         }
     }
 
-    /// Sends a message on the replication stream, such as a status update.
-    pub fn tell(&mut self, data: &[u8]) -> Result<(), DatabaseError> {
+    /// Sends messages on the replication stream, such as status updates, in one write.
+    pub fn send_stream_messages(&mut self, messages: &[Vec<u8>]) -> Result<(), DatabaseError> {
         self.send(|out| {
-            frontend::CopyData::new(data)?.write(out);
+            for message in messages {
+                frontend::CopyData::new(message.as_slice())?.write(out);
+            }
             Ok(())
         })
     }

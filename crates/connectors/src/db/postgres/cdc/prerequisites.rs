@@ -1,7 +1,7 @@
 //! Checks what the reader requires of the server, at every start and resume, and in every mode.
 //!
-//! Invariant: the reader does not stream while it can be a synchronous standby. It confirms a position only
-//! after a checkpoint, so commits would wait for that, and then count as replicated.
+//! Invariant: the reader does not stream while `synchronous_standby_names` matches it. Its confirmations would
+//! release commits that no standby has.
 
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::create::options;
@@ -73,7 +73,7 @@ impl Settings {
         }
         Err(self.fatal_error(format!(
             "cannot stream the WAL, because synchronous_standby_names = '{standby_names}' lets the job become a \
-             synchronous standby, and commits would wait for it. List the standbys by their application_name \
+             synchronous standby, so that commits could count as replicated without a real one. List the standbys by their application_name \
              instead: run ALTER SYSTEM SET synchronous_standby_names = 'NAME, …' and SELECT pg_reload_conf(), \
              and resume the job"
         )))

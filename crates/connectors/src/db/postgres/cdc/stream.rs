@@ -1,9 +1,11 @@
 //! The logical replication stream of a slot, and the status updates sent back to the server.
 //!
-//! A server that is shutting down waits until its replication clients have confirmed the whole WAL, and
-//! rejects new connections meanwhile. A job can confirm only checkpointed positions, and cannot checkpoint
-//! while its sink is unavailable. So the job disconnects from a server that is shutting down, and resumes
-//! from the slot when the server is back.
+//! Invariant: no commit waits for the reader. The server chooses its synchronous standbys among the clients that
+//! report a flush position, so each confirmation is followed at once by a status without one.
+//!
+//! A server that is shutting down waits until its replication clients have read the whole WAL, and rejects new
+//! connections meanwhile. A job cannot read while its sink is unavailable. So the job disconnects from a server
+//! that is shutting down, and resumes from the slot when the server is back.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -33,7 +35,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_PROBE_DELAY: Duration = Duration::from_secs(60);
 /// The minimum interval between probes, and the timeout of each.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// How often to check that the reader cannot be a synchronous standby.
+/// The minimum interval between checks of `synchronous_standby_names`.
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A server that requests this many status updates without sending new WAL is waiting to shut down.
 const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
@@ -207,10 +209,9 @@ impl<'a> Stream<'a> {
         Err(OperatorError::recoverable(format!("{}: {reason}", settings.endpoint())))
     }
 
-    /// Fails if `synchronous_standby_names` has come to match the reader. The server never waits for a client
-    /// that has confirmed no position.
+    /// Fails if `synchronous_standby_names` has come to match the reader.
     fn check_standby_names(&mut self) -> OperatorResult<()> {
-        if self.confirmed == 0 || self.standby_checked_at.elapsed() < STANDBY_CHECK_INTERVAL {
+        if self.standby_checked_at.elapsed() < STANDBY_CHECK_INTERVAL {
             return Ok(());
         }
         let rows = self.query_aside("SHOW synchronous_standby_names");
@@ -239,7 +240,6 @@ impl<'a> Stream<'a> {
 
     /// Sends a status update if one is due, or if there is a new LSN to confirm.
     pub(super) fn keep_alive(&mut self) -> OperatorResult<()> {
-        self.check_standby_names()?;
         let is_due = self.status_sent_at.elapsed() > STATUS_INTERVAL
             || self.signals.confirmed_position.load(Ordering::Relaxed) > self.confirmed;
         if is_due { self.send_status(true) } else { Ok(()) }
@@ -257,17 +257,28 @@ impl<'a> Stream<'a> {
             // No checkpoint can be restored from this slot.
             self.confirmed = self.confirmed.max(self.read_lsn);
         }
-        self.check_standby_names()?;
-        self.status_sent_at = Instant::now();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = now.saturating_sub(Duration::from_secs(POSTGRES_EPOCH_SECONDS)).as_micros() as u64;
-        let mut status = vec![b'r'];
-        for number in [self.read_lsn, self.confirmed, self.confirmed, now] {
-            status.extend(number.to_be_bytes());
+
+        let mut updates = Vec::new();
+        if self.confirmed > 0 {
+            self.check_standby_names()?;
+            updates.push(status_update([self.confirmed; 3], false));
         }
-        status.push(u8::from(requests_reply));
-        self.connection.tell(&status).map_err(|failure| self.settings.stream_error(failure))
+        updates.push(status_update([self.read_lsn, 0, self.confirmed], requests_reply));
+        self.status_sent_at = Instant::now();
+        self.connection.send_stream_messages(&updates).map_err(|failure| self.settings.stream_error(failure))
     }
+}
+
+/// Encodes a standby status update with the written, flushed and applied positions. 0 stands for no position.
+fn status_update(positions: [Lsn; 3], requests_reply: bool) -> Vec<u8> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = now.saturating_sub(Duration::from_secs(POSTGRES_EPOCH_SECONDS)).as_micros() as u64;
+    let mut status = vec![b'r'];
+    for number in positions.into_iter().chain([now]) {
+        status.extend(number.to_be_bytes());
+    }
+    status.push(u8::from(requests_reply));
+    status
 }
 
 impl Settings {
