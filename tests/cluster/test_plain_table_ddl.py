@@ -277,7 +277,8 @@ def test_a_crash_leaves_all_of_a_swap_or_nothing(host: PostgresCluster, monkeypa
         patch.setenv("STREAMKEEPER_FAULT", f"tables-{point}:1")
         restart("jm1")
     with connect(host.url()) as doomed:
-        doomed.execute(f"CREATE TABLE {point} AS SELECT 0 AS n; CREATE MATERIALIZED VIEW {point}_view AS SELECT * FROM {point}")
+        doomed.execute(f"CREATE TABLE {point} AS SELECT 0 AS n")
+        doomed.execute(f"CREATE MATERIALIZED VIEW {point}_view AS SELECT * FROM {point}")
         assert error_of(doomed, swap(point, 1).replace("COMMIT", f"ALTER TABLE {point}_0 ADD m int DEFAULT 5; COMMIT"))[0] == "connection lost"
     restart("jm1", *host.workers)
 

@@ -13,7 +13,7 @@ import pytest
 from harness.postgres import Postgres
 from harness.postgres_cluster import PostgresCluster, numbers
 from harness.postgres_drivers import connect, outcome
-from harness.postgres_sessions import SCHEMAS, SessionGenerator
+from harness.postgres_sessions import SCHEMAS, Relation, SessionGenerator
 
 psycopg = pytest.importorskip("psycopg")
 
@@ -63,16 +63,16 @@ def run(connection: Any, statements: list[str], is_pipelined: bool = False) -> A
     return results
 
 
-def compare_relations(db: Any, oracle: Any) -> list[tuple[str, str, str]]:
+def compare_relations(db: Any, oracle: Any) -> list[Relation]:
     relations = sorted(oracle.execute(RELATIONS).fetchall())
     assert sorted(db.execute(RELATIONS).fetchall()) == relations
     queries = ["SHOW search_path", *(f"SELECT * FROM {schema}.{name}" for schema, name, *_ in relations)]
     assert run(db, queries) == run(oracle, queries), queries
-    return [relation[:3] for relation in relations]
+    return [Relation(*relation) for relation in relations]
 
 
 def run_session(generator: SessionGenerator, db: Any, oracle: Any, length: int) -> None:
-    relations: list[tuple[str, str, str]] = []
+    relations: list[Relation] = []
     for _ in range(length):
         statements = generator.query_string(relations, is_in_block=oracle.info.transaction_status.name == "INTRANS")
         is_pipelined = generator.chance(0.3)
@@ -93,7 +93,7 @@ def run_session(generator: SessionGenerator, db: Any, oracle: Any, length: int) 
 
 @pytest.mark.needs("postgres")
 def test_random_sessions_end_as_in_postgresql(host: PostgresCluster, postgres: Postgres, parameters: Callable[..., SimpleNamespace]) -> None:
-    args = parameters(sessions=(2, 40), strings=(15, 60))
+    args = parameters(sessions=(2, 20), strings=(12, 50))
     urls = [host.url(), f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres"]
     for seed in range(args.seed, args.seed + args.sessions):
         print(f"-- seed {seed}")

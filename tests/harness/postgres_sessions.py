@@ -2,29 +2,40 @@
 
 import random
 from collections.abc import Callable
+from typing import NamedTuple
 
 SCHEMAS = ["app", '"APP"', "shared"]
 # `Tab` is `tab`, and `"TAB"` is another name.
-TABLES = ["tab", "Tab", '"TAB"', "other"]
+TABLES = ["tab", "Tab", '"TAB"', "other", "more"]
 VIEWS = ["shown", "Shown", '"SHOWN"']
 COLUMNS = ["val", "Val", '"VAL"']
 FAILURES = ["SELECT 1 / 0", "SELECT * FROM missing", "DROP TABLE missing"]
+
+
+class Relation(NamedTuple):
+    """The names are quoted where necessary."""
+
+    schema: str
+    name: str
+    kind: str
+    is_visible: bool
 
 
 class SessionGenerator:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.serial = 0
-        # The schema, name and kind of each existing relation, quoted where necessary.
-        self.relations: list[tuple[str, str, str]] = []
+        self.relations: list[Relation] = []
 
-    def query_string(self, relations: list[tuple[str, str, str]], is_in_block: bool) -> list[str]:
+    def query_string(self, relations: list[Relation], is_in_block: bool) -> list[str]:
         self.relations = relations
+        if not relations and self.chance(0.7):
+            return [*(f"CREATE SCHEMA IF NOT EXISTS {schema}" for schema in SCHEMAS), self.create_table()]
         if not is_in_block and self.chance(0.04):
             return ["DISCARD ALL"]
 
         weights: dict[Callable[[], str], float] = {
-            self.create_table: 5 if len(relations) > 2 else 20, self.create_view: 2, self.write: 7, self.alter: 3, self.drop: 2,
+            self.create_table: 3 if len(relations) > 3 else 15, self.create_view: 2, self.write: 7, self.alter: 3, self.drop: 2,
             self.change_schema: 1.5, self.set_path: 4, self.read: 2, self.end_or_begin: 1.5,
         }
         statements = [draw() for draw in self.random.choices(list(weights), list(weights.values()), k=self.random.choice([1, 1, 2, 3, 4]))]
@@ -48,18 +59,29 @@ class SessionGenerator:
     def any_name(self, names: list[str]) -> str:
         return self.maybe(self.random.choice([*SCHEMAS, "public", "public", "pg_temp"]) + ".") + self.random.choice(names)
 
+    def new_name(self, names: list[str], is_temporary: bool) -> str:
+        """A name that is probably free in its schema. Another schema often has it."""
+        for _ in range(5):
+            name = self.random.choice(names) if is_temporary else self.any_name(names)
+            schema, _, last = name.rpartition(".")
+            schema = "pg_temp" if is_temporary else schema
+            namesakes = [other for other in self.relations if other.name in (last, last.lower())]
+            if not any(other.schema == schema if schema else other.is_visible and other.schema != "pg_temp" for other in namesakes):
+                break
+        return name
+
     def existing_name(self, *kinds: str) -> str:
-        candidates = [(schema, name) for schema, name, kind in self.relations if kind in kinds]
-        if not candidates or self.chance(0.1):
+        candidates = [relation for relation in self.relations if relation.kind in kinds]
+        if not candidates or self.chance(0.05):
             return self.any_name(TABLES if "TABLE" in kinds else VIEWS)
-        schema, name = self.random.choice(candidates)
+        relation = self.random.choice(candidates)
         # Without its quotes, a name means another relation.
-        spelled = self.random.choice([name] * 5 + [name.upper().strip('"')])
-        return self.maybe(schema + ".", 0.4) + spelled
+        spelled = self.random.choice([relation.name] * 7 + [relation.name.upper().strip('"')])
+        return self.maybe(relation.schema + ".", 0.2 if relation.is_visible else 0.8) + spelled
 
     def create_table(self) -> str:
         temporary = self.maybe("TEMP", 0.25)
-        name = self.random.choice(TABLES) if temporary else self.any_name(TABLES)
+        name = self.new_name(TABLES, bool(temporary))
         if self.chance(0.25):
             return f"CREATE {temporary} TABLE {name} AS SELECT * FROM {self.existing_name('TABLE')}"
         return f'CREATE {temporary} TABLE {self.maybe("IF NOT EXISTS")} {name} (Id int, Val int DEFAULT {self.number()}, "VAL" int)'
@@ -67,7 +89,8 @@ class SessionGenerator:
     def create_view(self) -> str:
         left, right = self.existing_name("TABLE"), self.existing_name("TABLE", "VIEW")
         query = f"SELECT id FROM {left} UNION ALL SELECT id + {self.number()} FROM {right}"
-        return f"CREATE {self.maybe('TEMP', 0.2)} VIEW {self.any_name(VIEWS)} AS {query}"
+        temporary = self.maybe("TEMP", 0.2)
+        return f"CREATE {temporary} VIEW {self.new_name(VIEWS, bool(temporary))} AS {query}"
 
     def write(self) -> str:
         table, column = self.existing_name("TABLE"), self.random.choice(COLUMNS)
