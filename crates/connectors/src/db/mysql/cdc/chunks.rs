@@ -4,7 +4,7 @@
 //! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after
 //! any chunk, and every emitted change refers to a row that was already emitted.
 //!
-//! A *round* reads one chunk per connection, and emits them together. It takes them from different outputs, or
+//! A *round* reads one chunk per thread, and emits them together. It takes them from different outputs, or
 //! else from adjacent ranges of one table. An output reads its tables one after another.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -137,9 +137,9 @@ impl Session<'_> {
 
         let scans: Vec<&TableScan> = cursors.iter().filter_map(|cursor| cursor.scan.as_ref()).collect();
         let results = if workers.is_empty() {
-            scans.iter().map(|scan| Ok(vec![scan.read_chunk(&scan.after, None, &mut self.server)?])).collect()
+            scans.iter().map(|scan| scan.read_chunks(1, &mut self.server)).collect()
         } else {
-            fetch_chunks(&scans, &mut self.server, workers)
+            fetch_chunks(&scans, workers)
         };
         self.catch_up()?;
 
@@ -404,10 +404,8 @@ impl Session<'_> {
             Ok(())
         };
 
-        let columns = &projection.source_columns;
-        let query = projection.table_query(columns);
         let mut result: OperatorResult<()> = Ok(());
-        server.select(&projection.name, columns, &query, &mut TextRows::default(), |row| {
+        server.select(projection, &projection.table_query(), &mut TextRows::default(), |row| {
             result = emit_row(row);
             result.is_ok()
         })?;

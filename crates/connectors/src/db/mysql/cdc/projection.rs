@@ -37,15 +37,6 @@ pub(super) struct TableProjection {
     pub(super) conditions: Vec<String>,
 }
 
-/// For each column, the index of an earlier one with the same source. A query selects only the first, although a key
-/// column is listed up to three times.
-pub(super) fn find_repetitions(columns: &[ProjectedColumn]) -> Vec<Option<usize>> {
-    let earlier = |(index, column): (usize, &ProjectedColumn)| {
-        columns[..index].iter().position(|other| other.at == column.at)
-    };
-    columns.iter().enumerate().map(earlier).collect()
-}
-
 impl TableProjection {
     /// Resolves the projected `fields` and the declared `key` against the table's layout.
     ///
@@ -115,42 +106,42 @@ impl TableProjection {
         if key.is_empty() { String::new() } else { format!(", row with {}", key.join(", ")) }
     }
 
+    /// For each source column, the index of an earlier one that is the same. A query selects only the first, although
+    /// a key column is listed up to three times.
+    pub(super) fn find_repetitions(&self) -> Vec<Option<usize>> {
+        let columns = &self.source_columns;
+        let earlier = |index: usize| columns[..index].iter().position(|other| other.at == columns[index].at);
+        (0..columns.len()).map(earlier).collect()
+    }
+
     /// The query for all rows, in any order.
-    pub(super) fn table_query(&self, columns: &[ProjectedColumn]) -> String {
-        let distinct = columns.iter().zip(find_repetitions(columns)).filter(|(_, earlier)| earlier.is_none());
+    pub(super) fn table_query(&self) -> String {
+        let distinct =
+            self.source_columns.iter().zip(self.find_repetitions()).filter(|(_, earlier)| earlier.is_none());
         let selected: Vec<String> = distinct.map(|(column, _)| column.select_sql()).collect();
         let selected = if selected.is_empty() { "1".to_owned() } else { selected.join(", ") };
         format!("SELECT {selected} FROM {}", self.name.quoted())
     }
 
-    /// The query for the rows whose key is greater than `after` and at most `end`, in key order. An empty key
-    /// is no bound.
-    pub(super) fn range_query(
-        &self,
-        columns: &[ProjectedColumn],
-        after: &[Vec<u8>],
-        end: &[Vec<u8>],
-    ) -> String {
+    /// The query for the rows whose key is greater than `after`, in key order. An empty key is no bound.
+    pub(super) fn range_query(&self, after: &[Vec<u8>]) -> String {
         debug_assert!(!self.order.is_empty());
-        let query = self.table_query(columns);
         let names: Vec<String> = self.order.iter().map(|column| quoted(&column.name)).collect();
+
         // Compare the key column by column, because a row comparison would not use the index.
-        let compare = |key: &[Vec<u8>], operator: &str, last_operator: &str| {
-            let columns = names.iter().zip(self.key_literals(key.iter().map(Vec::as_slice))).rev();
-            let condition = columns.fold(None, |rest, (name, value)| {
-                Some(match rest {
-                    None => format!("{name} {last_operator} {value}"),
-                    Some(rest) => format!("({name} {operator} {value} OR {name} = {value} AND {rest})"),
-                })
-            });
-            condition.unwrap_or_else(|| "TRUE".to_owned())
-        };
+        let columns = names.iter().zip(self.key_literals(after.iter().map(Vec::as_slice))).rev();
+        let bound = columns.fold(None, |rest, (name, value)| {
+            Some(match rest {
+                None => format!("{name} > {value}"),
+                Some(rest) => format!("({name} > {value} OR {name} = {value} AND {rest})"),
+            })
+        });
         let filter =
             if self.conditions.is_empty() { "TRUE".to_owned() } else { self.conditions.join(" OR ") };
         format!(
-            "{query} WHERE {} AND {} AND ({filter}) ORDER BY {}",
-            compare(after, ">", ">"),
-            compare(end, "<", "<="),
+            "{} WHERE {} AND ({filter}) ORDER BY {}",
+            self.table_query(),
+            bound.as_deref().unwrap_or("TRUE"),
             names.join(", ")
         )
     }

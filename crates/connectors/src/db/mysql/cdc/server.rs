@@ -9,7 +9,7 @@ use super::binlog_position::Offset;
 use super::foreign_keys::{ForeignKey, parse_foreign_keys};
 use super::layout::{Column, Kind, TableLayout, is_same_column_name};
 use super::progress::{KeyColumn, Name, quoted};
-use super::projection::{ProjectedColumn, find_repetitions};
+use super::projection::TableProjection;
 use super::statements::Catalog;
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use super::window::KeyComparator;
@@ -272,21 +272,20 @@ impl Server {
         self.query_rows::<0>(what, statement).map(drop)
     }
 
-    /// Runs a query of `columns`, appends each row to `texts`, and then calls `on_row`. If `on_row` returns
+    /// Runs a query of the projection, appends each row to `texts`, and then calls `on_row`. If `on_row` returns
     /// false, reading stops and the connection becomes unusable.
     pub(super) fn select(
         &mut self,
-        table: &Name,
-        columns: &[ProjectedColumn],
+        projection: &TableProjection,
         query: &str,
         texts: &mut TextRows,
         mut on_row: impl FnMut(&mut TextRows) -> bool,
     ) -> OperatorResult<()> {
-        let repetitions = find_repetitions(columns);
+        let repetitions = projection.find_repetitions();
         let mut run_query = |connection: &mut Connection| {
             connection.run(query.as_bytes(), &mut |mut row| {
                 let row_start = texts.values.len();
-                for (source, repetition) in columns.iter().zip(&repetitions) {
+                for (source, repetition) in projection.source_columns.iter().zip(&repetitions) {
                     if let Some(earlier) = repetition {
                         texts.values.push(texts.values[row_start + earlier].clone());
                         continue;
@@ -303,7 +302,9 @@ impl Server {
             })
         };
         let done = self.connection().and_then(&mut run_query);
-        done.map_err(|failure| self.operation_error(&format!("cannot read table {table}"), failure))
+        done.map_err(|failure| {
+            self.operation_error(&format!("cannot read table {}", projection.name), failure)
+        })
     }
 
     /// The binlog's end offset and filter.
