@@ -32,7 +32,7 @@ def temporary_directory(cleanup: contextlib.ExitStack) -> str:
 
 
 class PostgresPair:
-    """The mirror reads the primary, whose commits wait for any one standby."""
+    """The mirror reads the primary, whose commits wait for the standby."""
 
     def __init__(self, model: Postgres, cleanup: contextlib.ExitStack) -> None:
         self.primary = Postgres(temporary_directory(cleanup), model.programs)
@@ -46,7 +46,7 @@ class PostgresPair:
         self.primary.ask("SELECT pg_create_physical_replication_slot('standby', true)")
         self.alter(self.replica, primary_slot_name="standby", hot_standby_feedback="on",
                    primary_conninfo=f"host=127.0.0.1 port={self.primary.port} user=postgres dbname=postgres")
-        self.alter(self.primary, synchronous_standby_names="*", fsync="off")
+        self.alter(self.primary, synchronous_standby_names="walreceiver", fsync="off")
         if can_fail_over(self.primary):
             self.alter(self.primary, synchronized_standby_slots="standby")
             self.alter(self.replica, sync_replication_slots="on")

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import random
+import re
 import subprocess
 import threading
 import time
@@ -235,7 +236,10 @@ class Scenario:
             return None
         missing = list(expected - found)
         extra = list(found - expected)
-        return f"{table.target} lacks {len(missing)} of {expected.total()} rows, {str(missing[:2])[:500]}, and has {len(extra)} others, {str(extra[:2])[:500]}"
+        # Values that only one side has show the column at fault, even in wide rows.
+        missing_values, extra_values = ({value for row in side for value in row} for side in (missing, extra))
+        return (f"{table.target} lacks {len(missing)} of {expected.total()} rows, with {str(missing_values - extra_values)[:400]}, "
+                f"and has {len(extra)} others, with {str(extra_values - missing_values)[:400]}")
 
     def await_equality(self) -> None:
         """Pauses the writes until each target has been equal to its source."""
@@ -259,6 +263,8 @@ class Scenario:
         def attempt() -> subprocess.CompletedProcess[str] | None:
             # The targets can be equal before the pipeline has followed the last DDL statement.
             script = self.job_script()
+            if not all(re.search(rf"\.{table.name}\b", script) for table in self.workload.tables):
+                return None
             result = self.cluster.run("verify", self.running_job())
             return None if result.returncode == 1 and self.job_script() != script else result
 
