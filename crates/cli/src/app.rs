@@ -169,7 +169,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
     if is_address_space_limited() {
         allocator::limit_glibc_arenas();
     }
-    start_logging(is_server);
+    start_logging(is_server, matches!(command, Command::Mirror(_)));
     raise_open_file_limit();
     allocator::purge_sooner_when_memory_is_low();
 
@@ -223,7 +223,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
 }
 
 /// Logs to standard error: timestamped events for a server, and only problems for other commands.
-fn start_logging(is_server: bool) {
+fn start_logging(is_server: bool, is_mirror: bool) {
     if is_server {
         return streamkeeper_node::logging::start();
     }
@@ -232,7 +232,12 @@ fn start_logging(is_server: bool) {
         // By default, hide the executor's warnings about task failures. A failure is reported anyway when the
         // job restarts or the command exits.
         .unwrap_or_else(|_| {
-            tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
+            let mut directives = "warn,streamkeeper_dataflow::executor::deploy=error".to_owned();
+            if is_mirror {
+                // Each table that is dropped or read again leaves state that the next version does not restore.
+                directives += ",streamkeeper_dataflow::job=error,streamkeeper_dataflow::job::master=warn";
+            }
+            tracing_subscriber::EnvFilter::new(directives)
         });
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_target(false).without_time();
     if messages::is_json() {

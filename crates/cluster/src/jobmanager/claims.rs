@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{
-    DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
+    DesiredState, Job, JobIds, JobRole, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
 };
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
@@ -174,6 +174,14 @@ impl JobManagerHandle {
         next: &JobSpec,
         plan: &JobPlan,
     ) -> Result<()> {
+        // A pipeline's definition determines its claims, and finding them takes another plan.
+        if let (JobRole::Pipeline { definition: old, .. }, JobRole::Pipeline { definition: new, .. }) =
+            (current.role(), next.role())
+            && old == new
+        {
+            return Ok(());
+        }
+
         let Claims { name, mut resources, .. } = self.claims_of(next, plan)?;
         // Jobs that an earlier release has accepted may share a claim already.
         resources.retain(|resource| {

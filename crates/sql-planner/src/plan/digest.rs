@@ -31,7 +31,7 @@ use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Table, Window, 
 /// only the top node is hashed.
 pub fn digest(plan: &Plan) -> String {
     let inputs = plan.input_refs().into_iter().map(input_digest);
-    fnv_hash(format!("{}{}", node_text(&plan.node), list(inputs)).bytes())
+    fnv_hash([node_text(&plan.node).as_str(), &list(inputs)])
 }
 
 /// The cached [`digest`] of an input.
@@ -52,14 +52,19 @@ pub fn canonical_text(plan: &Plan) -> String {
 /// Hashes a text from which a uid or a state id is derived.
 pub fn fingerprint(text: &str) -> String {
     let unlabelled = text.split(LABEL_DELIMITER).step_by(2);
-    fnv_hash(unlabelled.flat_map(|part| part.split(NOT_IN_UIDS)).flat_map(str::bytes))
+    fnv_hash(unlabelled.flat_map(|part| part.split(NOT_IN_UIDS)))
 }
 
-/// Computes the 128-bit FNV-1a hash, in hexadecimal.
-fn fnv_hash(bytes: impl Iterator<Item = u8>) -> String {
+/// Computes the 128-bit FNV-1a hash of the concatenated `parts`, in hexadecimal.
+fn fnv_hash<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    for byte in bytes {
-        hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+    for part in parts {
+        // A wide table has megabytes of these texts, and an iterator takes most of the time of a debug build.
+        let mut bytes = part.as_bytes();
+        while let [byte, rest @ ..] = bytes {
+            hash = (hash ^ *byte as u128).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+            bytes = rest;
+        }
     }
     format!("{hash:032x}")
 }

@@ -114,7 +114,7 @@ fn try_start(
 
     let JobPlan { name, graph, settings, config } = version::plan(context, job, &mut version, parallelism)?;
     version::check_program_plan(context, &recovered, &graph).map_err(StartError::Recoverable)?;
-    let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled } = version;
+    let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled, .. } = version;
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);

@@ -52,6 +52,8 @@ pub(super) struct JobVersion {
     pub(super) previous: Option<PreviousVersion>,
     /// After a version change, the spec and upgrade status to write with the first placement.
     pub(super) unwritten_spec: Option<(JobSpec, UpgradeStatus)>,
+    /// The plan with which a new version was checked, and its spec.
+    checked_plan: Option<(JobSpec, JobPlan)>,
 }
 
 /// A switch from the current version to another one.
@@ -60,6 +62,7 @@ struct VersionSwitch {
     parallelism: u32,
     previous: Option<PreviousVersion>,
     upgrade_status: UpgradeStatus,
+    checked_plan: Option<(JobSpec, JobPlan)>,
 }
 
 /// Selects the spec to run. `next` requests a version change.
@@ -71,19 +74,23 @@ pub(super) fn choose(
     next: Option<NextVersion>,
 ) -> JobVersion {
     let mut version = match next.and_then(|next| prepare_switch(context, job, recovered, status, next)) {
-        Some(VersionSwitch { spec, parallelism, previous, upgrade_status: upgraded }) => JobVersion {
-            spec: spec.clone(),
-            parallelism,
-            active_spec: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
-            previous,
-            unwritten_spec: Some((spec, upgraded)),
-        },
+        Some(VersionSwitch { spec, parallelism, previous, upgrade_status: upgraded, checked_plan }) => {
+            JobVersion {
+                checked_plan,
+                spec: spec.clone(),
+                parallelism,
+                active_spec: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
+                previous,
+                unwritten_spec: Some((spec, upgraded)),
+            }
+        }
         None => JobVersion {
             spec: recovered.spec.clone(),
             parallelism: recovered.details.as_ref().map_or(0, |details| details.parallelism),
             active_spec: ActiveSpec { spec: Arc::new(recovered.spec.clone()), is_written: true },
             previous: recovered.previous_version().cloned(),
             unwritten_spec: None,
+            checked_plan: None,
         },
     };
 
@@ -120,7 +127,10 @@ pub(super) fn plan(
             }
         }
     }
-    context.planner.plan(&version.spec)
+    match version.checked_plan.take() {
+        Some((spec, plan)) if spec == version.spec => Ok(plan),
+        _ => context.planner.plan(&version.spec),
+    }
 }
 
 /// If a SQL job's spec stores no plan version, infers one from the latest checkpoint and stores it in `spec`.
@@ -177,11 +187,14 @@ fn prepare_switch(
             }
 
             let shadow = shadow_checkpoint::take(&mut spec);
+            let scaled_spec = JobSpec { parallelism, ..spec.clone() };
             let prepared = check_base(recovered, base.as_ref()).and_then(|()| {
-                prepare_checkpoint(context, recovered, &spec, parallelism, &point, shadow.as_ref())
+                let planned = context.planner.plan(&scaled_spec);
+                let plan = planned.map_err(|error| SwitchError::Rejected(error.to_string()))?;
+                Ok((prepare_checkpoint(context, recovered, &spec, &plan, &point, shadow.as_ref())?, plan))
             });
-            let savepoint = match prepared {
-                Ok(savepoint) => savepoint,
+            let (savepoint, plan) = match prepared {
+                Ok(prepared) => prepared,
                 Err(SwitchError::NeedsBarrier) => {
                     let reason = "the upgrade waits for a savepoint, because the new version cannot restore the \
                          in-flight rows of the last checkpoint";
@@ -220,7 +233,13 @@ fn prepare_switch(
             let state = UpgradeState::InProgress;
             let reason = point.fallback.map(|obstacle| obstacle.to_string());
             let upgraded = UpgradeStatus { id: wanted.id, state, savepoint, restored, reason };
-            Some(VersionSwitch { spec, parallelism, previous: Some(previous), upgrade_status: upgraded })
+            Some(VersionSwitch {
+                spec,
+                parallelism,
+                previous: Some(previous),
+                upgrade_status: upgraded,
+                checked_plan: Some((scaled_spec, plan)),
+            })
         }
         NextVersion::Previous(reason) => {
             let Some(previous) = recovered.previous_version() else {
@@ -232,7 +251,13 @@ fn prepare_switch(
                 stored.map_or_else(Default::default, |stored| (stored.id, stored.savepoint));
             let upgraded = UpgradeStatus::failed(&id, UpgradeState::RolledBack, savepoint, reason);
             let PreviousVersion { spec, parallelism, .. } = previous.clone();
-            Some(VersionSwitch { spec, parallelism, previous: None, upgrade_status: upgraded })
+            Some(VersionSwitch {
+                spec,
+                parallelism,
+                previous: None,
+                upgrade_status: upgraded,
+                checked_plan: None,
+            })
         }
     }
 }
@@ -266,17 +291,15 @@ fn prepare_checkpoint(
     context: &LeaderContext,
     recovered: &RecoveredJob,
     spec: &JobSpec,
-    parallelism: u32,
+    plan: &JobPlan,
     point: &SwitchPoint,
     shadow: Option<&CheckpointLocation>,
 ) -> Result<Option<PathBuf>, SwitchError> {
-    let planned = context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
-    let JobPlan { graph, settings, .. } =
-        planned.map_err(|error| SwitchError::Rejected(error.to_string()))?;
+    let JobPlan { graph, settings, .. } = plan;
     let allow = settings.allow_non_restored_state;
     let (Some(details), Some(checkpoint)) = (&recovered.details, recovered.resume_checkpoint()) else {
         if let (None, Some(path)) = (&recovered.details, &settings.recovery_path) {
-            check_restorable_from(&graph, path, allow)?;
+            check_restorable_from(graph, path, allow)?;
         }
         if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
             // A wrong directory must not make a healthy job start over.
@@ -289,12 +312,12 @@ fn prepare_checkpoint(
         JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
     let storage = context.services.storage(&location)?;
     if point.fallback == Some(Obstacle::Backpressure)
-        && loses_in_flight_rows(&graph, &storage.manifest(checkpoint)?)
+        && loses_in_flight_rows(graph, &storage.manifest(checkpoint)?)
     {
         return Err(SwitchError::NeedsBarrier);
     }
-    check_switch(&graph, &storage, checkpoint, allow)?;
-    check_state_files(&graph, &storage, checkpoint)?;
+    check_switch(graph, &storage, checkpoint, allow)?;
+    check_state_files(graph, &storage, checkpoint)?;
 
     let plan_current = || {
         let mut current = recovered.spec.clone();
@@ -302,14 +325,14 @@ fn prepare_checkpoint(
         Ok(context.planner.plan(&current)?.graph)
     };
     if shadow.is_some() {
-        let version = BackfillVersion { planner: &*context.planner, spec, graph: &graph };
+        let version = BackfillVersion { planner: &*context.planner, spec, graph };
         plan_current()
             .and_then(|current| version.check_takeover(&current, &storage, checkpoint))
             .map_err(SwitchError::Rejected)?;
     }
 
     let first = if point.fallback.is_some() { FirstCommitter::Next } else { FirstCommitter::Current };
-    pending_output::commit(&storage, checkpoint, &graph, &plan_current, first)
+    pending_output::commit(&storage, checkpoint, graph, &plan_current, first)
         .map_err(SwitchError::Rejected)?;
 
     if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
@@ -317,7 +340,7 @@ fn prepare_checkpoint(
         export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint, false)?;
     }
     if let Some(shadow) = shadow {
-        graft(&graph, &storage, checkpoint, shadow)?;
+        graft(graph, &storage, checkpoint, shadow)?;
     }
     if let Some(reset) = event_time_reset(spec) {
         storage.reset_event_time(checkpoint, reset)?;
