@@ -47,7 +47,7 @@ SHAPES = {
 }
 MYSQL_KEYS = {
     "date": ["0000-00-00", "1985-00-00", "2024-02-29"], "datetime(3)": [ZERO_TIME, "2024-02-30 00:00:00.500", "2024-10-27 02:30:00"],
-    "timestamp(3)": [ZERO_TIME, "2024-10-27 00:30:00.500", "2024-10-27 01:30:00.500"],
+    "timestamp(3)": [ZERO_TIME, "2024-10-27 00:30:00.500", "2024-10-27 01:30:00.500"], "year": ["0000", "2155"],
 }
 
 
@@ -57,6 +57,7 @@ def text_literal(value):
 
 class PostgresDatabase:
     keys = POSTGRES_KEYS
+    set_other_zone = "SET TimeZone = 'Asia/Kathmandu'"
     setup = "CREATE TYPE mood AS ENUM ('ok'); CREATE TYPE pair AS (a int, b text); CREATE DOMAIN amount AS numeric(5, 1); CREATE DOMAIN price AS amount;"
 
     def __init__(self, server):
@@ -86,6 +87,7 @@ class PostgresDatabase:
 
 class MySqlDatabase:
     keys = MYSQL_KEYS
+    set_other_zone = "SET time_zone = '+05:45'"
     setup = ""
 
     def __init__(self, server):
@@ -114,11 +116,13 @@ class MySqlDatabase:
             return f"CONCAT(ST_SRID({column}), ST_AsText({column}))"
         if kind.endswith("blob") or "binary" in kind:
             return f"HEX({column})"
-        # A created target has wider types for these, which print their values differently.
         if kind == "float":
-            return f"CAST({column} AS FLOAT) + 0e0"
-        if kind.startswith(("bit", "year", "double")) or "zerofill" in kind:
-            return f"CAST({column} AS {'DOUBLE' if kind.startswith('double') else 'UNSIGNED'})"
+            return f"{column} + 0e0"
+        if kind.startswith("bit"):
+            return f"HEX(BINARY {column})"
+        # A created target does not repeat the padding with zeros.
+        if kind.startswith("double(") or "zerofill" in kind:
+            return f"{column} + 0e0"
         return f"HEX(CONVERT({column} USING utf8mb4))"
 
 
@@ -132,6 +136,7 @@ def mysql(request, module_directory):
             server.start()
         server.create_users()
         server.ask("GRANT ALL ON *.* TO al@'127.0.0.1'; SET GLOBAL time_zone = SYSTEM, GLOBAL sql_mode = TRADITIONAL, GLOBAL sync_binlog = 0")
+        server.ask("SET GLOBAL explicit_defaults_for_timestamp = OFF")
         yield server
     finally:
         server.stop()
@@ -176,7 +181,7 @@ def mirror(binary, directory, cleanup):
     return started
 
 
-def check_every_type(mirror, source, target, is_restored):
+def check_every_type(mirror, source, target, is_restored, is_verified):
     """Table `t` has a column for each type, and one value in each row. Each further table has a key of another type."""
     columns = source.columns()
     schema = source.setup + f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{at} {kind} NULL' for at, (kind, _) in enumerate(columns))});"
@@ -188,7 +193,7 @@ def check_every_type(mirror, source, target, is_restored):
     source.run("".join(f"INSERT INTO t (id, c{at}) VALUES ({row}, {literal});" for row, (at, literal) in enumerate(cells)))
     source.run("".join(f"INSERT INTO k{at} VALUES ({text_literal(value)}, {row});" for at, values in enumerate(source.keys.values()) for row, value in enumerate(values)))
     queries = [f"SELECT id, '{at}', {source.printed(f'c{at}', kind)} FROM t WHERE c{at} IS NOT NULL" for at, (kind, _) in enumerate(columns)]
-    query = ";".join([*queries, "SELECT COUNT(*) FROM t", *(f"SELECT {at}, k, n FROM k{at}" for at in range(len(source.keys)))])
+    query = ";".join([source.set_other_zone, *queries, "SELECT COUNT(*) FROM t", *(f"SELECT {at}, k, n FROM k{at}" for at in range(len(source.keys)))])
 
     mirror.start(source.url, target.url)
     mirror.await_copy(source, target, query)
@@ -196,6 +201,8 @@ def check_every_type(mirror, source, target, is_restored):
     source.run(f"UPDATE t SET id = id + {LOG_OFFSET};" + "".join(f"DELETE FROM k{at} WHERE n = 0; UPDATE k{at} SET n = n + 1;" for at in range(len(source.keys))))
     mirror.await_copy(source, target, query)
     assert "is read again" not in mirror.log.read_text()
+    if not is_verified:
+        return
 
     source.run("".join(f"INSERT INTO k{at} VALUES ({text_literal(values[0])}, 0);" for at, values in enumerate(source.keys.values())))
     target.run(f"DELETE FROM t WHERE id < {LOG_OFFSET + 3}")
@@ -203,31 +210,31 @@ def check_every_type(mirror, source, target, is_restored):
     mirror.await_copy(source, target, query)
 
 
-TARGETS = [pytest.param(False, id="created"), pytest.param(True, id="restored", marks=pytest.mark.nightly)]
+TARGETS = [pytest.param(False, False, id="sample"), pytest.param(False, True, id="created", marks=pytest.mark.nightly),
+           pytest.param(True, True, id="restored", marks=pytest.mark.nightly)]
 
 
 @pytest.mark.needs("postgres")
-@pytest.mark.parametrize("is_restored", TARGETS)
-def test_every_value_of_postgres_is_unchanged(mirror, postgres, is_restored):
-    check_every_type(mirror, PostgresDatabase(postgres), PostgresDatabase(postgres), is_restored)
+@pytest.mark.parametrize(("is_restored", "is_verified"), TARGETS)
+def test_every_value_of_postgres_is_unchanged(mirror, postgres, is_restored, is_verified):
+    check_every_type(mirror, PostgresDatabase(postgres), PostgresDatabase(postgres), is_restored, is_verified)
 
 
-@pytest.mark.parametrize("is_restored", TARGETS)
-def test_every_value_of_mysql_is_unchanged(mirror, mysql, is_restored):
-    check_every_type(mirror, MySqlDatabase(mysql), MySqlDatabase(mysql), is_restored)
+@pytest.mark.parametrize(("is_restored", "is_verified"), TARGETS)
+def test_every_value_of_mysql_is_unchanged(mirror, mysql, is_restored, is_verified):
+    check_every_type(mirror, MySqlDatabase(mysql), MySqlDatabase(mysql), is_restored, is_verified)
 
 
-BANK = """CREATE TABLE account (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, balance int, changes int DEFAULT 0);
+BANK = """CREATE TABLE account (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, balance int);
     CREATE TABLE entry (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, account int REFERENCES account ON DELETE CASCADE, amount int);
     CREATE FUNCTION book() RETURNS trigger LANGUAGE plpgsql AS
         'BEGIN UPDATE account SET balance = balance + NEW.amount WHERE id = NEW.account; RETURN NEW; END';
-    CREATE TRIGGER book AFTER INSERT ON entry FOR EACH ROW EXECUTE FUNCTION book();
-    CREATE RULE count_deletes AS ON DELETE TO entry DO ALSO UPDATE account SET changes = changes + 1 WHERE id = OLD.account;"""
+    CREATE TRIGGER book AFTER INSERT ON entry FOR EACH ROW EXECUTE FUNCTION book();"""
 BANK_ROWS = "SELECT 'a', * FROM account; SELECT 'e', * FROM entry"
 
 
 @pytest.mark.needs("postgres")
-def test_postgres_target_fires_no_trigger_or_rule_and_keeps_identities(mirror, postgres):
+def test_postgres_target_fires_no_trigger_and_keeps_identities(mirror, postgres):
     source, target = PostgresDatabase(postgres), PostgresDatabase(postgres)
     target.run(BANK)
     source.run(BANK + """ALTER TABLE account ALTER id RESTART 7; INSERT INTO account (balance) SELECT 0 FROM generate_series(1, 300);

@@ -51,13 +51,15 @@ pub(crate) fn find_column<'a>(columns: &'a [Column], name: &str) -> Option<&'a C
     columns.iter().find(|column| column.name == name)
 }
 
-/// A string type as a MySQL source declares it.
+/// A type as a MySQL source declares it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OriginalType {
     /// The type, with the binary collation of its character set.
     pub(crate) declaration: String,
     /// The bytes that the server reserves for a character.
     pub(crate) char_bytes: u64,
+    /// Whether the mapped type would show the values differently, so that a new column always has this one.
+    pub(crate) is_preferred: bool,
 }
 
 /// A table in the source's catalog.
@@ -67,7 +69,7 @@ pub(crate) struct SourceTable {
     pub(crate) columns: Vec<Column>,
     /// The primary key, or else a unique index without NULLs.
     pub(crate) key: Vec<String>,
-    /// The types of the string columns by name, if the source and the target are MySQL.
+    /// The types that a target can repeat, by column name, if the source and the target are MySQL.
     pub(crate) original_types: BTreeMap<String, OriginalType>,
     /// The types that `column-types` asks for, by column name.
     pub(crate) overridden_types: BTreeMap<String, ColumnType>,

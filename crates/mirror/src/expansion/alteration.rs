@@ -93,7 +93,9 @@ pub(crate) fn alterations(
     for (position, column) in target.columns.iter().enumerate() {
         let wanted_type = storage_type(column);
         if let Some(existing) = stored.iter().find(|existing| existing.name == column.name) {
-            if known_type(existing).is_some_and(|known| known != wanted_type) {
+            if known_type(existing)
+                .is_some_and(|known| known != wanted_type && !still_fits(target, column, &known))
+            {
                 alterations.push(Alteration::Retype(column.clone()));
             }
             continue;
@@ -123,6 +125,12 @@ pub(crate) fn alterations(
     // Drops come first, because MySQL treats names that differ only in case as the same.
     let dropped = stored.iter().filter(|column| drops_columns && is_obsolete(column));
     Ok(dropped.map(|column| Alteration::Drop(column.name.clone())).chain(alterations).collect())
+}
+
+/// Whether a MySQL column has the mapped type, where a new one would get the source's. Both hold all its values.
+fn still_fits(target: &Target<'_>, column: &Column, stored_type: &str) -> bool {
+    target.original_type(column).is_some_and(|original| original.is_preferred)
+        && stored_type == column.column_type.to_mysql(None)
 }
 
 fn check_key(target: &Target<'_>, stored: &[StoredColumn]) -> Result<()> {

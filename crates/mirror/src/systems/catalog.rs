@@ -209,9 +209,16 @@ pub(super) fn is_ghost_table(name: &str, exists: &dyn Fn(&str) -> bool) -> bool 
     original.is_some_and(|original| exists(original) && exists(&format!("_{original}_ghc")))
 }
 
-/// The declaration with which a target can repeat a string column, under a collation that compares exactly.
+/// The declaration with which a target can repeat a column. A string gets a collation that compares exactly.
 fn original_type(declared: &str, collation: &str, char_bytes: &str) -> Option<OriginalType> {
-    let name = declared.split('(').next()?;
+    let name = declared.split(['(', ' ']).next()?;
+    if matches!(name, "year" | "float" | "bit" | "timestamp") {
+        // MySQL has deprecated the parameters of `year(4)` and `float(5,2)`.
+        let with_size = declared.split(' ').next()?;
+        let declaration = if matches!(name, "year" | "float") { name } else { with_size }.to_owned();
+        return Some(OriginalType { declaration, char_bytes: 1, is_preferred: true });
+    }
+
     let is_string = ["char", "binary", "text", "blob", "enum", "set"].iter().any(|kind| name.ends_with(kind));
     // The catalog shows `?` for some characters of labels, and escapes depend on `sql_mode`.
     if !is_string || declared.len() > MAX_ORIGINAL_TYPE_BYTES || declared.contains(['?', '\\', '/']) {
@@ -223,7 +230,7 @@ fn original_type(declared: &str, collation: &str, char_bytes: &str) -> Option<Or
         charset if collation.contains("nopad") => format!("{declared} COLLATE {charset}_nopad_bin"),
         charset => format!("{declared} COLLATE {charset}_bin"),
     };
-    Some(OriginalType { declaration, char_bytes: char_bytes.parse().unwrap_or(1) })
+    Some(OriginalType { declaration, char_bytes: char_bytes.parse().unwrap_or(1), is_preferred: false })
 }
 
 fn mysql_tables_in(

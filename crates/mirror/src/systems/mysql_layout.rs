@@ -162,7 +162,19 @@ impl Layout {
     }
 
     pub(super) fn storage_type(self, target: &Target<'_>, column: &Column) -> StorageType {
-        if target.key.contains(&column.name) {
+        let is_key = target.key.contains(&column.name);
+        if let Some(original) = target.original_type(column).filter(|original| original.is_preferred) {
+            let declaration = &original.declaration;
+            // Without `explicit_defaults_for_timestamp`, a bare `timestamp` would follow the clock at each update.
+            return StorageType::from(match (&column.column_type, is_key) {
+                (ColumnType::TimestampLtz(digits), true) => {
+                    format!("{declaration} DEFAULT CURRENT_TIMESTAMP({digits})")
+                }
+                (ColumnType::TimestampLtz(_), false) => format!("{declaration} NULL"),
+                _ => declaration.clone(),
+            });
+        }
+        if is_key {
             return self.key_type(target, column);
         }
         if self == Self::Mapped {
