@@ -147,7 +147,7 @@ def test_all_problems_are_listed_before_anything_is_created(create, mirror):
     mirror.define(source, target, {"tables.exclude": f"{source.name}.keyless", "scan.startup.mode": "snapshot"}, transform=[transform])
     assert "6 tables can be mirrored" in mirror.run("--dry-run")
     mirror.run()
-    assert target.rows("names") == [{"id": 1, "c": 2, "x": 3}]
+    assert target.rows("names") == [{"id": "1", "c": "2", "x": "3"}]
     for table in "a_good", "_a_good_old", "hashed", "audited":
         assert texts(target.rows(table)) == texts(source.rows(table))
 
@@ -220,7 +220,7 @@ def test_trigger_is_rejected_unless_the_user_may_write_as_a_replica(create, mirr
 
     target.execute(f"ALTER ROLE {user} SET session_replication_role = replica; GRANT CREATE ON SCHEMA {target.name} TO {user}")
     mirror.run()
-    assert target.rows("t") == [{"id": 1}]
+    assert target.rows("t") == [{"id": "1"}]
 
 
 @nightly
@@ -249,7 +249,7 @@ def test_cluster_checks_a_pipeline_with_its_secrets_and_edits_its_dead_letters(c
     until("the bad row is a dead letter", mirror.dead_letters, 120)
     mirror.define(source, target, connection, **{"column-types": {"t.v": "BYTES"}})
     command("upgrade", job, "-f", "pipeline.yaml")
-    until("the value is copied", lambda: {row["v"] for row in target.rows("t")} == {b"a", b"\0"}, 120)
+    until("the value is copied", lambda: {row["v"] for row in target.rows("t")} == {r"\x61", r"\x00"}, 120)
 
 
 def random_mysql_table(generator):
@@ -313,25 +313,26 @@ def test_limits_of_a_mysql_target_have_remedies(create, mirror):
     source.execute(f"""CREATE TABLE wide (id int PRIMARY KEY, {', '.join(f'c{n} varchar(255)' for n in range(70))}); INSERT INTO wide VALUES (1, 'é');
         CREATE TABLE long_key (k varchar(1000) PRIMARY KEY); INSERT INTO long_key VALUES (repeat('k', 800)), ('\\x41'), ('A');
         CREATE TABLE cased (id int PRIMARY KEY, "ID" int); CREATE TABLE audited (id int PRIMARY KEY)""")
-    target.execute("CREATE TABLE audited (id int PRIMARY KEY); CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW SET NEW.id = 0")
+    target.execute("CREATE TABLE audited (id int PRIMARY KEY); INSERT INTO audited VALUES (1);"
+                   "CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW SET NEW.id = 0")
     mirror.define(source, target, {"scan.startup.mode": "snapshot"})
     output = mirror.run(code=2)
-    assert "takes 4000 bytes" in output and "only in case" in output and "trigger audit" in output
+    assert "takes 4000 bytes" in output and "only in case" in output and "trigger audit" in output and "rows of another writer" in output
     assert table_names(target) == {"audited"}
 
     source.execute("DROP TABLE cased")
-    target.execute("DROP TRIGGER audit")
+    target.execute("DROP TRIGGER audit; DELETE FROM audited")
     mirror.run("--column-type", "long_key.k=BYTES")
-    assert target.rows("wide") == [{name: value and str(value) for name, value in source.rows("wide")[0].items()}]
+    assert target.rows("wide") == source.rows("wide")
     assert sorted(bytes.fromhex(row["k"]) for row in target.execute("SELECT HEX(k) AS k FROM long_key")) == [b"A", b"\\x41", b"k" * 800]
 
 
 # The source, the target, the column `v`, its bad value, the type that holds it, and the value in the target.
 BAD_VALUES = [
-    pytest.param("mariadb", "postgres", "v text, PRIMARY KEY (id)", "CONCAT('a', CHAR(0))", "BYTES", str(b"a\0"), id="nul"),
+    pytest.param("mariadb", "postgres", "v text, PRIMARY KEY (id)", "CONCAT('a', CHAR(0))", "BYTES", r"\x6100", id="nul"),
     pytest.param("postgres", "iceberg", "v numeric(10, 2), PRIMARY KEY (id)", "'NaN'", "DOUBLE", "nan", id="nan", marks=nightly),
     pytest.param("postgres", "iceberg", "v int[], PRIMARY KEY (id)", "'{{1},{2}}'", "STRING", "{{1},{2}}", id="nested-array", marks=nightly),
-    pytest.param("postgres", "mariadb", "v text PRIMARY KEY", "repeat('k', 800)", "BYTES", "k" * 800, id="long-key", marks=nightly),
+    pytest.param("postgres", "mariadb", "v text PRIMARY KEY", "repeat('k', 800)", "BYTES", "0x" + "6B" * 800, id="long-key", marks=nightly),
 ]
 
 

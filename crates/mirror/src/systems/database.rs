@@ -263,6 +263,11 @@ impl TargetSystem for Database {
         Ok(Some(rows.into_iter().map(stored).collect()))
     }
 
+    fn has_rows(&mut self, target: &Target<'_>) -> Result<bool> {
+        let query = format!("SELECT 1 FROM {} LIMIT 1", self.table_name(target));
+        Ok(!self.connection.query::<1>(&query)?.is_empty())
+    }
+
     fn storage_type(&self, target: &Target<'_>, column: &Column) -> String {
         match &self.mysql {
             Some(server) => server.layout(target).storage_type(target, column).declaration,
