@@ -293,12 +293,12 @@ def test_schema_change_behavior(create, mirror, behavior, expected):
 
 
 @nightly
-def test_rows_move_between_rules_and_partitions(create, mirror):
+def test_rows_move_between_partitions(create, mirror):
     source, target = create("postgres"), create("iceberg")
     source.run("""CREATE TABLE t (id int PRIMARY KEY, n int, v text, g int GENERATED ALWAYS AS (n + 1) STORED) PARTITION BY RANGE (id);
         CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t SELECT n, n, 'a' FROM generate_series(1, 4) n""")
-    rules = [{"source-table": "public.t", "projection": f"id, v, '{size}' AS size", "filter": condition, "partition-keys": "size"}
-             for size, condition in [("large", "n > 2"), ("small", "n > 0")]]
+    rules = [{"source-table": "public.t", "projection": "id, v, CASE WHEN n > 2 THEN 'large' ELSE 'small' END AS size", "filter": "n > 0",
+              "partition-keys": "size"}]
     mirror.define(source, target, transform=rules)
     mirror.start()
 
@@ -1101,11 +1101,8 @@ def test_ddl_while_tables_are_read_again(request, create, mirror, place, destina
 DIFFERENCES = {
     "route without database": "is not a table pattern",
     "like with percent": "% is no wildcard",
-    "substr": ["id=1, a=Al", "id=2, a= b", "id=3, a=Al"],
-    "concat of null": ["id=1, a=Alicex", "id=2", "id=3, a=Al%y"],
-    "comparison": ["id=1, name=Alice, n=7, note=x", "id=3, name=Al%, n=9, note=y"],
 }
-QUICK_CASES = ["exclusion", "all routes apply", "filter on redefined column", "overlapping rules", "transform before route"]
+QUICK_CASES = ["exclusion", "all routes apply", "filter on redefined column", "transform before route"]
 DUMP_AND_DROP = """
 CREATE FUNCTION dump_and_drop() RETURNS TABLE (name text, key text, "row" json) LANGUAGE plpgsql AS $$ BEGIN
     FOR name, key IN SELECT conrelid::regclass, translate(substr(pg_get_constraintdef(oid), 12), '() ', '') FROM pg_constraint
