@@ -120,6 +120,13 @@ def test_a_prepared_statement_follows_the_search_path(db: Any) -> None:
     assert [outcome(db, text) for text in ["SELECT current_schema", "DELETE FROM t", "CREATE TABLE u (n int)"]] == [[(None,)], "42P01", "3F000"]
 
 
+def test_discard_all_drops_temporary_tables_while_another_catalog_is_in_use(db: Any) -> None:
+    db.execute("CREATE TEMP TABLE Own (N int); EXPLAIN INSERT INTO Own (N) VALUES (1)")
+    db.execute("CREATE CATALOG mine WITH ('type' = 'generic_in_memory'); USE CATALOG mine")
+    db.execute("DISCARD ALL")
+    assert (outcome(db, "SHOW CURRENT CATALOG"), outcome(db, "SHOW TABLES")) == ([("default_catalog",)], [])
+
+
 def test_a_foreign_key_references_the_table_on_the_search_path(db: Any) -> None:
     db.execute("CREATE SCHEMA app; CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE app.parent (id int PRIMARY KEY)")
     assert outcome(db, "CREATE TABLE app.child (id int REFERENCES parent)") == "0A000"

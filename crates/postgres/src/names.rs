@@ -39,6 +39,7 @@ enum Target {
 fn take_keywords(cursor: &mut Cursor<'_, '_>) -> Option<Target> {
     let verbs =
         ["insert", "truncate", "describe", "desc", "show", "create", "drop", "alter", "refresh", "comment"];
+    cursor.take(&["explain"]);
     let verb = cursor.take_any(&verbs)?;
     match verb {
         "insert" => return cursor.take_any(&["into", "overwrite"]).map(|_| Target::Inserted),

@@ -63,8 +63,7 @@ impl Session {
     pub(super) fn schema_of(&self, name: &ObjectName) -> Result<DatabasePath> {
         match &name.0[..] {
             [.., schema, _]
-                if self.catalog.search_path().is_some()
-                    && schema.as_ident().is_some_and(|schema| folded(schema) == TEMPORARY_DATABASE) =>
+                if schema.as_ident().is_some_and(|schema| folded(schema) == TEMPORARY_DATABASE) =>
             {
                 Ok(DatabasePath::of_default(TEMPORARY_DATABASE))
             }
