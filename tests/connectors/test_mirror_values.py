@@ -200,7 +200,7 @@ def check_every_type(mirror, source, target, is_restored, is_verified):
 
     source.run(f"UPDATE t SET id = id + {LOG_OFFSET};" + "".join(f"DELETE FROM k{at} WHERE n = 0; UPDATE k{at} SET n = n + 1;" for at in range(len(source.keys))))
     mirror.await_copy(source, target, query)
-    assert "is read again" not in mirror.log.read_text()
+    assert "is read again" not in mirror.log.read_text() and "WARN column" not in mirror.log.read_text()
     if not is_verified:
         return
 

@@ -14,6 +14,7 @@ use super::rereads::{PendingRereads, Queries};
 use super::target::Target;
 use crate::definition::{Definition, Engine};
 use crate::schema::{Column, SourceTable};
+use crate::types::ColumnType;
 
 /// Leaves room for a hash and a backfill's suffix in the 63 bytes of a slot name.
 const MAX_ID_NAME_CHARS: usize = 24;
@@ -120,11 +121,17 @@ impl State {
     }
 
     pub(crate) fn record_schemas(&mut self, tables: &[SourceTable]) {
-        self.schemas = tables
-            .iter()
-            .map(|table| (table.id.to_string(), digest(&(&table.columns, &table.key))))
-            .collect();
+        self.schemas = tables.iter().map(|table| (table.id.to_string(), schema_digest(table))).collect();
     }
+}
+
+fn schema_digest(table: &SourceTable) -> String {
+    // The digests that 0.3.0 has stored count a geometry as a string.
+    let mut columns = table.columns.clone();
+    for column in columns.iter_mut().filter(|column| matches!(column.column_type, ColumnType::Geometry(_))) {
+        column.column_type = ColumnType::String;
+    }
+    digest(&(&columns, &table.key))
 }
 
 fn pipeline_id(definition: &Definition) -> String {

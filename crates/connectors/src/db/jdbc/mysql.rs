@@ -67,7 +67,9 @@ impl MySql {
     fn checked_kind(table: &StoredTable, field: &Field) -> Kind {
         let kind =
             table.column(&field.name).map_or(Kind::Bytes, |column| Kind::of_column_type(&column.data_type));
-        table.times.check_column(&table.name, field, &kind);
+        if !table.has_verbatim_timestamps {
+            table.times.check_column(&table.name, field, &kind);
+        }
         kind
     }
 
