@@ -121,7 +121,7 @@ def test_a_prepared_statement_follows_the_search_path(db: Any) -> None:
 
 
 def test_discard_all_drops_temporary_tables_while_another_catalog_is_in_use(db: Any) -> None:
-    db.execute("CREATE TEMP TABLE Own (N int); EXPLAIN INSERT INTO Own (N) VALUES (1)")
+    db.execute("CREATE TEMP TABLE Own (N int); INSERT INTO Own (N) VALUES (1)")
     db.execute("CREATE CATALOG mine WITH ('type' = 'generic_in_memory'); USE CATALOG mine")
     db.execute("DISCARD ALL")
     assert (outcome(db, "SHOW CURRENT CATALOG"), outcome(db, "SHOW TABLES")) == ([("default_catalog",)], [])
