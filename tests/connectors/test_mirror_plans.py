@@ -182,7 +182,8 @@ def test_unique_index_without_nulls_serves_as_the_key(create, mirror, identity):
     mirror.await_copy(source, target, "links")
 
 
-@pytest.mark.parametrize("destination", ["mariadb", pytest.param("postgres", marks=nightly)])
+@pytest.mark.parametrize("destination", ["mariadb", "postgres"])
+@nightly
 def test_shards_with_equal_keys_are_merged_as_the_error_advises(create, mirror, destination):
     source, target = create("mariadb"), create(destination)
     source.execute("CREATE TABLE s1 (id int PRIMARY KEY, v int); CREATE TABLE s2 LIKE s1; INSERT INTO s1 VALUES (1, 1); INSERT INTO s2 VALUES (1, 2)")
@@ -308,6 +309,7 @@ def test_target_changes_its_layout_when_a_column_is_added(create, mirror):
     mirror.await_copy(source, target, "t")
 
 
+@nightly
 def test_limits_of_a_mysql_target_have_remedies(create, mirror):
     source, target = create("postgres"), create("mariadb")
     source.execute(f"""CREATE TABLE wide (id int PRIMARY KEY, {', '.join(f'c{n} varchar(255)' for n in range(70))}); INSERT INTO wide VALUES (1, 'é');
@@ -330,13 +332,14 @@ def test_limits_of_a_mysql_target_have_remedies(create, mirror):
 # The source, the target, the column `v`, its bad value, the type that holds it, and the value in the target.
 BAD_VALUES = [
     pytest.param("mariadb", "postgres", "v text, PRIMARY KEY (id)", "CONCAT('a', CHAR(0))", "BYTES", r"\x6100", id="nul"),
-    pytest.param("postgres", "iceberg", "v numeric(10, 2), PRIMARY KEY (id)", "'NaN'", "DOUBLE", "nan", id="nan", marks=nightly),
-    pytest.param("postgres", "iceberg", "v int[], PRIMARY KEY (id)", "'{{1},{2}}'", "STRING", "{{1},{2}}", id="nested-array", marks=nightly),
-    pytest.param("postgres", "mariadb", "v text PRIMARY KEY", "repeat('k', 800)", "BYTES", "0x" + "6B" * 800, id="long-key", marks=nightly),
+    pytest.param("postgres", "iceberg", "v numeric(10, 2), PRIMARY KEY (id)", "'NaN'", "DOUBLE", "nan", id="nan"),
+    pytest.param("postgres", "iceberg", "v int[], PRIMARY KEY (id)", "'{{1},{2}}'", "STRING", "{{1},{2}}", id="nested-array"),
+    pytest.param("postgres", "mariadb", "v text PRIMARY KEY", "repeat('k', 800)", "BYTES", "0x" + "6B" * 800, id="long-key"),
 ]
 
 
 @pytest.mark.parametrize(("origin", "destination", "column", "value", "sql_type", "stored"), BAD_VALUES)
+@nightly
 def test_bad_value_becomes_a_dead_letter_or_fits_an_overridden_type(create, mirror, origin, destination, column, value, sql_type, stored):
     source, target = create(origin), create(destination)
     good = "'{1}'" if "[]" in column else "'1'"
