@@ -175,8 +175,7 @@ impl Session<'_> {
                 (Some(target), _) => format!("a session whose binlog_format is not ROW has changed {target}"),
                 (None, Some(indirection)) => format!(
                     "the binlog has a statement without its rows, as from a session whose binlog_format is not ROW, \
-                     and it may have changed {} ({indirection})",
-                    self.outputs[output].names
+                     and it may have changed any table ({indirection})"
                 ),
                 (None, None) => return Ok(()),
             };
