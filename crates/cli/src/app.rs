@@ -236,6 +236,8 @@ fn start_logging(is_server: bool, is_mirror: bool) {
             if is_mirror {
                 // Each table that is dropped or read again leaves state that the next version does not restore.
                 directives += ",streamkeeper_dataflow::job=error,streamkeeper_dataflow::job::master=warn";
+                // The journal of the embedded cluster repeats the other messages.
+                directives += ",streamkeeper::events=off";
             }
             tracing_subscriber::EnvFilter::new(directives)
         });
