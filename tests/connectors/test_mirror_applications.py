@@ -49,10 +49,16 @@ def rows_of(database, table):
         return str(error)
 
 
-def tables_of(database):
+def tables_of(database, view="tables", condition="table_type = 'BASE TABLE'"):
     schema = "public" if database.kind == "postgres" else database.name
-    query = f"SELECT table_name AS name FROM information_schema.tables WHERE table_schema = '{schema}' AND table_type = 'BASE TABLE'"
+    query = f"SELECT table_name AS name FROM information_schema.{view} WHERE table_schema = '{schema}' AND {condition}"
     return [row["name"] for row in database.execute(query)]
+
+
+def keyless_tables_of(database):
+    """Superset has such tables. A mirror reports them, and copies the others."""
+    keyed = tables_of(database, "table_constraints", "constraint_type = 'PRIMARY KEY'")
+    return [table for table in tables_of(database) if table not in keyed]
 
 
 class Heartbeat:
@@ -101,7 +107,8 @@ def test_mirror_follows_the_migrations(request, binary, directory, cleanup, appl
             heartbeat.beat()
         migrations.result()
 
-    expected = {table: rows_of(source, table) for table in tables_of(source) if table != "heartbeat"}
+    keyless = keyless_tables_of(source)
+    expected = {table: rows_of(source, table) for table in tables_of(source) if table not in ["heartbeat", *keyless]}
     assert len(expected) > 30
     pending = list(expected)
     deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
@@ -112,4 +119,6 @@ def test_mirror_follows_the_migrations(request, binary, directory, cleanup, appl
 
     different = [table for table in expected if rows_of(target, table) != expected[table]]
     print(f"{application} on {kind}: {len(expected)} tables; the unrelated table lagged by at most {heartbeat.longest_lag_s:.1f} s")
-    assert not different, log.read_text()[-6000:]
+    assert not different, [line for line in log.read_text().splitlines() if any(table in line for table in different)]
+    for table in keyless:
+        until(f"a warning about {table}", lambda table=table: f".{table}: it has no primary key" in log.read_text())
