@@ -1,74 +1,122 @@
 //! Parses a workbook, selects a sheet and converts its cells to CSV.
 
+use std::fmt::Display;
 use std::io::{self, Cursor, ErrorKind};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use calamine::{Data, Range, Reader, SheetType, SheetVisible, open_workbook_auto_from_rs};
+use calamine::{Cell, Data, DataRef, Reader, SheetType, SheetVisible, Sheets, open_workbook_auto_from_rs};
 use streamkeeper_types::text::number::write_plain_f64;
 
+use super::grid::{Bounds, Grid, Position};
 use super::{Sheet, SheetName};
+
+type Book<'a> = Sheets<Cursor<&'a [u8]>>;
 
 fn invalid_workbook(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
 
-pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet> {
-    let unreadable = |e: &dyn std::fmt::Display| {
-        invalid_workbook(format!("it is not a readable workbook ({e}); is it protected by a password?"))
+fn unreadable(cause: impl Display) -> io::Error {
+    invalid_workbook(format!("it is not a readable workbook ({cause}); is it protected by a password?"))
+}
+
+pub(super) fn read(bytes: &[u8], requested: Option<SheetName>) -> io::Result<Sheet> {
+    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(unreadable)?;
+    let (name, others) = match requested {
+        Some(requested) => (find_sheet(&book, requested.as_str())?, Vec::new()),
+        None => choose_sheet(&mut book)?,
     };
-    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|e| unreadable(&e))?;
+
+    let mut grid = Grid::default();
+    for_each_cell(&mut book, &name, |position, cell| {
+        grid.push(position, |out| write_cell(cell, out))?;
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(Sheet { name, others, text: Arc::new(grid.into_csv()?) })
+}
+
+fn find_sheet(book: &Book<'_>, requested: &str) -> io::Result<String> {
+    let all = book.sheet_names();
+    let found = all.iter().find(|sheet| sheet.to_lowercase() == requested.to_lowercase());
+    found.cloned().ok_or_else(|| {
+        invalid_workbook(format!("there is no sheet '{requested}'; the sheets are {}", all.join(", ")))
+    })
+}
+
+/// Returns the first visible sheet with a table, or else the first with notes, and the other non-empty ones.
+fn choose_sheet(book: &mut Book<'_>) -> io::Result<(String, Vec<String>)> {
     let is_visible = |sheet: &&calamine::Sheet| {
         sheet.typ == SheetType::WorkSheet && sheet.visible == SheetVisible::Visible
     };
     let names: Vec<String> =
         book.sheets_metadata().iter().filter(is_visible).map(|sheet| sheet.name.clone()).collect();
 
-    if let Some(requested) = &name {
-        let all = book.sheet_names();
-        let found = all.iter().find(|sheet| sheet.to_lowercase() == requested.as_str().to_lowercase());
-        let found = found.ok_or_else(|| {
-            invalid_workbook(format!(
-                "there is no sheet '{}'; the sheets are {}",
-                requested.as_str(),
-                all.join(", ")
-            ))
-        })?;
-        let range = book.worksheet_range(found).map_err(|e| unreadable(&e))?;
-        return Ok(Sheet { name: found.clone(), others: Vec::new(), text: Arc::new(to_csv(&range)) });
-    }
-
-    let mut chosen: Option<(String, Range<Data>)> = None;
     let mut non_empty = Vec::new();
+    let mut first_table = None;
     for name in names {
-        let range = book.worksheet_range(&name).map_err(|e| unreadable(&e))?;
-        if range.is_empty() {
-            continue;
+        let mut bounds = Bounds::default();
+        for_each_cell(book, &name, |position, _| {
+            bounds.include(position);
+            Ok(if bounds.is_table() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        if bounds.is_table() {
+            first_table.get_or_insert(non_empty.len());
         }
-        non_empty.push(name.clone());
-        // Prefer a sheet with a table over an earlier sheet of notes, which has only one column.
-        let is_table = |range: &Range<Data>| range.width() > 1 && range.height() > 1;
-        if chosen.as_ref().is_none_or(|(_, first)| !is_table(first) && is_table(&range)) {
-            chosen = Some((name, range));
+        if !bounds.is_empty() {
+            non_empty.push(name);
         }
     }
 
-    let (name, range) = chosen.ok_or_else(|| invalid_workbook("all of its sheets are empty"))?;
-    non_empty.retain(|other| *other != name);
-    Ok(Sheet { name, others: non_empty, text: Arc::new(to_csv(&range)) })
+    if non_empty.is_empty() {
+        return Err(invalid_workbook("all of its sheets are empty"));
+    }
+    let chosen = non_empty.remove(first_table.unwrap_or(0));
+    Ok((chosen, non_empty))
 }
 
-fn to_csv(range: &Range<Data>) -> Vec<u8> {
-    let mut out = Vec::new();
-    for row in range.rows() {
-        for (at, cell) in row.iter().enumerate() {
-            if at > 0 {
-                out.push(b',');
-            }
-            write_cell(cell, &mut out);
+/// Visits the cells that have a value. The library's ranges would allocate the empty cells between them too, but
+/// it has no other interface for `.xls` and `.ods`.
+fn for_each_cell(
+    book: &mut Book<'_>,
+    sheet: &str,
+    mut visit: impl FnMut(Position, &Data) -> io::Result<ControlFlow<()>>,
+) -> io::Result<()> {
+    match book {
+        Sheets::Xlsx(book) => {
+            let mut cells = book.worksheet_cells_reader(sheet).map_err(unreadable)?;
+            visit_stream(|| cells.next_cell().map_err(unreadable), visit)
         }
-        out.push(b'\n');
+        Sheets::Xlsb(book) => {
+            let mut cells = book.worksheet_cells_reader(sheet).map_err(unreadable)?;
+            visit_stream(|| cells.next_cell().map_err(unreadable), visit)
+        }
+        _ => {
+            let range = book.worksheet_range(sheet).map_err(unreadable)?;
+            let (first_row, first_column) = range.start().unwrap_or_default();
+            for (row, column, cell) in range.used_cells() {
+                let position = Position { row: first_row + row as u32, column: first_column + column as u32 };
+                if visit(position, cell)?.is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        }
     }
-    out
+}
+
+fn visit_stream<'a>(
+    mut next_cell: impl FnMut() -> io::Result<Option<Cell<DataRef<'a>>>>,
+    mut visit: impl FnMut(Position, &Data) -> io::Result<ControlFlow<()>>,
+) -> io::Result<()> {
+    while let Some(cell) = next_cell()? {
+        let (row, column) = cell.get_position();
+        let value = Data::from(cell.get_value().clone());
+        if value != Data::Empty && visit(Position { row, column }, &value)?.is_break() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn write_cell(cell: &Data, out: &mut Vec<u8>) {
@@ -144,18 +192,35 @@ mod tests {
         data.write_string(2, 5, "a, \"b\"").unwrap();
         let bytes = book.save_to_buffer().unwrap();
 
-        let sheet = read(bytes.clone(), None).unwrap();
+        let sheet = read(&bytes, None).unwrap();
         assert_eq!(
             String::from_utf8_lossy(&sheet.text),
             "id,am,um,Betrag,Notiz\n7,2025-12-31,2025-12-31 12:00:00,0.3,\"a, \"\"b\"\"\"\n"
         );
         assert_eq!((sheet.name.as_str(), sheet.others.as_slice()), ("Umsätze", &["Read me".to_owned()][..]));
 
-        let notes = read(bytes.clone(), SheetName::new("read ME")).unwrap();
+        let notes = read(&bytes, SheetName::new("read ME")).unwrap();
         assert_eq!(*notes.text, b"Exported today\n");
 
-        let missing = read(bytes, SheetName::new("x")).err().unwrap().to_string();
+        let missing = read(&bytes, SheetName::new("x")).err().unwrap().to_string();
         assert_eq!(missing, "there is no sheet 'x'; the sheets are Read me, Umsätze");
-        assert!(read(b"PK\x03\x04".to_vec(), None).is_err());
+        assert!(read(b"PK\x03\x04", None).is_err());
+    }
+
+    #[test]
+    fn distant_cell_is_rejected_only_in_the_sheet_that_is_read() {
+        let mut book = Workbook::new();
+        for name in ["table", "stray"] {
+            let sheet = book.add_worksheet().set_name(name).unwrap();
+            sheet.write_string(0, 0, "a").unwrap();
+            sheet.write_number(2, 2, 1.0).unwrap();
+        }
+        book.worksheet_from_name("stray").unwrap().write_number(1_048_575, 16_383, 1.0).unwrap();
+        let bytes = book.save_to_buffer().unwrap();
+
+        assert_eq!(*read(&bytes, None).unwrap().text, b"a,,\n,,\n,,1\n");
+        let error = read(&bytes, SheetName::new("stray")).err().unwrap();
+        assert_eq!(error.kind(), ErrorKind::FileTooLarge);
+        assert!(error.to_string().contains("A1 to XFD1048576"), "{error}");
     }
 }

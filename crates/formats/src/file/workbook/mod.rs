@@ -6,6 +6,8 @@
 
 #[cfg(feature = "xlsx")]
 mod cells;
+#[cfg(feature = "xlsx")]
+mod grid;
 
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -86,7 +88,7 @@ pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
 
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    let sheet = read(bytes, name)?;
+    let sheet = read(&bytes, name)?;
 
     if sheet.text.len() <= MAX_CACHED_SHEET_BYTES {
         let mut cache = cache();
@@ -110,6 +112,6 @@ pub(super) fn open(path: &Path, name: Option<SheetName>) -> io::Result<Box<dyn R
 }
 
 #[cfg(not(feature = "xlsx"))]
-fn read(_: Vec<u8>, _: Option<SheetName>) -> io::Result<Sheet> {
+fn read(_: &[u8], _: Option<SheetName>) -> io::Result<Sheet> {
     Err(io::Error::new(ErrorKind::Unsupported, XLSX_DISABLED))
 }
