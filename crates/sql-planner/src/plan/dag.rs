@@ -22,7 +22,7 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::Plan;
+use super::{Node, Plan};
 
 /// The input of a plan node. Cloning it shares the input.
 #[derive(Clone)]
@@ -151,6 +151,8 @@ impl<T: Clone> Rewrites<T> {
 pub struct PlanSize {
     /// The number of nodes on the longest path.
     pub height: usize,
+    /// The greatest number of joins on one path.
+    pub join_height: usize,
     /// The number of nodes if each shared input is copied for each consumer.
     pub tree_nodes: usize,
 }
@@ -192,10 +194,12 @@ impl Plan {
     }
 
     pub fn size(&self) -> PlanSize {
-        let mut size = PlanSize { height: 1, tree_nodes: 1 };
+        let own_joins = usize::from(matches!(self.node, Node::Join { .. }));
+        let mut size = PlanSize { height: 1, join_height: own_joins, tree_nodes: 1 };
         for input in self.input_refs() {
             let input = input.property(Plan::size);
             size.height = size.height.max(input.height + 1);
+            size.join_height = size.join_height.max(input.join_height + own_joins);
             size.tree_nodes = size.tree_nodes.saturating_add(input.tree_nodes);
         }
         size

@@ -213,6 +213,17 @@ impl Clone for Plan {
 /// stack.
 const MAX_HEIGHT: usize = 500;
 
+fn check_consecutive_operators(count: usize) -> Result<(), SqlError> {
+    if count <= MAX_HEIGHT {
+        return Ok(());
+    }
+    let message = format!(
+        "the query has more than {MAX_HEIGHT} consecutive operators; write an intermediate \
+         result to a table, and read it in another job"
+    );
+    Err(SqlError::new(ErrorKind::Validation, message))
+}
+
 /// The kinds of relational operator, with their parameters and inputs.
 #[derive(Debug, Clone)]
 pub enum Node {
@@ -467,14 +478,13 @@ impl Plan {
 
     /// Rejects a plan whose operator chain is too deep for a task's stack.
     pub fn check_height(&self) -> Result<(), SqlError> {
-        if self.size().height <= MAX_HEIGHT {
-            return Ok(());
-        }
-        let message = format!(
-            "the query has more than {MAX_HEIGHT} consecutive operators; write an intermediate \
-             result to a table, and read it in another job"
-        );
-        Err(SqlError::new(ErrorKind::Validation, message))
+        check_consecutive_operators(self.size().height)
+    }
+
+    /// Rejects a plan with too many consecutive joins while it is bound. Each join has the columns of all earlier
+    /// ones, so binding and optimizing such a plan would take quadratic memory.
+    pub(crate) fn check_join_height(&self) -> Result<(), SqlError> {
+        check_consecutive_operators(self.size().join_height)
     }
 
     /// The number of rows after which a LIMIT completes the result, even if the input is unbounded.

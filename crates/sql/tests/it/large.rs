@@ -99,6 +99,12 @@ fn statements_that_exceed_plan_size_limits_are_rejected() {
         "more than 500 consecutive operators",
     );
 
+    let one_row = "WITH t AS (SELECT 1 AS a)";
+    let joins = join_range(0..5_000, " ", |i| format!("JOIN t t{i} ON t.a = t{i}.a"));
+    assert_rejected(&format!("{one_row} SELECT 1 FROM t {joins}"), "more than 500 consecutive operators");
+    let products = join_range(0..5_000, ", ", |i| format!("t t{i}"));
+    assert_rejected(&format!("{one_row} SELECT 1 FROM {products}"), "more than 500 consecutive operators");
+
     let long = join_range(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
     assert_rejected(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
     assert_rejected(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");
