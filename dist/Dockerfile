@@ -1,7 +1,7 @@
 # An image for Python UDFs, built from the wheel, which includes the streamkeeper binary. From the repository root:
 #     dist/build wheel
 #     docker build -t streamkeeper-python -f dist/Dockerfile target/dist
-FROM python:3.13-slim
+FROM python:3.15-slim
 RUN --mount=type=bind,target=/dist \
     pip install --no-cache-dir /dist/streamkeeper_sql-*"$(uname -m)".whl pandas \
     && useradd --uid 10001 --create-home --home-dir /data streamkeeper

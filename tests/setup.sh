@@ -1,5 +1,5 @@
 #!/bin/sh
-# Creates the tests' Python environment in $FOREIGN_DIR/venv (default: target/foreign). It needs Python 3.11 or later.
+# Creates the tests' Python environment in $FOREIGN_DIR/venv (default: target/foreign). It needs the Python of .python-version.
 # The tests install their servers themselves (harness/install.py).
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)

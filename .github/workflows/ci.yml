@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: ${{ inputs.command && 360 || 90 }}
     # The tests install Debian 12's ZooKeeper, PostgreSQL and MariaDB, and create network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /usr/local/lib/android:/unused/android
@@ -40,13 +40,13 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           apt-get update -qq
-          apt-get install -qq --yes --no-install-recommends python3-venv nodejs npm procps
+          apt-get install -qq --yes --no-install-recommends procps
           curl -fsSL https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.9.0-0.tar.bz2 | tar -xj -C /usr/local bin/micromamba
-      # The dbt adapter needs Python 3.10. Only that name goes on the PATH.
-      - name: Install Python 3.10
+      # conda-forge has no Maven 3.10 yet. The build also works with 3.9.
+      - name: Install Python, Java, Maven and Node.js
         run: |
-          micromamba create -y -q -p /opt/python3.10 -c conda-forge python=3.10
-          ln -s /opt/python3.10/bin/python3.10 /usr/local/bin/
+          micromamba create -y -q -p /opt/tools -c conda-forge "python=$(cat .python-version)" openjdk=25 maven nodejs=26
+          echo /opt/tools/bin >>"$GITHUB_PATH"
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: ${{ inputs.cache || 'ci' }}

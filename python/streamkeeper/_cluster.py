@@ -6,7 +6,7 @@ import getpass
 import json
 import os
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from ._frames import Tables
@@ -84,7 +84,7 @@ class Cluster:
         return self._job(told["jobid"], told["name"], told["state"], told["started_ms"])
 
     def _job(self, job: str, name: str, state: str, started_ms: int) -> Job:
-        started = datetime.fromtimestamp(started_ms / 1000, timezone.utc) if started_ms and started_ms > 0 else None
+        started = datetime.fromtimestamp(started_ms / 1000, UTC) if started_ms and started_ms > 0 else None
         return Job(job, name, state, started, self)
 
 

@@ -75,7 +75,7 @@ def _check_inferred(array: pa.Array, values: Any) -> None:
 def _is_same(value: object, stored: object) -> bool:
     if isinstance(value, datetime.datetime) and isinstance(stored, datetime.datetime) and value.tzinfo and stored.tzinfo:
         # An ambiguous local time is unequal to every time of another zone.
-        return value.astimezone(datetime.timezone.utc) == stored.astimezone(datetime.timezone.utc)
+        return value.astimezone(datetime.UTC) == stored.astimezone(datetime.UTC)
     return value == stored
 
 

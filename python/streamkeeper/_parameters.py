@@ -19,7 +19,7 @@ from typing import Any
 
 Params = Sequence[object] | Mapping[str, object]
 
-_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MAX_PRECISION = 38
 
 

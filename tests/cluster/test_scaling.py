@@ -221,7 +221,7 @@ def test_a_hot_key_is_reported_instead_of_scaled(binary: str, directory: str, cl
 
 @pytest.mark.nightly
 @pytest.mark.needs("kafka")
-def test_the_autoscaler_follows_five_times_the_input(binary: str, directory: str, cleanup: contextlib.ExitStack, kafka: "Broker") -> None:
+def test_the_autoscaler_follows_five_times_the_input(binary: str, directory: str, cleanup: contextlib.ExitStack, kafka: Broker) -> None:
     base_rate, partitions = 2, 12
     keys = autoscaler(**{"metrics.window": "12 s", "stabilization.interval": "5 s", "catch-up.duration": "30 s", "restart.time": "1 s",
                          "scale-down.interval": "10 s", "backlog-processing.lag-threshold": "3 s"})

@@ -236,14 +236,14 @@ def assert_each_once(ids: list[int], count: int) -> None:
     assert not [n for n in range(count) if n not in seen][:10], "missing rows"
 
 
-def kafka_table(broker: "Broker", name: str, columns: str, connector: str = "kafka", **options: object) -> str:
+def kafka_table(broker: Broker, name: str, columns: str, connector: str = "kafka", **options: object) -> str:
     return table(name, columns, connector, **{"topic": name, "properties.bootstrap.servers": broker.address}, **options)
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(3600)
 @pytest.mark.needs("kafka-jar")
-def test_kafka_is_exactly_once(binary: str, directory: str, kafka: "Broker", parameters: Parameters, cleanup: contextlib.ExitStack) -> None:
+def test_kafka_is_exactly_once(binary: str, directory: str, kafka: Broker, parameters: Parameters, cleanup: contextlib.ExitStack) -> None:
     from harness.kafka import produce_numbers
 
     given = parameters(faults=50, rate=300)
@@ -271,7 +271,7 @@ def test_kafka_is_exactly_once(binary: str, directory: str, kafka: "Broker", par
 @pytest.mark.nightly
 @pytest.mark.needs("kafka-jar")
 @pytest.mark.parametrize("naming", ["INCREMENTING", "POOLING"])
-def test_kafka_restore_fails_only_if_its_transaction_timed_out(binary: str, directory: str, kafka: "Broker", naming: str,
+def test_kafka_restore_fails_only_if_its_transaction_timed_out(binary: str, directory: str, kafka: Broker, naming: str,
                                                                cleanup: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     from confluent_kafka import IsolationLevel
 
@@ -315,7 +315,7 @@ def test_kafka_restore_fails_only_if_its_transaction_timed_out(binary: str, dire
 
 @pytest.mark.nightly
 @pytest.mark.needs("kafka-jar")
-def test_kafka_types_metadata_and_upserts(binary: str, directory: str, kafka: "Broker") -> None:
+def test_kafka_types_metadata_and_upserts(binary: str, directory: str, kafka: Broker) -> None:
     kafka.create("everything", "totals", partitions=2)
     bounded = {"scan__bounded__mode": "latest-offset"}
     columns = TYPES + ", headers MAP<STRING, BYTES> METADATA, at_time TIMESTAMP(3) METADATA FROM 'timestamp', topic STRING METADATA VIRTUAL"

@@ -8,11 +8,10 @@ import re
 import socket
 import time
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import pytest
 
-T = TypeVar("T")
 
 # Failed expectations of the running test.
 deferred_failures: list[str] = []
@@ -56,7 +55,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def until(what: str, condition: Callable[[], T], seconds: float = 60) -> T:
+def until[T](what: str, condition: Callable[[], T], seconds: float = 60) -> T:
     """Polls until the condition returns a true value, and returns that value."""
     __tracebackhide__ = True
     deadline = time.monotonic() + seconds

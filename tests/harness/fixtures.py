@@ -105,7 +105,7 @@ def postgres(request: pytest.FixtureRequest, postgres_template: Postgres) -> Ite
 
 
 @pytest.fixture(scope="module")
-def paimon() -> Iterator["PaimonReader"]:
+def paimon() -> Iterator[PaimonReader]:
     from harness.paimon import PaimonReader
 
     with contextlib.closing(PaimonReader()) as reader:
@@ -132,7 +132,7 @@ def opensearch(request: pytest.FixtureRequest) -> Iterator[OpenSearch]:
 
 
 @pytest.fixture(scope="module")
-def kafka(request: pytest.FixtureRequest) -> Iterator["Broker"]:
+def kafka(request: pytest.FixtureRequest) -> Iterator[Broker]:
     # Imported here, because the import skips the test if the client library is missing.
     from harness.kafka import Broker
 
@@ -145,7 +145,7 @@ def kafka(request: pytest.FixtureRequest) -> Iterator["Broker"]:
 
 
 @pytest.fixture(scope="module")
-def s3(request: pytest.FixtureRequest) -> Iterator["S3"]:
+def s3(request: pytest.FixtureRequest) -> Iterator[S3]:
     from harness.s3 import S3
 
     with scratch_directory(request) as path, contextlib.ExitStack() as stack:

@@ -4,10 +4,12 @@ import os
 
 import pytest
 
-from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
+from harness.install import FLINK_VERSION, OLD_FLINK_VERSION, PYFLINK_PYTHON_VERSION, old_python_path
 from harness.paths import FOREIGN
 
 HOMES = {FLINK_VERSION: FOREIGN / "flink/pyflink", OLD_FLINK_VERSION: FOREIGN / f"pyflink-{OLD_FLINK_VERSION}/pyflink"}
+# Runs the programs that import PyFlink. The component `pyflink-dependencies` installs it.
+PYFLINK_PYTHON = str(old_python_path(PYFLINK_PYTHON_VERSION))
 VERSIONS = [FLINK_VERSION, pytest.param(OLD_FLINK_VERSION, marks=pytest.mark.needs("old-pyflink"))]
 # For tests in which Flink itself runs Python UDFs.
 VERSIONS_WITH_BEAM = [

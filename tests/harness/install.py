@@ -26,11 +26,14 @@ COMMAND_TIMEOUT_S = 1200
 
 FLINK_VERSION = "2.3.0"
 OLD_FLINK_VERSION = "1.20.1"
+HADOOP_VERSION = "3.5.0"
 ICEBERG_VERSION = "1.10.1"
 HIVE_VERSIONS = {3: "3.1.3", 4: "4.0.1"}
 PGJDBC_VERSION = "42.7.15"
-DATABASE_DRIVERS = ("psycopg2-binary", "PyMySQL==1.1.1")
+DATABASE_DRIVERS = ("psycopg2-binary", "PyMySQL==1.2.4")
 CONNECTOR_JARS = FOREIGN / "connector-jars"
+# The newest Python that both releases of PyFlink support.
+PYFLINK_PYTHON_VERSION = "3.11"
 # Creates a network namespace, for an unprivileged user inside a user namespace.
 UNSHARE = ["unshare", *([] if os.getuid() == 0 else ["--user", "--map-root-user"]), "--net"]
 
@@ -73,6 +76,16 @@ def conda(name: str, *packages: str) -> None:
         shutil.rmtree(prefix, ignore_errors=True)
         run("micromamba", "create", "-y", "-q", "-p", prefix, "-c", "conda-forge", *packages)
         (prefix / "complete").touch()
+
+
+def old_python_path(version: str) -> Path:
+    return FOREIGN / f"python{version}/bin/python"
+
+
+def old_python(version: str) -> Path:
+    """Installs a Python for a program that does not run on the project's, and returns its interpreter."""
+    conda(f"python{version}", f"python={version}", "pip")
+    return old_python_path(version)
 
 
 def jdk() -> None:
@@ -143,11 +156,11 @@ def hive(major: int) -> None:
     pgjdbc()
     home = FOREIGN / "hive"
     version = HIVE_VERSIONS[major]
-    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime")]
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:{HADOOP_VERSION}" for module in ("api", "runtime")]
     maven_classpath(home / "complete-hadoop", home / "hadoop", *hadoop, "commons-logging:commons-logging:1.2", "commons-cli:commons-cli:1.5.0",
                     "commons-collections:commons-collections:3.2.2", "commons-io:commons-io:2.16.1", "javax.servlet:javax.servlet-api:3.1.0",
                     "org.apache.httpcomponents:httpclient:4.5.13", "com.google.code.gson:gson:2.10.1")
-    maven_jar(home / "hadoop", "org.apache.hadoop:hadoop-hdfs:3.4.1")
+    maven_jar(home / "hadoop", f"org.apache.hadoop:hadoop-hdfs:{HADOOP_VERSION}")
     if not (home / f"complete-{version}").exists():
         name = "hive-standalone-metastore" if major == 3 else "hive-standalone-metastore-server"
         maven("dependency:copy", f"-Dartifact=org.apache.hive:{name}:{version}:tar.gz:bin", f"-DoutputDirectory={home}")
@@ -175,16 +188,16 @@ def iceberg() -> None:
         f"org.apache.iceberg:iceberg-data:{ICEBERG_VERSION}",
         f"org.apache.iceberg:iceberg-parquet:{ICEBERG_VERSION}",
         "org.apache.parquet:parquet-avro:1.16.0",
-        "org.apache.hadoop:hadoop-client-api:3.4.1",
-        "org.apache.hadoop:hadoop-client-runtime:3.4.1",
+        f"org.apache.hadoop:hadoop-client-api:{HADOOP_VERSION}",
+        f"org.apache.hadoop:hadoop-client-runtime:{HADOOP_VERSION}",
         "org.eclipse.jetty:jetty-servlet:11.0.26",
     )
 
 
 def hdfs() -> None:
     jdk()
-    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime", "minicluster")]
-    maven_classpath(FOREIGN / "hdfs/complete-3.4.1", FOREIGN / "hdfs/lib", *hadoop, "junit:junit:4.13.2", "org.mockito:mockito-core:4.11.0")
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:{HADOOP_VERSION}" for module in ("api", "runtime", "minicluster")]
+    maven_classpath(FOREIGN / f"hdfs/complete-{HADOOP_VERSION}", FOREIGN / "hdfs/lib", *hadoop, "junit:junit:4.13.2", "org.mockito:mockito-core:4.11.0")
 
 
 def flink() -> None:
@@ -198,11 +211,12 @@ def old_flink() -> None:
 
 
 def pip_target(name: str, *arguments: str) -> None:
-    """Installs exactly the named packages into a directory of their own."""
+    """Installs exactly the named packages, for PyFlink's Python, into a directory of their own."""
+    python = old_python(PYFLINK_PYTHON_VERSION)
     target = FOREIGN / name
     if not (target / "complete").exists():
         shutil.rmtree(target, ignore_errors=True)
-        run(sys.executable, "-m", "pip", "install", "-q", "--timeout", 60, "--no-cache-dir", "--no-compile", "--no-deps", "--target", target, *arguments)
+        run(python, "-m", "pip", "install", "-q", "--timeout", 60, "--no-cache-dir", "--no-compile", "--no-deps", "--target", target, *arguments)
         (target / "complete").touch()
 
 
@@ -226,8 +240,8 @@ def beam(flink_version: str, *pinned: str) -> None:
 
 def scala() -> None:
     jdk()
-    artifacts = ["org.scala-lang:scala-compiler:2.12.20", f"org.apache.flink:flink-table-api-scala_2.12:{FLINK_VERSION}"]
-    for artifact in [*artifacts, "org.scala-lang:scala-library:2.12.20", "org.scala-lang:scala-reflect:2.12.20"]:
+    artifacts = ["org.scala-lang:scala-compiler:2.12.21", f"org.apache.flink:flink-table-api-scala_2.12:{FLINK_VERSION}"]
+    for artifact in [*artifacts, "org.scala-lang:scala-library:2.12.21", "org.scala-lang:scala-reflect:2.12.21"]:
         maven_jar(FOREIGN / "scala", artifact)
 
 
@@ -278,7 +292,7 @@ def released_connector(name: str, artifact: str) -> None:
 
 def paimon_jars() -> None:
     """Paimon for Flink 1.20, and the Hadoop classes that it needs even for a local warehouse."""
-    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime")]
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:{HADOOP_VERSION}" for module in ("api", "runtime")]
     for artifact in ("org.apache.paimon:paimon-flink-1.20:1.2.0", *hadoop, "commons-logging:commons-logging:1.2"):
         maven_jar(CONNECTOR_JARS / "paimon", artifact)
 
@@ -288,38 +302,30 @@ def fluss() -> None:
     maven_jar(FOREIGN / "fluss", "org.apache.fluss:fluss-server:0.9.1-incubating")
 
 
-def dbt() -> None:
-    venv = FOREIGN / "dbt-venv"
-    if (venv / "complete-1.3.11").exists():
-        return
-    # The adapter does not start on Python 3.11 or later. A pyenv shim may exist and still fail, so try each candidate.
-    for python in ["python3.10", "python3.9", *Path.home().glob(".pyenv/versions/3.10.*/bin/python")]:
-        if shutil.which(python) and subprocess.run([python, "-m", "venv", "--clear", venv], check=False, capture_output=True).returncode == 0:
-            for package in ("wheel", "dbt-flink-adapter==1.3.11"):
-                run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", package)
-            (venv / "complete-1.3.11").touch()
-            return
-    raise Unavailable("dbt-flink-adapter needs Python 3.9 or 3.10")
-
-
-def virtual_environment(name: str, *packages: str) -> None:
+def virtual_environment(name: str, *packages: str, python: Path | str = sys.executable) -> None:
     """Installs a Python application into `NAME-venv`, apart from the tests' own packages."""
     venv = FOREIGN / f"{name}-venv"
     marker = venv / "complete"
     if not marker.exists() or marker.read_text() != " ".join(packages):
-        run(sys.executable, "-m", "venv", "--clear", venv)
+        run(python, "-m", "venv", "--clear", venv)
         run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", *packages)
         marker.write_text(" ".join(packages))
 
 
+def dbt() -> None:
+    # The adapter does not start on Python 3.11 or later.
+    virtual_environment("dbt", "dbt-flink-adapter==1.3.11", python=old_python("3.10"))
+
+
 def dbt_postgres() -> None:
     # The latest dbt-core downloads its parser from GitHub during the installation.
-    virtual_environment("dbt-postgres", "dbt-core==1.10.23", "dbt-postgres==1.9.1")
+    virtual_environment("dbt-postgres", "dbt-core==1.10.23", "dbt-postgres==1.9.1", python=old_python("3.11"))
 
 
 def superset() -> None:
     # Superset imports `rich` and `cachetools` without requiring them, and fails with later versions of its caches.
-    virtual_environment("superset", "apache-superset==6.1.0", *DATABASE_DRIVERS, "rich", "cachetools", "flask-caching==2.3.1", "cachelib==0.13.0")
+    packages = ["apache-superset==6.1.0", *DATABASE_DRIVERS, "rich", "cachetools", "flask-caching==2.3.1", "cachelib==0.13.0"]
+    virtual_environment("superset", *packages, python=old_python("3.11"))
 
 
 def sqllogictest() -> None:

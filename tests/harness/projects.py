@@ -101,7 +101,7 @@ class Commit:
     parallelism: int = 1
     limit: int = 1
 
-    def edited(self, rng: random.Random) -> "Commit":
+    def edited(self, rng: random.Random) -> Commit:
         edits: dict[str, Any] = {
             "minimum": rng.choice([0, 30, 60]), "factor": self.factor + 1, "counts": not self.counts, "bonus": self.bonus + 1,
             "has_largest": not self.has_largest, "has_audit": not self.has_audit, "parallelism": 3 - self.parallelism,

@@ -7,7 +7,6 @@ import random
 import re
 import signal
 import subprocess
-import sys
 import time
 import urllib.request
 import zipfile
@@ -19,7 +18,7 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.retry import KazooRetry
 
 from harness.checks import until
-from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, VERSIONS, environment
+from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, environment
 from harness.install import FLINK_VERSION
 from harness.paths import PROGRAMS, ROOT
 from server import Server, free_port
@@ -139,7 +138,7 @@ def test_a_python_program_runs_to_its_end(binary, directory, cleanup):
         "env.from_collection(sys.argv[1:], Types.STRING()).print()\n"
         "env.execute()\n"
     )
-    run = Run(binary, directory, cleanup, "--embedded", "-pyexec", sys.executable, "-py", "job.py", "--", "--detached", "last")
+    run = Run(binary, directory, cleanup, "--embedded", "-pyexec", PYFLINK_PYTHON, "-py", "job.py", "--", "--detached", "last")
     assert {"--detached", "last"} <= set(run.finish(0).splitlines())
     assert not list(Path(directory, "tmp").glob("streamkeeper-flink-*"))
 

@@ -22,7 +22,7 @@ import psutil
 import pytest
 
 from harness.checks import until
-from harness.flink import HOMES, VERSIONS, VERSIONS_WITH_BEAM, environment
+from harness.flink import HOMES, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 from harness.install import FLINK_VERSION
 from harness.paths import FOREIGN, PROGRAMS
 from processes import Cluster
@@ -152,7 +152,7 @@ def test_java_checks_give_flinks_rows(binary, directory, version):
 @pytest.mark.parametrize("version", VERSIONS)
 def test_python_checks_give_flinks_rows(binary, directory, version):
     expected = flinks_lines("checks.py", version)
-    out, err = finish(start(binary, directory, "--embedded", "-pyexec", sys.executable, "-py", SOURCES / "checks.py", version=version))
+    out, err = finish(start(binary, directory, "--embedded", "-pyexec", PYFLINK_PYTHON, "-py", SOURCES / "checks.py", version=version))
     assert check_lines(out) == expected, err
 
 
@@ -162,7 +162,7 @@ def test_python_checks_give_flinks_rows(binary, directory, version):
 def test_record_flinks_rows(directory, version):
     opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util", "time", "nio", "net", "io")]
     java = ["java", *opens, "-cp", f"{HOMES[version]}/lib/*:{compile_jar('Checks', directory, version)}", "Checks"]
-    for program, command in [("Checks", java), ("checks.py", [sys.executable, SOURCES / "checks.py"])]:
+    for program, command in [("Checks", java), ("checks.py", [PYFLINK_PYTHON, SOURCES / "checks.py"])]:
         out = subprocess.run(command, cwd=directory, env=environment(version, has_beam=True), check=True, stdout=subprocess.PIPE, text=True).stdout
         assert "FAILED" not in out
         expected_file(program, version).write_text("".join(f"{line}\n" for line in check_lines(out)))

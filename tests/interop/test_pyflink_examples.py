@@ -3,13 +3,12 @@
 import collections
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from harness.checks import until
-from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, VERSIONS, VERSIONS_WITH_BEAM, environment
+from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
 from harness.paths import ROOT
 
@@ -144,7 +143,7 @@ def run(binary, directory, cleanup):
     def run_example(example, version, is_on_flink=False, code=0):
         variables = environment(version, has_beam=is_on_flink) | {"JVM_ARGS": " ".join(JVM_OPTIONS), "TMPDIR": directory, "TZ": "UTC"}
         engine = ["--engine", "flink", *LONG_TIMEOUTS] if is_on_flink else []
-        command = [binary, "run", "--embedded", *engine, "-pyexec", sys.executable, "-py", examples_directory(version) / example]
+        command = [binary, "run", "--embedded", *engine, "-pyexec", PYFLINK_PYTHON, "-py", examples_directory(version) / example]
         log = Path(directory, "run.log")
         with log.open("w") as file:
             process = subprocess.Popen(command, cwd=directory, env=variables, stdout=file, stderr=file)

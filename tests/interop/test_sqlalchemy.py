@@ -41,7 +41,7 @@ class User(Base):
     created: Mapped[datetime.datetime] = mapped_column(server_default=sa.func.now())
     settings: Mapped[Any] = mapped_column(JSONB, server_default="{}")
     boss_id: Mapped[int | None] = mapped_column(sa.ForeignKey("user.id", ondelete="SET NULL"))
-    posts: Mapped[list["Post"]] = relationship(back_populates="author", cascade="all, delete-orphan", order_by="Post.id")
+    posts: Mapped[list[Post]] = relationship(back_populates="author", cascade="all, delete-orphan", order_by="Post.id")
 
 
 class Post(Base):
@@ -57,7 +57,7 @@ class Post(Base):
     image: Mapped[bytes | None]
     extra: Mapped[Any | None] = mapped_column(sa.JSON)
     author: Mapped[User] = relationship(back_populates="posts")
-    tags: Mapped[list["Tag"]] = relationship(secondary=post_tags, order_by="Tag.label")
+    tags: Mapped[list[Tag]] = relationship(secondary=post_tags, order_by="Tag.label")
 
 
 class Tag(Base):

@@ -7,11 +7,10 @@ import functools
 import json
 import re
 import subprocess
-import sys
 
 import pytest
 
-from harness.flink import HOMES, VERSIONS, environment
+from harness.flink import HOMES, PYFLINK_PYTHON, VERSIONS, environment
 from harness.paths import PROGRAMS, ROOT
 
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "pyflink-dependencies")]
@@ -72,13 +71,13 @@ INTERNAL_KEYS = re.compile(r"python\.(internal\..*|job-options|loopback-server\.
 
 @functools.cache
 def pyflink(version):
-    return json.loads(subprocess.check_output([sys.executable, PROGRAMS / "udf_interface.py"], env=environment(version)))
+    return json.loads(subprocess.check_output([PYFLINK_PYTHON, PROGRAMS / "udf_interface.py"], env=environment(version)))
 
 
 @pytest.fixture
 def run(binary, tmp_path):
     def run_script(script):
-        keys = [f"python.executable={sys.executable}", f"python.files={PROGRAMS}", "parallelism.default=1"]
+        keys = [f"python.executable={PYFLINK_PYTHON}", f"python.files={PROGRAMS}", "parallelism.default=1"]
         command = [binary, "sql", "--format", "csv", "-e", script, *(f"--set={key}" for key in keys)]
         return subprocess.run(command, cwd=tmp_path, check=False, capture_output=True, text=True, timeout=300)
 

@@ -36,7 +36,7 @@ impl SplitEnumerator for PendingSplits {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        postcard::to_allocvec(&self.0).map_err(OperatorError::fatal)
+        postcard::to_vec(&self.0).map_err(OperatorError::fatal)
     }
 }
 
@@ -130,7 +130,7 @@ struct NumberRange {
 
 impl NumberRange {
     fn split(self, id: String) -> OperatorResult<Split> {
-        let payload = postcard::to_allocvec(&self).map_err(OperatorError::fatal)?;
+        let payload = postcard::to_vec(&self).map_err(OperatorError::fatal)?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
     }
 }

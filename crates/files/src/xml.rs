@@ -16,11 +16,11 @@ pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = 
     std::iter::from_fn(move || {
         loop {
             match reader.read_event().ok()? {
-                Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => {
+                Event::Start(tag) if tag.local_name().as_ref() == name => {
                     let span = reader.read_to_end(tag.name()).ok()?;
                     return xml.get(span.start as usize..span.end as usize);
                 }
-                Event::Empty(tag) if tag.local_name().as_ref() == name.as_bytes() => return Some(""),
+                Event::Empty(tag) if tag.local_name().as_ref() == name => return Some(""),
                 Event::Eof => return None,
                 _ => {}
             }
@@ -35,10 +35,10 @@ pub(crate) fn element_text(xml: &str, name: &str) -> Option<String> {
     let mut text = String::new();
     loop {
         match reader.read_event().ok()? {
-            Event::Text(part) => text.push_str(&part.decode().ok()?),
-            Event::CData(part) => text.push_str(&part.decode().ok()?),
+            Event::Text(part) => text.push_str(&part),
+            Event::CData(part) => text.push_str(&part),
             Event::GeneralRef(name) => {
-                let reference = format!("&{};", name.decode().ok()?);
+                let reference = format!("&{};", &*name);
                 text.push_str(unescape(&reference).as_deref().unwrap_or(&reference));
             }
             Event::Eof => return Some(text),

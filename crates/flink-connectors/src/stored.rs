@@ -9,8 +9,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 const HEADER: &[u8] = b"flink-jar 1\n";
 
 pub(crate) fn encode(value: &impl Serialize) -> OperatorResult<Vec<u8>> {
-    postcard::to_extend(value, HEADER.to_vec())
-        .map_err(|error| OperatorError::fatal(format!("cannot encode a connector's state: {error}")))
+    let mut bytes = HEADER.to_vec();
+    postcard::to_extend(value, &mut bytes)
+        .map_err(|error| OperatorError::fatal(format!("cannot encode a connector's state: {error}")))?;
+    Ok(bytes)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> OperatorResult<T> {

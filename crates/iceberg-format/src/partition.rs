@@ -203,9 +203,9 @@ fn murmur3(bytes: &[u8]) -> i32 {
         let word = word.iter().rev().fold(0u32, |word, byte| word << 8 | u32::from(*byte));
         word.wrapping_mul(0xcc9e_2d51).rotate_left(15).wrapping_mul(0x1b87_3593)
     };
-    let words = bytes.chunks_exact(4);
-    let rest = mix(words.remainder());
-    let hash = words.fold(0u32, |hash, word| {
+    let (words, rest) = bytes.as_chunks::<4>();
+    let rest = mix(rest);
+    let hash = words.iter().fold(0u32, |hash, word| {
         (hash ^ mix(word)).rotate_left(13).wrapping_mul(5).wrapping_add(0xe654_6b64)
     });
     let hash = hash ^ rest ^ bytes.len() as u32;

@@ -17,7 +17,6 @@ use hyper::{Request, Response, Uri};
 use hyper_util::client::legacy as pooling;
 use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
-use rustls::crypto::ring;
 
 use crate::certificates::trusted;
 use crate::connector::{Connector, connector};
@@ -85,7 +84,7 @@ pub fn trusting(authorities: Option<PathBuf>) -> Tls {
 }
 
 fn load_config(authorities: Option<&Path>) -> io::Result<Arc<ClientConfig>> {
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(crate::crypto::provider()))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
     Ok(Arc::new(config.with_root_certificates(trusted(authorities)?).with_no_client_auth()))

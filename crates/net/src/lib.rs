@@ -10,7 +10,7 @@
 //! - [`proxy`]: the proxy variables of the environment
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
-//! - [`certificates`]: TLS certificate verification and presentation
+//! - [`certificates`]: TLS certificate verification and presentation; [`crypto`]: the algorithms of TLS
 //! - `reserved_port`: keeps a port free for a child process
 //! - `scram`: SCRAM authentication, for clients and servers
 
@@ -21,6 +21,7 @@ pub mod client;
 mod connection_limit;
 mod connector;
 pub mod cross_origin;
+pub mod crypto;
 pub mod failure;
 pub mod form;
 pub mod http;

@@ -212,7 +212,7 @@ impl Predict {
         let replies = std::mem::take(&mut *self.responses.replies());
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
         let add_tokens = |used: u64| Some(used.saturating_add(tokens));
-        let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_tokens);
+        let _ = self.spec.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add_tokens);
         self.rate_limit_window.1 = self.rate_limit_window.1.saturating_add(tokens);
 
         for (number, mut reply) in replies {

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use streamkeeper_net::certificates::{self, HostCheck};
+use streamkeeper_net::crypto;
 
 use crate::store::{self, KeyPair};
 use crate::{Secret, Store};
@@ -47,7 +47,7 @@ impl TlsClientSettings {
     /// # Errors
     /// If a certificate or key file is unreadable or invalid.
     pub fn config(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crypto::provider());
         let verifier = match self.mode {
             SslMode::Disable | SslMode::Prefer | SslMode::Require => {
                 certificates::any_server(provider.clone())

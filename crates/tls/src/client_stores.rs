@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore};
 use streamkeeper_net::certificates::{self, HostCheck, Trust};
+use streamkeeper_net::crypto;
 
 use crate::store::{self, KeyPair};
 use crate::{Error, Secret, Store, StoreKind};
@@ -98,7 +98,7 @@ impl ClientStores {
     }
 
     fn build(&self) -> Result<ClientConfig, Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crypto::provider());
         let trust = Trust { host: self.host_check, ..self.trust()? };
         let verifier = certificates::servers(trust, provider.clone())
             .map_err(|error| Error::Settings(format!("{TRUST_STORE}: {error}")))?;

@@ -180,7 +180,7 @@ pub fn client(names: SettingNames, settings: &Settings) -> Result<Arc<ClientConf
 
 fn provider(names: SettingNames, settings: &Settings) -> Result<Arc<CryptoProvider>, Error> {
     let cipher_suites = cipher_suites(names, &settings.cipher_suites)?;
-    Ok(Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() }))
+    Ok(Arc::new(CryptoProvider { cipher_suites, ..streamkeeper_net::crypto::provider() }))
 }
 
 /// The error for incompatible protocols and cipher suites.

@@ -4,7 +4,7 @@
 use std::num::NonZeroU32;
 
 use aes::cipher::block_padding::Pkcs7;
-use aes::cipher::{BlockDecryptMut, KeyInit, KeyIvInit};
+use aes::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
 use ring::{hmac, pbkdf2};
 use sha1::{Digest, Sha1};
 use sha2::{Sha256, Sha384, Sha512};
@@ -95,10 +95,10 @@ fn decrypt_pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec
 
 fn decrypt_cbc<C>(key: &[u8], iv: &[u8], data: &[u8]) -> Result<Vec<u8>, String>
 where
-    C: BlockDecryptMut + aes::cipher::BlockCipher + KeyInit,
+    C: BlockCipherDecrypt + KeyInit,
 {
     let decryptor = cbc::Decryptor::<C>::new_from_slices(key, iv).map_err(|_| CORRUPT)?;
-    decryptor.decrypt_padded_vec_mut::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
+    decryptor.decrypt_padded_vec::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
 }
 
 fn pkcs12_key_and_iv(
@@ -124,7 +124,7 @@ fn decrypt_pkcs12_rc2(
     let cipher = rc2::Rc2::new_with_eff_key_len(&key, key_bytes * 8);
     let decryptor = <cbc::Decryptor<rc2::Rc2> as aes::cipher::InnerIvInit>::inner_iv_slice_init(cipher, &iv)
         .map_err(|_| CORRUPT)?;
-    decryptor.decrypt_padded_vec_mut::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
+    decryptor.decrypt_padded_vec::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
 }
 
 /// Derives bytes from a password (RFC 7292, B.2). `purpose` is 1 for a key, 2 for an IV and 3 for a MAC key.

@@ -122,7 +122,7 @@ class Version:
     label: int = 0
     redeclarations: frozenset[str] = frozenset()
 
-    def incremented(self, sink: str) -> "Version":
+    def incremented(self, sink: str) -> Version:
         """Alters every row of the sink, and no operator before its last projection."""
         query = self.queries[sink]
         values = [*query.values[:-1], f"COALESCE({query.values[-1]}, 0) + 1"]

@@ -107,7 +107,7 @@ class PostgresDatabase(SqlTarget):
                 "'BEGIN NEW.revision = coalesce(NEW.revision, 0) + 1; RETURN NEW; END'"
                 f"; CREATE TRIGGER revise BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION revise()")
 
-    def restore_schema(self, source: "PostgresDatabase") -> None:
+    def restore_schema(self, source: PostgresDatabase) -> None:
         dump = [f"{source.server.programs}/pg_dump", "-h", "127.0.0.1", "-p", str(source.server.port), "-U", "postgres", "-E", "UTF8",
                 "--schema-only", "--no-publications", f"--exclude-table={source.name}.shard*", source.name]
         script = subprocess.run(dump, check=True, capture_output=True, text=True).stdout.replace(source.name, self.name)
@@ -150,7 +150,7 @@ class MySqlDatabase(SqlTarget):
         statements = f"; ALTER TABLE {table} ADD revised_at datetime(6) DEFAULT CURRENT_TIMESTAMP(6) ON UPDATE CURRENT_TIMESTAMP(6)"
         return f"{statements}, MODIFY id {key['id']} AUTO_INCREMENT" if list(key) == ["id"] else statements
 
-    def restore_schema(self, source: "MySqlDatabase") -> None:
+    def restore_schema(self, source: MySqlDatabase) -> None:
         tables = [name for row in source.execute("SHOW TABLES LIKE 't%'") for name in row.values()]
         definitions = [source.execute(f"SHOW CREATE TABLE {table}")[0]["Create Table"].replace("\\n", "\n") for table in tables]
         self.execute("; ".join([self.replica_mode, *definitions]))

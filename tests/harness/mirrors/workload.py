@@ -23,7 +23,7 @@ TEXT_KEYS = [{"code": "varchar(40)"}, {"code": "varchar(40)", "region": "smallin
 class ForeignKey:
     """MySQL's binlog omits the rows that its actions change."""
 
-    parent: "Table"
+    parent: Table
     on_delete: str
     on_update: str
     # The number of each row's parent, unless the key is NULL.

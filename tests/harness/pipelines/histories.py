@@ -26,7 +26,7 @@ class Change:
     # Identifies the change. Sources expose it as a metadata column.
     event: str
 
-    def by_key(self) -> list["Change"]:
+    def by_key(self) -> list[Change]:
         """Splits an update of the primary key into a delete and an insert."""
         if self.before and self.after and self.before.id != self.after.id:
             return [Change(self.before, None, self.event), Change(None, self.after, self.event)]

@@ -26,7 +26,7 @@ class Relation:
     key: list[Column] | None
     tags: list[str]
 
-    def aliased(self, alias: str, is_null_padded: bool = False) -> "Relation":
+    def aliased(self, alias: str, is_null_padded: bool = False) -> Relation:
         """The relation as an item of a FROM clause."""
         def qualified(columns: list[Column]) -> list[Column]:
             return [Column(f"{alias}.{column.sql}", column.is_nullable or is_null_padded) for column in columns]

@@ -38,7 +38,7 @@ impl PackedFile {
     /// # Errors
     /// When they cannot be encoded.
     pub fn modules(path: PathBuf, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, String> {
-        let content = postcard::to_extend(files, Vec::new()).map_err(|error| error.to_string())?;
+        let content = postcard::to_vec(files).map_err(|error| error.to_string())?;
         Ok(Self::new(FileKind::PythonModules, path, content))
     }
 

@@ -180,7 +180,7 @@ pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>(is_released: impl
     loop {
         // A released message that cannot be sampled is missing from the snapshot, which fails the test.
         if let Some(value) = T::deserialize(&mut sampler).ok().filter(&is_released) {
-            let bytes = postcard::to_extend(&value, Vec::new()).expect("encodable");
+            let bytes = postcard::to_vec(&value).expect("encodable");
             writeln!(lines, "{} {value:?}", hex::encode(bytes)).expect("in memory");
         }
         if !sampler.advance() {

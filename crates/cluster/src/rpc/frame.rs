@@ -31,7 +31,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
 /// # Errors
 /// When the message exceeds `max_bytes`.
 pub(crate) fn encode_up_to<T: Serialize>(message: &T, max_bytes: usize) -> Result<Vec<u8>, String> {
-    let payload = postcard::to_allocvec(message).map_err(|e| e.to_string())?;
+    let payload = postcard::to_vec(message).map_err(|e| e.to_string())?;
     if payload.len() > max_bytes {
         return Err(format!("a message of {} bytes is longer than {max_bytes}", payload.len()));
     }

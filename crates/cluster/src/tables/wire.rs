@@ -115,8 +115,7 @@ impl TableConnection {
 
     pub(super) fn write_message(&mut self, message: &Message) -> io::Result<()> {
         self.write_frame(MAX_MESSAGE_BYTES, |bytes| {
-            bytes.extend(postcard::to_extend(message, Vec::new()).map_err(protocol_error)?);
-            Ok(())
+            postcard::to_extend(message, bytes).map_err(protocol_error)
         })
     }
 

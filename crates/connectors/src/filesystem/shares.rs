@@ -156,7 +156,8 @@ impl FileShare {
 
     pub(super) fn to_split(&self) -> OperatorResult<Split> {
         let parts = (self, DIGESTS_MAGIC, &self.digests, ORDER_MAGIC, &self.order);
-        let payload = postcard::to_extend(&parts, MAGIC.to_vec()).map_err(|e| {
+        let mut payload = MAGIC.to_vec();
+        postcard::to_extend(&parts, &mut payload).map_err(|e| {
             OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
         })?;
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
@@ -219,8 +220,9 @@ impl ShareEnumerator {
 impl SplitEnumerator for ShareEnumerator {
     fn next_split(&mut self, subtask: usize) -> Assignment {
         let assigned = self.splits.get_mut(subtask).map(std::mem::take).unwrap_or_default();
-        match postcard::to_extend(&assigned, BUNDLE_MAGIC.to_vec()) {
-            Ok(payload) if !assigned.is_empty() => {
+        let mut payload = BUNDLE_MAGIC.to_vec();
+        match postcard::to_extend(&assigned, &mut payload) {
+            Ok(()) if !assigned.is_empty() => {
                 let id = format!("files of reader {subtask}");
                 Assignment::Split(Split { id, payload, watermark: MIN_WATERMARK })
             }

@@ -65,7 +65,7 @@ impl KafkaSuccessor for KafkaSource {
             stored.insert((topic.clone(), *partition), FlinkOffset { start, stop: *stop });
         }
         let split = Payload::Flink(FlinkOffsets(stored)).split(String::from("flink"))?;
-        postcard::to_allocvec(&vec![split]).map_err(OperatorError::fatal)
+        postcard::to_vec(&vec![split]).map_err(OperatorError::fatal)
     }
 }
 

@@ -36,16 +36,16 @@ impl PendingTransaction {
     }
 
     pub(super) fn encode(&self) -> OperatorResult<Committable> {
-        postcard::to_allocvec(&(self, &self.location))
+        postcard::to_vec(&(self, &self.location))
             .map_err(|e| OperatorError::fatal(format!("cannot serialize a transaction: {e}")))
     }
 
     pub(super) fn decode_all(committables: &[Committable]) -> OperatorResult<Vec<Self>> {
-        let decoded: postcard::Result<_> = committables.iter().map(|bytes| Self::decode(bytes)).collect();
+        let decoded: Result<_, _> = committables.iter().map(|bytes| Self::decode(bytes)).collect();
         decoded.map_err(|e| OperatorError::fatal(format!("a transaction in the checkpoint is corrupt: {e}")))
     }
 
-    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+    fn decode(bytes: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
         let (mut transaction, rest) = postcard::take_from_bytes::<Self>(bytes)?;
         if !rest.is_empty() {
             transaction.location = postcard::from_bytes(rest)?;

@@ -100,7 +100,7 @@ pub(super) fn partition_of_split(id: &str) -> Option<TopicPartition> {
 
 impl Payload {
     pub(super) fn split(&self, id: String) -> OperatorResult<Split> {
-        let mut payload = postcard::to_allocvec(self).map_err(OperatorError::fatal)?;
+        let mut payload = postcard::to_vec(self).map_err(OperatorError::fatal)?;
         if let Self::Position(Position { epoch: Some(epoch), .. }) = self {
             payload.extend(epoch.to_le_bytes());
         }
@@ -363,7 +363,7 @@ impl SplitEnumerator for Enumerator {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        postcard::to_allocvec(&self.partitions()).map_err(OperatorError::fatal)
+        postcard::to_vec(&self.partitions()).map_err(OperatorError::fatal)
     }
 
     fn start_position_id(&self) -> Option<String> {

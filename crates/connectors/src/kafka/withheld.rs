@@ -139,8 +139,7 @@ impl WithheldRecords {
     }
 
     pub(super) fn push(&mut self, record: &WithheldRecord<'_>) -> OperatorResult<()> {
-        let chunk = std::mem::take(&mut self.last_chunk);
-        self.last_chunk = postcard::to_extend(record, chunk).map_err(OperatorError::fatal)?;
+        postcard::to_extend(record, &mut self.last_chunk).map_err(OperatorError::fatal)?;
         if self.last_chunk.len() >= CHUNK_BYTES {
             self.spill_chunk();
         }

@@ -341,7 +341,7 @@ impl SinkWriter<RecordBatch> for Writer {
                 chunk.changes.push((path, document));
             }
         }
-        let encode = |chunk| postcard::to_allocvec(chunk).map_err(OperatorError::fatal);
+        let encode = |chunk| postcard::to_vec(chunk).map_err(OperatorError::fatal);
         chunks.iter().map(encode).collect()
     }
 }

@@ -165,7 +165,7 @@ impl SplitEnumerator for SingleSplitEnumerator {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        postcard::to_allocvec(&self.0)
+        postcard::to_vec(&self.0)
             .map_err(|e| OperatorError::fatal(format!("cannot encode the ZooKeeper source's state: {e}")))
     }
 }
@@ -239,7 +239,7 @@ impl<B, R: ZNodeBatchBuilder<B>> SourceReader<B> for Reader<B, R> {
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         let Some(subscription) = &self.subscription else { return Ok(Vec::new()) };
-        let payload = postcard::to_allocvec(&subscription.emitted_znodes()).map_err(|e| {
+        let payload = postcard::to_vec(&subscription.emitted_znodes()).map_err(|e| {
             OperatorError::fatal(format!("cannot serialize the state of {}: {e}", self.source.location()))
         })?;
         Ok(vec![Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK }])

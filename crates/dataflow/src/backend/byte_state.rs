@@ -125,7 +125,7 @@ fn write_frames(
         reader.scan(&mut range, FRAME_BYTES, |entry| {
             let (count, frame) = frames.entry(key_group_of(entry.key.position)).or_default();
             let fields = (entry.key.position, entry.key.suffix, entry.value);
-            *frame = postcard::to_extend(&fields, std::mem::take(frame)).map_err(OperatorError::fatal)?;
+            postcard::to_extend(&fields, frame).map_err(OperatorError::fatal)?;
             *count += 1;
             Ok(())
         })?;

@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn code_survives_added_context_and_serialization() {
         let error = OperatorError::from(SqlState::DivisionByZero.error("x [SQLSTATE 22P02]"));
-        let sent = postcard::to_allocvec(&error.map_message(|message| format!("{message} (note)"))).unwrap();
+        let sent = postcard::to_vec(&error.map_message(|message| format!("{message} (note)"))).unwrap();
         let source = postcard::from_bytes(&sent).unwrap();
         let failure = Error::Task { operator: "Calc".into(), subtask: 1, attempt: 2, source };
 

@@ -213,7 +213,7 @@ impl Operator<TableEvents, RecordBatch> for TableScan {
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         let Some(ScanWatermarks { emitted, highest, .. }) = self.watermarks else { return Ok(None) };
-        let bytes = postcard::to_allocvec(&[emitted, highest]).map_err(OperatorError::fatal)?;
+        let bytes = postcard::to_vec(&[emitted, highest]).map_err(OperatorError::fatal)?;
         Ok(Some(Box::new(move |writer| {
             writer.list(WATERMARKS.0, WATERMARKS.1, bytes);
             Ok(())

@@ -231,7 +231,7 @@ pub(crate) struct Committed(pub(crate) Arc<Mutex<BTreeMap<String, Rows>>>, pub(c
 impl Committer for Committed {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         let decrement = |left: u64| left.checked_sub(1);
-        if self.1.remaining_failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement).is_ok() {
+        if self.1.remaining_failures.try_update(Ordering::SeqCst, Ordering::SeqCst, decrement).is_ok() {
             return Err(OperatorError::recoverable("the target is away"));
         }
         for committable in committables {

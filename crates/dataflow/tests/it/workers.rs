@@ -142,7 +142,7 @@ impl Workers for WorkerConnections {
 
     fn send(&mut self, worker: &WorkerId, order: Order) {
         // Serialize the order, as the network transport does.
-        let bytes = postcard::to_allocvec(&order).expect("an order can be sent");
+        let bytes = postcard::to_vec(&order).expect("an order can be sent");
         let order = postcard::from_bytes(&bytes).expect("the message is decoded");
         if let Some(running) = self.0.executors.lock().expect("not poisoned").get(worker) {
             if matches!(order, Order::Deploy(_)) {
@@ -163,7 +163,7 @@ fn serializing_reporter(
     to: mpsc::Sender<ReportEnvelope>,
 ) -> Box<dyn FnMut(Report) + Send> {
     Box::new(move |report| {
-        let bytes = postcard::to_allocvec(&report).expect("a report can be sent");
+        let bytes = postcard::to_vec(&report).expect("a report can be sent");
         let report = postcard::from_bytes(&bytes).expect("the message is decoded");
         // The send fails if the test run has ended.
         let _ = to.send((worker.clone(), term.load(Ordering::SeqCst), report));

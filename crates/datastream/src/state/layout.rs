@@ -76,7 +76,7 @@ impl Layout {
     /// may be the only subtask with state.
     pub(crate) fn write_types(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         for entry in &self.explicit_schemas {
-            let item = postcard::to_allocvec(entry).map_err(OperatorError::fatal)?;
+            let item = postcard::to_vec(entry).map_err(OperatorError::fatal)?;
             writer.union(TYPES_STATE.0, TYPES_STATE.1, item);
         }
         Ok(())

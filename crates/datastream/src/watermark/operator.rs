@@ -170,7 +170,7 @@ where
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         let item = (self.subtask, self.output.watermark());
         Ok(Some(Box::new(move |writer| {
-            let item = postcard::to_allocvec(&item)
+            let item = postcard::to_vec(&item)
                 .map_err(|e| OperatorError::fatal(format!("cannot encode a watermark: {e}")))?;
             writer.union(WATERMARK_STATE.0, WATERMARK_STATE.1, item);
             Ok(())

@@ -416,8 +416,8 @@ fn find_quote_or_backslash(bytes: &[u8]) -> Option<usize> {
     // Sets the high bit of the first zero byte, and of no byte before it.
     let zeros = |word: u64| word.wrapping_sub(LOW_BITS) & !word & (LOW_BITS << 7);
     let mut searched = 0;
-    for word in bytes.chunks_exact(8).take(4) {
-        let word = u64::from_le_bytes(word.try_into().ok()?);
+    for word in bytes.as_chunks().0.iter().take(4) {
+        let word = u64::from_le_bytes(*word);
         let found = zeros(word ^ (LOW_BITS * u64::from(b'"'))) | zeros(word ^ (LOW_BITS * u64::from(b'\\')));
         if found != 0 {
             return Some(searched + found.trailing_zeros() as usize / 8);

@@ -209,7 +209,7 @@ impl OpenFile {
             without_useless_dictionaries(self.writer.properties(), names, std::slice::from_ref(batch));
         // This writer writes nothing: it only supplies the schema and the properties to the factory.
         let template = SerializedFileWriter::new(io::sink(), self.writer_type.clone(), Arc::new(properties))?;
-        let factory = ArrowRowGroupWriterFactory::new(&template, self.schema.clone());
+        let factory = ArrowRowGroupWriterFactory::try_new(&template, self.schema.clone())?;
         let writers = factory.create_column_writers(self.writer.flushed_row_groups().len())?;
 
         self.columns.clear();

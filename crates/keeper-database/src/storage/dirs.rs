@@ -1,7 +1,8 @@
 //! Opens and locks the `version-2` directories below `dataDir` and `dataLogDir`, so that only one server uses
 //! them at a time.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::disk::Disk;
@@ -132,25 +133,21 @@ fn lock(dir: &Path) -> Result<File> {
         .write(true)
         .open(&path)
         .context("open the lock file", &path)?;
-    lock_file(file, dir, path)
-}
-
-#[cfg(unix)]
-fn lock_file(file: File, dir: &Path, path: PathBuf) -> Result<File> {
-    use rustix::fs::{FlockOperation, flock};
-    use rustix::io::Errno;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(Errno::WOULDBLOCK) => Err(StorageError::InUse(dir.into())),
-        Err(Errno::NOTSUP | Errno::NOSYS | Errno::NOLCK) => Err(StorageError::NoLocks(dir.into())),
-        Err(error) => Err(StorageError::Io { action: "lock", path, source: error.into() }),
+        Err(TryLockError::WouldBlock) => Err(StorageError::InUse(dir.into())),
+        Err(TryLockError::Error(source)) if lacks_locks(&source) => Err(StorageError::NoLocks(dir.into())),
+        Err(TryLockError::Error(source)) => Err(StorageError::Io { action: "lock", path, source }),
     }
 }
 
-// Non-Unix systems take no lock, because `File::try_lock` requires Rust 1.89.
-#[cfg(not(unix))]
-fn lock_file(file: File, _: &Path, _: PathBuf) -> Result<File> {
-    Ok(file)
+fn lacks_locks(error: &io::Error) -> bool {
+    // NFS without its lock service.
+    #[cfg(unix)]
+    if error.raw_os_error() == Some(rustix::io::Errno::NOLCK.raw_os_error()) {
+        return true;
+    }
+    error.kind() == io::ErrorKind::Unsupported
 }
 
 #[cfg(test)]

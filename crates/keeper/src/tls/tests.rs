@@ -1,9 +1,9 @@
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 use streamkeeper_net::certificates;
+use streamkeeper_net::crypto;
 use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store, java_name, server};
 
 use super::*;
@@ -75,7 +75,7 @@ impl Fixture {
     fn connect(&self, client: Option<&TestIdentity>) -> Result<ServerConnection, rustls::Error> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).unwrap();
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(Arc::new(crypto::provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
@@ -144,7 +144,7 @@ fn x509_v1_certificates_are_presented_and_accepted() {
         Some(fixture.write_store("v1.pem", &[read("server.key"), read("server.pem")].concat()));
     fixture.settings.trust_store = Some(fixture.write_store("authority.pem", &read("authority.pem")));
 
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crypto::provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&read("authority.pem")).unwrap()).unwrap();
     let servers = certificates::servers(Arc::new(roots).into(), provider.clone()).unwrap();

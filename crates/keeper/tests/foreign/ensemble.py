@@ -57,7 +57,7 @@ class Member:
         """Its line in zoo.cfg."""
         return f"{self.host}:{self.quorum_port}:{self.election_port}{self.suffix}"
 
-    def configure(self, members: "list[Member]", cfg: dict[str, Any]) -> None:
+    def configure(self, members: list[Member], cfg: dict[str, Any]) -> None:
         """Writes zoo.cfg. What Apache reads from system properties only becomes a -D for it, as in server.py."""
         self.properties = {} if self.keeper else {k: v for k, v in cfg.items() if k.startswith(PROPERTIES)}
         lines = {"dataDir": self.data, "clientPort": self.port, "clientPortAddress": self.host, **DEFAULTS}
@@ -260,7 +260,7 @@ class Seat:
         for member in self.ensemble.others(self.member):
             member.configure(self.ensemble.members, {k: v for k, v in (cfg or {}).items() if k not in single})
 
-    def other(self, **cfg: object) -> "Seat":
+    def other(self, **cfg: object) -> Seat:
         """Another ensemble of the same kind, configured otherwise."""
         return Seat(self.target, cfg)
 

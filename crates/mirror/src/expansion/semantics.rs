@@ -10,8 +10,8 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{
-    BinaryOperator, CastKind, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Value,
-    visit_expressions,
+    BinaryOperator, CastKind, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, InTarget,
+    Value, visit_expressions,
 };
 use streamkeeper_sql_parser::parser::to_sql;
 use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
@@ -96,7 +96,9 @@ pub(super) fn rewrite(node: &Expr, context: &Context<'_>) -> Result<Option<Rewri
             }
             context.two_valued(&to_sql(&positive), *negated, &[expr, low, high])
         }
-        Expr::InList { expr, list, negated } => context.membership(expr, list, *negated),
+        Expr::In { expr, target: InTarget::List(list), negated, .. } => {
+            context.membership(expr, list, *negated)
+        }
         Expr::Like { negated, expr, pattern, escape_char: None, .. } => Some(like(expr, pattern, *negated)?),
         Expr::BinaryOp { left, op: StringConcat, right } => context.concatenation(&[left, right]),
         Expr::Cast { kind: CastKind::Cast, expr, .. } => context.cast(node, expr),
@@ -105,7 +107,7 @@ pub(super) fn rewrite(node: &Expr, context: &Context<'_>) -> Result<Option<Rewri
         }
         Expr::Function(call) if is_named(call, "CONCAT") => context.concatenation(&arguments(call)),
         Expr::Function(call) if is_named(call, "TIMESTAMP_DIFF") => timestamp_diff(call),
-        Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. } => {
+        Expr::Subquery(_) | Expr::In { target: InTarget::Subquery(_), .. } | Expr::Exists { .. } => {
             return Err(Error::invalid("a subquery is not supported in a transform"));
         }
         Expr::CompoundIdentifier(_) => {

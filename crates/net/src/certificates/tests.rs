@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -35,11 +34,11 @@ fn roots(authority: &[u8]) -> Arc<RootCertStore> {
 }
 
 fn client_verifier(authority: &[u8]) -> Arc<dyn ClientCertVerifier> {
-    clients(roots(authority).into(), Arc::new(ring::default_provider()), true).expect("a verifier")
+    clients(roots(authority).into(), Arc::new(crate::crypto::provider()), true).expect("a verifier")
 }
 
 fn server_verifier(authority: &[u8]) -> Arc<dyn ServerCertVerifier> {
-    servers(roots(authority).into(), Arc::new(ring::default_provider())).expect("a verifier")
+    servers(roots(authority).into(), Arc::new(crate::crypto::provider())).expect("a verifier")
 }
 
 fn expect_rejected(result: Result<impl Sized, Error>) -> CertificateError {
@@ -111,7 +110,7 @@ fn self_signed_server_certificate_is_accepted_if_it_is_in_the_trust_store() {
     let own = params.self_signed(&key).expect("a certificate").der().clone();
 
     let verify = |trust: &Trust, name: &'static str, seconds| {
-        let verifier = servers(trust.clone(), Arc::new(ring::default_provider())).expect("a verifier");
+        let verifier = servers(trust.clone(), Arc::new(crate::crypto::provider())).expect("a verifier");
         let name = ServerName::try_from(name).expect("a name");
         verifier.verify_server_cert(&own, &[], &name, &[], unix_time(seconds)).map(drop)
     };
@@ -133,7 +132,7 @@ fn self_signed_server_certificate_is_accepted_if_it_is_in_the_trust_store() {
 
 #[test]
 fn private_key_must_match_its_certificate() {
-    let provider = ring::default_provider();
+    let provider = crate::crypto::provider();
     let key = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).expect("a key");
     let server_key = include_bytes!("../../tests/data/server.key");
     let client_key = include_bytes!("../../tests/data/client.key");

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use sqlparser::ast::{self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, Subscript, UnaryOperator};
+use sqlparser::ast::{
+    self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, InTarget, Subscript, UnaryOperator,
+};
 use streamkeeper_sql_parser::parser::column_name;
 
 use super::{Binder, check_supported};
@@ -128,7 +130,7 @@ impl Binder {
                 let bounds = [self.bind_operator(value, ">=", low)?, self.bind_operator(copied, "<=", high)?];
                 Ok(boolean_expr(ExprKind::And, bounds).negated_if(*negated))
             }
-            Ast::InList { expr, list, negated } => {
+            Ast::In { expr, target: InTarget::List(list), negated, .. } => {
                 let value = self.bind_expr(expr)?;
                 let list = self.bind_exprs(list)?;
                 let widen = |to: Type, item: &Expr| {
@@ -146,7 +148,7 @@ impl Binder {
                     )?
                     .negated_if(*negated))
             }
-            Ast::InSubquery { expr, subquery, negated } => {
+            Ast::In { expr, target: InTarget::Subquery(subquery), negated, .. } => {
                 let value = self.bind_expr(expr)?;
                 let array = self.bind_array_subquery(subquery)?;
                 Ok(self.bind_quantified_comparison(value, "=", array, false)?.negated_if(*negated))

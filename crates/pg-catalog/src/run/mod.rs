@@ -276,7 +276,7 @@ impl Executor<'_> {
                 _ => Value::Null,
             },
             (ExprKind::Case, [branches @ .., otherwise]) => {
-                for branch in branches.chunks_exact(2) {
+                for branch in branches.as_chunks::<2>().0 {
                     if self.eval(&branch[0])?.is_true() {
                         return self.eval(&branch[1]);
                     }

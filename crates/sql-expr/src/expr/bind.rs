@@ -11,7 +11,7 @@ mod literals;
 
 use sqlparser::ast::{
     self, AccessExpr, BinaryOperator, CaseWhen, CastKind, CeilFloorKind, Expr as Ast, FunctionArg,
-    FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField, UnaryOperator,
+    FunctionArgExpr, FunctionArguments, Ident, InTarget, Spanned, Subscript, TrimWhereField, UnaryOperator,
 };
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -97,7 +97,7 @@ impl Binder<'_> {
             Ast::IsNotUnknown(a) => self.call("IS NOT UNKNOWN", [&**a], span),
             Ast::IsDistinctFrom(a, b) => self.call("IS DISTINCT FROM", [&**a, &**b], span),
             Ast::IsNotDistinctFrom(a, b) => self.call("IS NOT DISTINCT FROM", [&**a, &**b], span),
-            Ast::InList { expr, list, negated } => {
+            Ast::In { expr, target: InTarget::List(list), negated, .. } => {
                 let args = std::iter::once(&**expr).chain(list);
                 self.call(if *negated { "NOT IN" } else { "IN" }, args, span)
             }
@@ -181,7 +181,7 @@ impl Binder<'_> {
             }
             Ast::Function(function) => self.bind_function(function, span),
             Ast::Exists { .. } => unsupported("EXISTS with a subquery"),
-            Ast::InSubquery { .. } => unsupported("IN with a subquery"),
+            Ast::In { target: InTarget::Subquery(_), .. } => unsupported("IN with a subquery"),
             Ast::Subquery(_) => unsupported("a scalar subquery"),
             Ast::GroupingSets(_) => unsupported("GROUPING SETS"),
             Ast::Cube(_) => unsupported("CUBE"),

@@ -43,7 +43,7 @@ pub(super) fn evaluate(
         frame.retain(retained_bytes)
     };
 
-    for pair in pairs.chunks_exact(2) {
+    for pair in pairs.as_chunks::<2>().0 {
         let condition = pair[0].eval(batch)?.into_array(row_count)?;
         let mut rows = condition.as_boolean().values() & &undecided;
         if let Some(nulls) = condition.nulls() {

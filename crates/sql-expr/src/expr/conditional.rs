@@ -247,7 +247,7 @@ impl Case {
         };
 
         let mut undecided: Vec<u32> = (0..batch.num_rows() as u32).collect();
-        for pair in branches.chunks_exact(2) {
+        for pair in branches.as_chunks::<2>().0 {
             let conditions = pair[0].eval_rows(batch, &undecided)?;
             let mut conditions = conditions.as_boolean().iter();
             let matched = undecided.extract_if(.., |_| conditions.next() == Some(Some(true)));

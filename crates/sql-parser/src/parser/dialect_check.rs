@@ -5,10 +5,10 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{
-    BinaryOperator, Distinct, Expr, Function, FunctionArguments, GroupByExpr, LimitClause, OrderByExpr,
-    OrderByKind, Query, Select, SelectFlavor, SelectItem, SetExpr, SetQuantifier, Spanned as _, TableFactor,
-    TableSampleKind, TableSampleMethod, TableSampleModifier, TableSampleSeedModifier, TableVersion, Visit,
-    Visitor, WildcardAdditionalOptions,
+    BinaryOperator, Distinct, Expr, Function, FunctionArguments, GroupByExpr, InTarget, LimitClause,
+    OrderByExpr, OrderByKind, Query, Select, SelectFlavor, SelectItem, SetExpr, SetQuantifier, Spanned as _,
+    TableFactor, TableSampleKind, TableSampleMethod, TableSampleModifier, TableSampleSeedModifier,
+    TableVersion, Visit, Visitor, WildcardAdditionalOptions,
 };
 use sqlparser::tokenizer::Span;
 
@@ -159,7 +159,16 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
 
 fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
     let clauses: &[(bool, &str)] = match factor {
-        TableFactor::Table { version, partitions, json_path, sample, index_hints, args, .. } => &[
+        TableFactor::Table {
+            version,
+            partitions,
+            json_path,
+            sample,
+            index_directives,
+            inheritance,
+            args,
+            ..
+        } => &[
             (
                 version.as_ref().is_some_and(|v| !matches!(v, TableVersion::ForSystemTimeAsOf(_))),
                 "table versions other than FOR SYSTEM_TIME AS OF",
@@ -167,7 +176,8 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
             (!partitions.is_empty(), "PARTITION (…) after a table name in a query"),
             (json_path.is_some(), "[…] after a table name"),
             (sample.as_ref().is_some_and(is_unsupported_sample), UNSUPPORTED_SAMPLE),
-            (!index_hints.is_empty(), "index hints"),
+            (!index_directives.is_empty(), "index hints"),
+            (inheritance.is_some(), "ONLY or * with a table name"),
             (args.as_ref().is_some_and(|a| a.settings.is_some()), "SETTINGS"),
         ],
         TableFactor::Derived { sample, .. } => {
@@ -229,7 +239,7 @@ fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
         Expr::JsonAccess { .. } => "`:` for JSON; use JSON_VALUE",
         Expr::AtTimeZone { .. } => "AT TIME ZONE; use CONVERT_TZ or TIMESTAMP_LTZ",
         Expr::IsNormalized { .. } => "IS NORMALIZED",
-        Expr::InUnnest { .. } => "IN UNNEST",
+        Expr::In { target: InTarget::Unnest(_), .. } => "IN UNNEST",
         Expr::Struct { .. } | Expr::Dictionary(_) | Expr::Map(_) => {
             "this kind of literal; use ROW(…) or MAP[…]"
         }

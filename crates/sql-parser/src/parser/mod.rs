@@ -71,7 +71,7 @@ pub use field_access::{field_access, field_name};
 pub use parameters::ParameterValues;
 pub use postgres::{
     ColumnChanges, QueryText, TextType, TokenKind, check_supported, clause_marker, column_name,
-    double_quoted, folded, scan_tokens, using_alias,
+    double_quoted, folded, scan_tokens,
 };
 pub use postgres::{
     DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,

@@ -112,7 +112,7 @@ impl Binder<'_> {
         };
 
         let mut codes = Vec::new();
-        for entry in texts.chunks_exact(2) {
+        for entry in texts.as_chunks::<2>().0 {
             for key in entry[0].split(',').map(str::trim) {
                 if !is_from_changelog && codes.iter().any(|(_, known)| kind(key) == Ok(*known)) {
                     return Err(invalid(&format!("Duplicate change operation: '{key}' in op_mapping")));

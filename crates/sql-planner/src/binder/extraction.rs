@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOperator};
+use sqlparser::ast::{self, BinaryOperator, Expr, Ident, InTarget, Query, Spanned, UnaryOperator};
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_parser::parser::{parse_expression, walk};
 
@@ -66,7 +66,7 @@ pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
             (found, negated) => Some((found, !negated)),
         },
         Expr::Exists { subquery, negated } => Some((Subquery::Exists(subquery.clone()), *negated)),
-        Expr::InSubquery { expr, subquery, negated } => {
+        Expr::In { expr, target: InTarget::Subquery(subquery), negated, .. } => {
             Some((Subquery::In(expr.clone(), subquery.clone()), *negated))
         }
         Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => match &**right {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
+use sqlparser::ast::{self, InTarget, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::expr::call_site::CallSite;
@@ -11,7 +11,7 @@ use streamkeeper_sql_expr::expr::inferred_integers::has_integers;
 use streamkeeper_sql_expr::expr::{ScalarExpr, conjuncts, literal_boolean};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{using_alias, walk};
+use streamkeeper_sql_parser::parser::walk;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::extraction::has_subquery;
@@ -67,21 +67,21 @@ impl Binder<'_> {
         let condition = match constraint {
             JoinConstraint::On(condition) => Some(condition),
             JoinConstraint::None => None,
-            JoinConstraint::Using(names) => {
+            JoinConstraint::Using(names) | JoinConstraint::UsingAlias(names, _) => {
                 let name = |name: &ObjectName| match name_parts(name)?.as_slice() {
                     [only] => Ok(self.using_name(name, &left.1).unwrap_or_else(|| only.clone())),
                     _ => {
                         Err(SqlError::validation(format!("USING expects a column name, not '{name}'"), span))
                     }
                 };
-                let alias = names.last().and_then(using_alias);
-                let names = &names[..names.len() - usize::from(alias.is_some())];
                 let merged_count = names.len();
                 let names = names.iter().map(name).collect::<Result<_, _>>()?;
                 let (plan, scope) = self.join_using(left, &join.relation, kind, Some(names), span)?;
-                return match alias {
-                    Some(alias) => self.with_using_alias(plan, scope, merged_count, alias),
-                    None => Ok((plan, scope)),
+                return match constraint {
+                    JoinConstraint::UsingAlias(_, alias) => {
+                        self.with_using_alias(plan, scope, merged_count, alias)
+                    }
+                    _ => Ok((plan, scope)),
                 };
             }
             JoinConstraint::Natural => return self.join_using(left, &join.relation, kind, None, span),
@@ -587,8 +587,8 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
 pub(crate) fn reject_subqueries(expr: &ast::Expr) -> Result<(), SqlError> {
     let found = walk::expressions(expr, |e: &ast::Expr| {
         let construct = match e {
-            ast::Expr::InSubquery { negated: false, .. } => "IN with a subquery",
-            ast::Expr::InSubquery { negated: true, .. } => "NOT IN with a subquery",
+            ast::Expr::In { target: InTarget::Subquery(_), negated: false, .. } => "IN with a subquery",
+            ast::Expr::In { target: InTarget::Subquery(_), negated: true, .. } => "NOT IN with a subquery",
             ast::Expr::Exists { .. } => "EXISTS",
             ast::Expr::Subquery(_) => "A scalar subquery",
             ast::Expr::AnyOp { .. } | ast::Expr::AllOp { .. } => "ANY, SOME and ALL",

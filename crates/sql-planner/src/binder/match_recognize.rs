@@ -479,14 +479,11 @@ fn add_elements(
             Ok(())
         }
         P::Repetition(inner, quantifier) => {
-            let (inner, quantifier, greedy) = match (&**inner, quantifier) {
-                // `a+?` is a reluctant quantifier.
-                (P::Repetition(inner, quantifier), RepetitionQuantifier::AtMostOne) => {
-                    (&**inner, quantifier, false)
-                }
-                _ => (&**inner, quantifier, true),
+            let (quantifier, greedy) = match quantifier {
+                RepetitionQuantifier::Reluctant(quantifier) => (&**quantifier, false),
+                _ => (quantifier, true),
             };
-            let P::Symbol(MatchRecognizeSymbol::Named(name)) = inner else {
+            let P::Symbol(MatchRecognizeSymbol::Named(name)) = &**inner else {
                 return unsupported("A quantifier on a group of variables");
             };
             let (least, most) = match quantifier {
@@ -497,6 +494,7 @@ fn add_elements(
                 RepetitionQuantifier::AtLeast(n) => (*n, None),
                 RepetitionQuantifier::AtMost(n) => (0, Some(*n)),
                 RepetitionQuantifier::Range(n, m) => (*n, Some(*m)),
+                RepetitionQuantifier::Reluctant(_) => return unsupported("A repeated reluctant quantifier"),
             };
             if !greedy && (least, most) == (0, Some(1)) {
                 return unsupported("A reluctant optional variable");

@@ -84,7 +84,7 @@ fn with_call_options(mut options: PredictOptions, config: &ast::Expr) -> Result<
             "{FUNCTION} expects its options as MAP['key', 'value', …] with literal keys and values"
         ))
     })?;
-    for entry in texts.chunks_exact(2) {
+    for entry in texts.as_chunks::<2>().0 {
         let key = entry[0].as_str();
         let value = entry[1].as_str();
         let is_one_of = |values: [&str; 2]| {

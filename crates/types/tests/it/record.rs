@@ -211,7 +211,7 @@ proptest! {
             prop_assert_eq!(&lists.get::<Vec<Vec<i64>>>("nested").unwrap(), &record.lists.nested);
             prop_assert_eq!(&lists.get::<BTreeMap<String, i64>>("map").unwrap(), &record.lists.map);
         }
-        let bytes = postcard::to_allocvec(&rows).unwrap();
+        let bytes = postcard::to_vec(&rows).unwrap();
         let back: Vec<Row> = postcard::from_bytes(&bytes).unwrap();
         // Floats are compared by their text: NaN is not equal to itself.
         prop_assert_eq!(format!("{back:?}"), format!("{rows:?}"));

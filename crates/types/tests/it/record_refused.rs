@@ -176,7 +176,7 @@ fn decimal_enforces_its_precision_and_scale() {
     let largest: Decimal<4, 2> = "99.99".parse().unwrap();
     assert_eq!(largest.checked_add("0.01".parse().unwrap()), None);
     assert_eq!(largest.checked_sub("0.99".parse().unwrap()).unwrap().to_string(), "99.00");
-    let bytes = postcard::to_allocvec(&largest).unwrap();
+    let bytes = postcard::to_vec(&largest).unwrap();
     assert_eq!(postcard::from_bytes::<Decimal<4, 2>>(&bytes).unwrap(), largest);
     assert!(postcard::from_bytes::<Decimal<3, 2>>(&bytes).is_err());
 }

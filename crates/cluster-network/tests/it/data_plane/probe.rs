@@ -408,7 +408,7 @@ impl Operator<Rows, Rows> for Probe {
                 writer.union(WATERMARK_STATE.0, WATERMARK_STATE.1, watermark.to_le_bytes().to_vec());
             }
             for (group, digests) in state {
-                let bytes = postcard::to_allocvec(&digests).expect("digests can be encoded");
+                let bytes = postcard::to_vec(&digests).expect("digests can be encoded");
                 match is_keyed {
                     true => writer.keyed(DIGESTS_STATE.0, DIGESTS_STATE.1, group, bytes),
                     false => writer.list(DIGESTS_STATE.0, DIGESTS_STATE.1, bytes),

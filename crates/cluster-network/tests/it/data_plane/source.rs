@@ -111,7 +111,7 @@ impl SplitEnumerator for Enumerator {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        Ok(postcard::to_allocvec(&self.0).expect("splits can be encoded"))
+        Ok(postcard::to_vec(&self.0).expect("splits can be encoded"))
     }
 }
 

@@ -193,7 +193,7 @@ impl SourceReader<Pairs> for Reader {
         }
         let until = (*next + BATCH_ROWS).min(*end);
         let take = |allowed: u64| allowed.checked_sub(until - *next);
-        if self.numbers.allowed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_err() {
+        if self.numbers.allowed.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_err() {
             return Ok(Poll::WaitUntil(now_ms + 5));
         }
         self.numbers.read.fetch_add(until - *next, Ordering::SeqCst);

@@ -76,10 +76,8 @@ impl IcebergSplit {
     /// Serializes the split. `table` is the table's UUID.
     pub(super) fn to_split(&self, id: String, table: &str) -> OperatorResult<Split> {
         let payload = match self {
-            Self::Follow(follow) => {
-                postcard::to_allocvec(&(table, self, follow.sequence, follow.skipped_delete))
-            }
-            Self::File(task, _) => postcard::to_allocvec(&(table, self, task.first_row_id)),
+            Self::Follow(follow) => postcard::to_vec(&(table, self, follow.sequence, follow.skipped_delete)),
+            Self::File(task, _) => postcard::to_vec(&(table, self, task.first_row_id)),
         };
         let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot serialize a split: {e}")))?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
@@ -91,7 +89,7 @@ impl IcebergSplit {
     }
 
     /// Returns the table's UUID and the split.
-    pub(super) fn decode(payload: &[u8]) -> postcard::Result<(String, Self)> {
+    pub(super) fn decode(payload: &[u8]) -> Result<(String, Self), Box<dyn std::error::Error>> {
         let ((table, mut split), rest) = postcard::take_from_bytes::<(String, Self)>(payload)?;
         if let Self::Follow(follow) = &mut split
             && !rest.is_empty()

@@ -62,14 +62,13 @@ pub(super) fn sink_id(lineage: &str, uid: &str) -> String {
     format!("{lineage}/{uid}")
 }
 
-pub(super) fn decode_error(error: postcard::Error) -> OperatorError {
+pub(super) fn decode_error(error: impl std::fmt::Display) -> OperatorError {
     OperatorError::fatal(format!("cannot deserialize the pending files of an Iceberg table: {error}"))
 }
 
 impl Commit {
     pub(super) fn encode(&self) -> OperatorResult<Committable> {
-        postcard::to_allocvec(&(self, self.base_sequence, &self.replacement_rounds))
-            .map_err(OperatorError::fatal)
+        postcard::to_vec(&(self, self.base_sequence, &self.replacement_rounds)).map_err(OperatorError::fatal)
     }
 
     pub(super) fn decode(committable: &[u8]) -> OperatorResult<Self> {
@@ -179,7 +178,7 @@ mod tests {
     #[test]
     fn committable_of_an_earlier_release_decodes_without_a_base_sequence() {
         let fields = ("id", "sink", 3_u64, ("db", "t"), "uuid", "main", false, vec![ContentFile::default()]);
-        let released = postcard::to_allocvec(&fields).expect("bytes");
+        let released = postcard::to_vec(&fields).expect("bytes");
         let commit = Commit::decode(&released).expect("a commit");
         assert_eq!((commit.checkpoint, commit.files.len(), commit.base_sequence), (3, 1, None));
         let current = Commit { base_sequence: Some(9), ..commit }.encode().expect("bytes");

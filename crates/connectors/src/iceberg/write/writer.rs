@@ -159,7 +159,7 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
         }
         let shared = &open.shared;
         let round = WriteRound { subtask: shared.subtask, table: shared.table.metadata.uuid.clone(), files };
-        let round = postcard::to_allocvec(&round).map_err(OperatorError::fatal)?;
+        let round = postcard::to_vec(&round).map_err(OperatorError::fatal)?;
         out.emit(RecordBatch::try_from_iter([(
             "round",
             Arc::new(BinaryArray::from_vec(vec![&round])) as ArrayRef,

@@ -91,7 +91,7 @@ struct Connection {
 
 impl Connection {
     fn send(&mut self, message: &impl Serialize) -> OperatorResult<()> {
-        let bytes = postcard::to_extend(message, Vec::<u8>::new()).map_err(OperatorError::fatal)?;
+        let bytes = postcard::to_vec(message).map_err(OperatorError::fatal)?;
         self.sender.send(FrameKind::Data, vec![Buffer::from_vec(bytes)])
     }
 

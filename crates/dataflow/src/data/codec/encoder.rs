@@ -3,6 +3,7 @@
 //! Invariant: the positional output is byte for byte that of `postcard`. Where `postcard` would silently omit
 //! a field, this serializer fails.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 
 use postcard::ser_flavors::Flavor;
@@ -30,27 +31,29 @@ struct Append<'a>(&'a mut Vec<u8>);
 
 impl Flavor for Append<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> std::result::Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> std::result::Result<(), Infallible> {
         self.0.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> std::result::Result<(), Infallible> {
         Ok(())
     }
 }
 
 /// Appends a value to a buffer.
 pub(super) struct Encoder<'a, const TAGGED: bool> {
-    out: postcard::Serializer<Append<'a>>,
+    out: &'a mut Vec<u8>,
     arities: &'a Arities,
     /// False once an enum or tuple has contradicted `arities`.
     pub(super) matches_arities: bool,
@@ -61,18 +64,18 @@ pub(super) struct Encoder<'a, const TAGGED: bool> {
 impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
     #[inline]
     pub(super) fn new(into: &'a mut Vec<u8>, arities: &'a Arities) -> Self {
-        Self {
-            out: postcard::Serializer { output: Append(into) },
-            arities,
-            matches_arities: true,
-            variants: None,
-        }
+        Self { out: into, arities, matches_arities: true, variants: None }
+    }
+
+    #[inline]
+    fn positional(&mut self) -> postcard::Serializer<Append<'_>> {
+        postcard::Serializer::from_flavor(Append(self.out))
     }
 
     #[inline]
     fn tag(&mut self, tag: Tag) {
         if TAGGED {
-            self.out.output.0.push(tag as u8);
+            self.out.push(tag as u8);
         }
     }
 
@@ -82,7 +85,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
         self.tag(tag);
         match length {
             _ if TAGGED => Ok(()),
-            Some(length) => Ok(length.serialize(&mut self.out)?),
+            Some(length) => Ok(length.serialize(&mut self.positional())?),
             None => Err(CodecError::new("the length of a collection is unknown")),
         }
     }
@@ -97,7 +100,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
         {
             self.matches_arities = false;
         }
-        Ok(index.serialize(&mut self.out)?)
+        Ok(index.serialize(&mut self.positional())?)
     }
 
     #[inline]
@@ -114,7 +117,7 @@ macro_rules! scalars {
         #[inline]
         fn $method(self, value: $type) -> Result {
             self.tag(Tag::$tag);
-            Ok(Serializer::$method(&mut self.out, value)?)
+            Ok(Serializer::$method(&mut self.positional(), value)?)
         }
     )*};
 }
@@ -139,18 +142,18 @@ impl<const TAGGED: bool> Serializer for &mut Encoder<'_, TAGGED> {
 
     fn collect_str<T: Display + ?Sized>(self, value: &T) -> Result {
         self.tag(Tag::Str);
-        Ok(Serializer::collect_str(&mut self.out, value)?)
+        Ok(Serializer::collect_str(&mut self.positional(), value)?)
     }
 
     #[inline]
     fn serialize_none(self) -> Result {
-        self.out.output.0.push(if TAGGED { Tag::None as u8 } else { 0 });
+        self.out.push(if TAGGED { Tag::None as u8 } else { 0 });
         Ok(())
     }
 
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        self.out.output.0.push(if TAGGED { Tag::Some as u8 } else { 1 });
+        self.out.push(if TAGGED { Tag::Some as u8 } else { 1 });
         value.serialize(self)
     }
 

@@ -1,7 +1,10 @@
 //! Encoding and decoding errors, and the serde attributes that cause them.
 
+use std::convert::Infallible;
+use std::error::Error;
 use std::fmt::{self, Display};
 
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 use serde::{de, ser};
 
 /// Why a value cannot be encoded or decoded.
@@ -55,11 +58,18 @@ impl Display for CodecError {
     }
 }
 
-impl std::error::Error for CodecError {}
+impl Error for CodecError {}
 
-impl From<postcard::Error> for CodecError {
-    fn from(error: postcard::Error) -> Self {
+impl From<SerializerError<Infallible, Infallible>> for CodecError {
+    fn from(error: SerializerError<Infallible, Infallible>) -> Self {
         Self::new(error)
+    }
+}
+
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> Self {
+        // The source has the better text for a truncated value.
+        Self::new(error.source().unwrap_or(&error))
     }
 }
 

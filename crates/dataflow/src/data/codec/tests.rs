@@ -159,15 +159,15 @@ fn postcard_compatible_types_use_its_encoding_without_verification() {
         letter: ('ä', (), [-300, 2]),
         cache: 0,
     };
-    assert_eq!(encode(&order), Ok(postcard::to_allocvec(&order).expect("the values are serializable")));
+    assert_eq!(encode(&order), Ok(postcard::to_vec(&order).expect("the values are serializable")));
     assert_eq!(Codec::of::<Order>().strategy, Strategy::Trusted);
     assert_eq!(Codec::of::<Records<Order>>().strategy, Strategy::Trusted);
     assert_round_trip(&[order]);
 
     let full = sparse(Some(1), &[2]);
-    assert_eq!(encode(&full), Ok(postcard::to_allocvec(&full).expect("the values are serializable")));
+    assert_eq!(encode(&full), Ok(postcard::to_vec(&full).expect("the values are serializable")));
     let hidden = Hidden { day: Weekday("Monday".into()), value: None };
-    assert_eq!(encode(&hidden), Ok(postcard::to_allocvec(&hidden).expect("the values are serializable")));
+    assert_eq!(encode(&hidden), Ok(postcard::to_vec(&hidden).expect("the values are serializable")));
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(super) struct StoredBatch {
 
 impl StoredQueue {
     pub(super) fn encode(self) -> OperatorResult<Vec<u8>> {
-        let mut bytes = postcard::to_allocvec(&self)
+        let mut bytes = postcard::to_vec(&self)
             .map_err(|e| OperatorError::fatal(format!("cannot encode in-flight rows: {e}")))?;
         for batch in self.batches {
             bytes.extend_from_slice(&(batch.rows.len() as u64).to_le_bytes());

@@ -67,7 +67,7 @@ impl ControlCodec {
             Control::Active => WireControl::Active,
             Control::End => WireControl::End,
         };
-        postcard::to_allocvec(&wire).map_err(|e| fail(&e))
+        postcard::to_vec(&wire).map_err(|e| fail(&e))
     }
 
     pub(crate) fn decode(&mut self, bytes: &[u8]) -> OperatorResult<Control> {

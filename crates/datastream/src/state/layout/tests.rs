@@ -34,7 +34,7 @@ fn layout<A: Data, B: Data>() -> Layout {
 fn write_and_restore(layout: &Layout, value: &impl Serialize) -> RestoredState {
     let mut writer = StateWriter::new("op");
     layout.write_types(&mut writer).expect("the values are serializable");
-    writer.list("pairs", layout.text(), postcard::to_allocvec(value).expect("the values are serializable"));
+    writer.list("pairs", layout.text(), postcard::to_vec(value).expect("the values are serializable"));
     RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match")
 }
 

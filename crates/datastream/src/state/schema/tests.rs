@@ -93,7 +93,7 @@ struct EvolvedOrder {
 
 #[test]
 fn fields_are_matched_by_name_and_numbers_can_be_widened() {
-    let bytes = postcard::to_allocvec(&order(7, Some(order(8, None)))).expect("the values are serializable");
+    let bytes = postcard::to_vec(&order(7, Some(order(8, None)))).expect("the values are serializable");
     let expected = |id, next| EvolvedOrder {
         way: Some(0.25),
         payment: EvolvedPayment::Split {
@@ -138,7 +138,7 @@ fn incompatible_changes_are_rejected_with_errors_that_name_the_field_or_type() {
         id: u8,
     }
 
-    let bytes = postcard::to_allocvec(&(700u32, 0.1f64)).expect("the values are serializable");
+    let bytes = postcard::to_vec(&(700u32, 0.1f64)).expect("the values are serializable");
     let schema = Schema::Struct(
         "Old".into(),
         vec![

@@ -104,6 +104,6 @@ impl SinkWriter<Records<Row>> for Writer {
         }
         let transaction: Transaction = (checkpoint, self.subtask, self.run, self.attempt);
         self.ledger.store().prepared.insert(transaction, std::mem::take(&mut self.rows));
-        Ok(vec![postcard::to_allocvec(&transaction).map_err(OperatorError::fatal)?])
+        Ok(vec![postcard::to_vec(&transaction).map_err(OperatorError::fatal)?])
     }
 }

@@ -68,7 +68,7 @@ impl SplitEnumerator for Enumerator {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        postcard::to_allocvec(&self.splits).map_err(OperatorError::fatal)
+        postcard::to_vec(&self.splits).map_err(OperatorError::fatal)
     }
 }
 

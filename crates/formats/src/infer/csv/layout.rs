@@ -7,7 +7,7 @@ use crate::csv::{CsvOptions, Records};
 use crate::infer::Sample;
 
 /// Candidate delimiters, the likeliest first.
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The number of records sampled to detect the delimiter.
 const DELIMITER_SAMPLE_RECORDS: usize = 1_000;
 

@@ -5,7 +5,7 @@
 
 use sqlparser::ast::{
     self, AccessExpr, BinaryOperator as Op, CaseWhen, CastKind, CeilFloorKind, DateTimeField, Expr as Ast,
-    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField,
+    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, InTarget, Spanned, Subscript, TrimWhereField,
     UnaryOperator, Value,
 };
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -177,7 +177,7 @@ impl Expressions<'_> {
             Ast::IsNotDistinctFrom(a, b) => {
                 self.bind_comparison(NOT_DISTINCT, self.bind(a)?, self.bind(b)?)?
             }
-            Ast::InList { expr, list, negated } => {
+            Ast::In { expr, target: InTarget::List(list), negated, .. } => {
                 let mut list =
                     self.trim_char_padding(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
                 let value = list.remove(0);

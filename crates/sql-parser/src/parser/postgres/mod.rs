@@ -40,7 +40,7 @@ use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
 pub use self::names::{column_name, folded};
-pub use self::rewrite::{clause_marker, using_alias};
+pub use self::rewrite::clause_marker;
 pub use self::scanner::{TokenKind, scan_tokens};
 pub use self::statement::{canonical_statement, canonical_statement_in};
 pub use self::table_references::{ColumnChanges, QueryText, double_quoted};

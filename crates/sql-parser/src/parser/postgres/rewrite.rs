@@ -8,28 +8,17 @@
 //! | `EXCLUDE TIES` in a frame | a marker as the window's last sort key |
 //! | `TABLE t`, first or after a set operator | `SELECT * FROM t` |
 //! | `TRIM(LEADING FROM s)` | `TRIM(LEADING ' ' FROM s)` |
-//! | `USING (a) AS x` | `USING (a, $alias.x)` |
 //!
 //! Invariant: a marker is a raw string literal, which PostgreSQL's tokenizer never produces.
 
-use sqlparser::ast::{Expr, Ident, ObjectName, Value};
+use sqlparser::ast::{Expr, Value};
 use sqlparser::tokenizer::{Token, TokenWithSpan};
-
-/// The qualifier that marks the alias of `USING (…) AS alias`. The rewriter passes that alias to the parser
-/// as an element of the column list.
-const ALIAS_QUALIFIER: &str = "$alias";
 
 /// The clause that a marker expression encodes, such as `EXCLUDE TIES`. Returns `None` for any other
 /// expression.
 pub fn clause_marker(expr: &Expr) -> Option<&str> {
     let Expr::Value(value) = expr else { return None };
     if let Value::SingleQuotedRawStringLiteral(words) = &value.value { Some(words) } else { None }
-}
-
-/// The alias of `USING (…) AS alias`, if this element of the column list stands for it.
-pub fn using_alias(name: &ObjectName) -> Option<&Ident> {
-    let [qualifier, alias] = &name.0[..] else { return None };
-    if qualifier.as_ident()?.value == ALIAS_QUALIFIER { alias.as_ident() } else { None }
 }
 
 /// The rewriter's state for one level of parentheses.
@@ -48,7 +37,6 @@ enum LevelKind {
     GroupingSets,
     /// A list whose parentheses are dropped.
     NestedGroupingSets,
-    Using,
 }
 
 /// Whether `tokens` start with the space-separated keywords and parentheses in `words`.
@@ -136,10 +124,6 @@ impl Rewriter {
             self.insert(self.output.len(), vec![marker("DISTINCT"), Token::Comma], &tokens[2]);
             return 3;
         }
-        if starts_with(tokens, "USING (") {
-            self.open_level(LevelKind::Using);
-            return self.copy(&tokens[..2]);
-        }
         if ["TRIM ( LEADING FROM", "TRIM ( TRAILING FROM", "TRIM ( BOTH FROM"]
             .iter()
             .any(|form| starts_with(tokens, form))
@@ -182,16 +166,7 @@ impl Rewriter {
     /// Handles the `)` at the start of `tokens`, and returns how many tokens were consumed.
     fn close_level(&mut self, tokens: &[TokenWithSpan]) -> usize {
         let closed = std::mem::replace(&mut self.level, self.enclosing_levels.pop().unwrap_or_default());
-        match (closed.kind, tokens) {
-            (LevelKind::NestedGroupingSets, _) => 1,
-            (LevelKind::Using, [close, _, alias, ..]) if starts_with(tokens, ") AS") => {
-                let qualifier = Token::make_word(ALIAS_QUALIFIER, Some('"'));
-                self.insert(self.output.len(), vec![Token::Comma, qualifier, Token::Period], alias);
-                self.output.extend([alias.clone(), close.clone()]);
-                3
-            }
-            _ => self.copy(&tokens[..1]),
-        }
+        if closed.kind == LevelKind::NestedGroupingSets { 1 } else { self.copy(&tokens[..1]) }
     }
 
     /// Moves an EXCLUDE clause before its window frame. Returns the number of tokens in the clause.

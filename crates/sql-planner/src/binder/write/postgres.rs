@@ -6,8 +6,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use sqlparser::ast::{
-    self, Assignment, AssignmentTarget, ConflictTarget, Expr, FromTable, Ident, ObjectName, OnConflictAction,
-    OnInsert, Query, SetExpr, Spanned, TableFactor, TableObject, TableWithJoins, UpdateTableFromKind,
+    self, Assignment, AssignmentTarget, ConflictTarget, Expr, FromTable, Ident, InTarget, ObjectName,
+    OnConflictAction, OnInsert, Query, SetExpr, Spanned, TableFactor, TableObject, TableWithJoins,
+    UpdateTableFromKind,
 };
 use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -131,7 +132,7 @@ impl Binder<'_> {
     /// Binds an expression that a write evaluates without a job. `clause` names its position in error messages.
     pub(super) fn row_expression(&mut self, clause: &str, expr: Expr, scope: &Scope) -> Result<ScalarExpr> {
         let unsupported = walk::expressions(&expr, |expr| match expr {
-            Expr::Subquery(_) | Expr::Exists { .. } | Expr::InSubquery { .. } => {
+            Expr::Subquery(_) | Expr::Exists { .. } | Expr::In { target: InTarget::Subquery(_), .. } => {
                 ControlFlow::Break("A subquery")
             }
             _ => ControlFlow::Continue(()),
@@ -200,6 +201,9 @@ impl Binder<'_> {
             return Err(SqlError::validation("INSERT needs the name of a table", statement.span()));
         };
         let span = name.span();
+        if insert.by_name || insert.overriding.is_some() {
+            return Err(SqlError::unsupported("BY NAME or OVERRIDING in INSERT", span));
+        }
         let table = self.postgres_target(name, "This form of INSERT")?;
         let source = match &insert.source {
             Some(source) => (**source).clone(),
@@ -243,7 +247,8 @@ impl Binder<'_> {
                 let named = self.unique_keys(table)?.into_iter().find(|key| key.name == name);
                 named.map(|key| key.columns).or_else(|| table.scanned_key())
             }
-            (Some(ConflictTarget::Columns(names)), _) => {
+            // A predicate only admits partial indexes as well, and no key is partial.
+            (Some(ConflictTarget::Columns { columns: names, predicate: _ }), _) => {
                 let named = column_positions(table, names, self.name_matching(table, true))?;
                 self.all_keys(table)?
                     .into_iter()

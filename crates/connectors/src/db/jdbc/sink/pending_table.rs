@@ -88,7 +88,7 @@ fn encode_chunk(target: &JdbcWriteTarget, lines: &[u8]) -> Result<String, Databa
     bytes.extend_from_slice(lines);
 
     let mut text = String::new();
-    base64::append(&lz4_flex::compress_prepend_size(&bytes), &mut text);
+    base64::append(&lz4_flex::block::compress_prepend_size(&bytes), &mut text);
     Ok(text)
 }
 
@@ -96,7 +96,7 @@ fn encode_chunk(target: &JdbcWriteTarget, lines: &[u8]) -> Result<String, Databa
 fn decode_chunk(text: &str) -> Option<(JdbcWriteTarget, Vec<u8>)> {
     let mut compressed = Vec::new();
     base64::decode(text.as_bytes(), &mut compressed).then_some(())?;
-    let mut bytes = lz4_flex::decompress_size_prepended(&compressed).ok()?;
+    let mut bytes = lz4_flex::block::decompress_size_prepended(&compressed).ok()?;
 
     let lines = bytes.split_off(memchr::memchr(b'\n', &bytes)? + 1);
     let ChunkHeader { table, columns } = serde_json::from_slice(&bytes).ok()?;
