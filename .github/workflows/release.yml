@@ -38,12 +38,12 @@ jobs:
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
           python3 -m pip install PyYAML
           sudo apt-get update -qq
-          sudo apt-get install --yes rpm python3-yaml binutils-aarch64-linux-gnu
+          sudo apt-get install --yes rpm binutils-aarch64-linux-gnu
       - name: Check that the tag is the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: dist/build --machine x86_64
       # It mounts file systems and creates network namespaces.
-      - run: sudo dist/try
+      - run: sudo "$(command -v python3)" dist/try
       # Only this build has musl and link-time optimization.
       - name: Run the SQL cases with the published binary
         run: STREAMKEEPER_BINARY=$PWD/target/dist/streamkeeper .ci/run --strict system tests/sql/test_{query_cases,expressions,random_queries}.py
