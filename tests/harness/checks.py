@@ -12,7 +12,6 @@ from typing import NoReturn
 
 import pytest
 
-
 # Failed expectations of the running test.
 deferred_failures: list[str] = []
 
