@@ -59,5 +59,7 @@ class OpenSearch:
 
     def documents(self, index: str) -> dict[str, dict]:
         """By index and id."""
+        # The shards of an index that a job has just created cannot be searched until they have started.
+        self.ask("GET", "/_cluster/health?wait_for_status=yellow&wait_for_no_initializing_shards=true&timeout=60s")
         self.ask("POST", f"/{index}/_refresh")
         return {f"{hit['_index']}/{hit['_id']}": hit["_source"] for hit in self.ask("GET", f"/{index}/_search?size=10000")["hits"]["hits"]}

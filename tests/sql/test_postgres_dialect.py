@@ -376,9 +376,10 @@ def test_a_view_keeps_its_dialect(clients: tuple[Client, Client]) -> None:
     ours.run("CREATE VIEW truncated AS SELECT AVG(`id`) AS mean FROM t")
     assert "AVG of integers drops the fraction" in ours.notices[-1]
     assert ours.ask("SELECT p.`mean` = 7.5, f.`mean` FROM `Mean` p, truncated f") == [(16, ["t"]), (23, ["7"])]
-    assert ours.ask("SELECT p.mean = 7.5, f.mean FROM mean p, truncated f") == [(16, ["t"]), (23, ["7"])]
+    assert ours.ask('SELECT p.mean = 7.5, f.mean FROM "Mean" p, truncated f') == [(16, ["t"]), (23, ["7"])]
+    assert ours.ask("SELECT * FROM mean") == 'relation "mean" does not exist'
     assert "AS POSTGRES 'SELECT avg(id) FROM t'" in str(ours.ask('SHOW CREATE VIEW "Mean"'))
-    for statement in ("DROP VIEW mean", "DROP VIEW IF EXISTS public.truncated", "CREATE MATERIALIZED VIEW IF NOT EXISTS t AS SELECT 1"):
+    for statement in ('DROP VIEW "Mean"', "DROP VIEW IF EXISTS public.truncated", "CREATE MATERIALIZED VIEW IF NOT EXISTS t AS SELECT 1"):
         ours.run(statement)
     assert "more than once" in ours.ask("CREATE MATERIALIZED VIEW v AS SELECT count(i4), count(i8) FROM t")
 

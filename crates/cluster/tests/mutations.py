@@ -53,7 +53,7 @@ MUTATIONS = [
     ("tasks that stand still are closed", "jobmanager/job_master/adoption.rs", "if is_paused_at_latest && !is_version_change {", "if is_paused_at_latest && is_version_change {"),
     ("a dead leader is waited for", "jobmanager/main_thread.rs", "self.watches.depose(leader.leader.clone());", "let _ = &self.watches;"),
     ("a status costs a write", "jobmanager/job_master/workers.rs", "        let mut update = update.assignment(assignment);", "        self.write(update.clone().status(old_status.clone()))?;\n        let mut update = update.assignment(assignment);"),
-    ("what the old version's sinks hold back is dropped", "jobmanager/job_master/version.rs", "pending_output::commit(&storage, checkpoint, &graph, &plan_current, first)", "(if true { Ok(()) } else { pending_output::commit(&storage, checkpoint, &graph, &plan_current, first) })"),
+    ("what the old version's sinks hold back is dropped", "jobmanager/job_master/version.rs", "pending_output::commit(&storage, checkpoint, graph, &plan_current, first)", "(if true { Ok(()) } else { pending_output::commit(&storage, checkpoint, graph, &plan_current, first) })"),
     ("a version that fails stays", "jobmanager/job/upgrade.rs", "self.failures >= MAX_TRIAL_FAILURES &&", "self.failures > 1_000_000 &&"),
     ("the old version is forgotten", "jobmanager/job_master/workers.rs", "            self.previous.as_ref(),", "            None,"),
     ("the new version is not written down", "jobmanager/job_master/workers.rs", "update = update.spec(spec.clone());", "let _ = spec;"),

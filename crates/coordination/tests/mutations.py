@@ -12,7 +12,7 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("opening writes each time", "cluster.rs", "if found.iter().all(Option::is_some) {", "if found.iter().all(Option::is_some) {\n                self.zookeeper.set(&self.layout.jobs(), \"\", None).await?;"),
-    ("a document may be of any size", "document.rs", "    if text.len() > MAX_BYTES {\n        return Err(Error::InvalidDocument {", "    if false {\n        return Err(Error::InvalidDocument {"),
+    ("a document may be of any size", "document.rs", "    if exceeds(&text, MAX_BYTES) {\n        return Err(Error::InvalidDocument {", "    if false {\n        return Err(Error::InvalidDocument {"),
     ("any version of the format is read", "document.rs", "Some(version) if version == u64::from(VERSION) => {}", "Some(_) if VERSION > 0 => {}"),
     ("a leadership survives its session", "election/core.rs", "        self.session = None;\n        self.held_leadership = None;", "        self.session = None;"),
     ("a leadership survives another leader", "election/core.rs", "|held| !is_own || held.version != snapshot.version", "|_| false"),
