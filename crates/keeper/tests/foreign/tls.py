@@ -13,6 +13,7 @@ def certificates(folder):
         return os.path.join(folder, name)
 
     openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "30", "-subj", "/CN=authority",
+            "-addext", "keyUsage=keyCertSign,cRLSign",
             "-keyout", path("ca.key"), "-out", path("ca.pem"))
     with open(path("names"), "w") as f:
         f.write("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
