@@ -40,6 +40,8 @@ impl GcsBucket {
         let builder = GoogleCloudStorageBuilder::new()
             .with_bucket_name(name)
             .with_base_url(endpoint)
+            // Bulk deletion belongs to the JSON API, which a custom endpoint may lack.
+            .with_disable_bulk_delete(true)
             .with_retry(RETRY_POLICY)
             .with_http_connector(Connector::new(environment));
 
