@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from harness.checks import check
+from harness.install import java17_home
 from harness.mariadb import MariaDb
 from harness.opensearch import OpenSearch
 from harness.paths import BINARY, FOREIGN, ROOT
@@ -36,6 +37,15 @@ def working_directory() -> Iterator[None]:
 def binary() -> str:
     check(os.access(BINARY, os.X_OK), f"{BINARY} is missing: run `cargo build`, or set STREAMKEEPER_BINARY")
     return BINARY
+
+
+@pytest.fixture(scope="module")
+def java17() -> Iterator[None]:
+    """Selects Java 17 for the rest of a module. On Java 25, Flink's own clients and SQL Gateway do not start without Hadoop."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("JAVA_HOME", str(java17_home()))
+        patch.setenv("PATH", str(java17_home() / "bin"), prepend=os.pathsep)
+        yield
 
 
 @pytest.fixture(scope="session")

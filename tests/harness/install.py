@@ -32,6 +32,7 @@ HIVE_VERSIONS = {3: "3.1.3", 4: "4.0.1"}
 PGJDBC_VERSION = "42.7.15"
 DATABASE_DRIVERS = ("psycopg2-binary", "PyMySQL==1.2.4")
 CONNECTOR_JARS = FOREIGN / "connector-jars"
+JAVA_17_PATTERN = "/usr/lib/jvm/java-17-openjdk-*/bin/javac"
 # The newest Python that both releases of PyFlink support.
 PYFLINK_PYTHON_VERSION = "3.11"
 # Creates a network namespace, for an unprivileged user inside a user namespace.
@@ -90,6 +91,14 @@ def old_python(version: str) -> Path:
 
 def jdk() -> None:
     debian("javac", "default-jdk-headless")
+
+
+def java17() -> None:
+    debian(JAVA_17_PATTERN, "openjdk-17-jdk-headless")
+
+
+def java17_home() -> Path:
+    return Path(glob.glob(JAVA_17_PATTERN)[0]).parents[1]
 
 
 def maven(*arguments: object) -> None:
@@ -398,6 +407,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "jdbc-jar": lambda: connector_jar("jdbc", "org.apache.flink:flink-connector-jdbc-postgres:4.1.0-2.2"),
     "kafka-jar": lambda: maven_jar(CONNECTOR_JARS / "kafka", "org.apache.flink:flink-sql-connector-kafka:5.0.0-2.2"),
     "java-modules": java_modules,
+    "java17": java17,
     "jdk": jdk,
     "kafka": kafka,
     "kdc": lambda: debian("/usr/sbin/kadmin.local", "krb5-kdc", "krb5-admin-server"),

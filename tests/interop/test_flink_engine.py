@@ -30,7 +30,7 @@ LOOPBACK = {"0100007F", "0000000000000000FFFF00000100007F"}
 SESSION_TIMEOUT_S = 15
 TIMEOUT_S = 800
 
-pytestmark = pytest.mark.needs("flink", "java-modules")
+pytestmark = [pytest.mark.needs("flink", "java-modules"), pytest.mark.usefixtures("java17")]
 nightly = pytest.mark.nightly
 
 

@@ -12,7 +12,7 @@ from harness.flink import HOMES
 from harness.install import FLINK_VERSION
 from harness.paths import PROGRAMS
 
-pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "java-modules")]
+pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "java-modules"), pytest.mark.usefixtures("java17")]
 
 SCRIPTS = {"StandaloneSessionClusterEntrypoint": "jobmanager.sh", "TaskManagerRunner": "taskmanager.sh"}
 
@@ -69,7 +69,8 @@ def command_line(record: Path) -> tuple[list[str], list[str]]:
     flag = words.index("-cp" if "-cp" in words else "-classpath")
     class_path = [entry for entry in words[flag + 1].split(":") if entry and not entry.endswith("streamkeeper-flink.jar")]
     options = words[:flag] + words[flag + 2:next(at for at, word in enumerate(words) if word.endswith(record.name))]
-    return [option for option in options if not option.startswith(("-Dlog", "--add-opens", "io.streamkeeper"))], class_path
+    access = ("--add-opens", "--sun-misc-unsafe", "--enable-native-access", "-XX:+IgnoreUnrecognizedVMOptions")
+    return [option for option in options if not option.startswith(("-Dlog", "io.streamkeeper", *access))], class_path
 
 
 def test_jvms_start_as_from_flinks_scripts(binary, directory, cleanup):

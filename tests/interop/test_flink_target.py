@@ -27,7 +27,7 @@ ORDERS = "CREATE TABLE orders (id INT, customer STRING, amount DECIMAL(10, 2)) W
 ENDLESS = "CREATE TABLE endless (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10');\n"
 
 
-pytestmark = pytest.mark.needs("flink-gateway")
+pytestmark = [pytest.mark.needs("flink-gateway"), pytest.mark.usefixtures("java17")]
 
 
 class Flink:

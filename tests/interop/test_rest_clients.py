@@ -28,5 +28,6 @@ def test_openapi_fuzzing(parameters, options):
 
 @pytest.mark.nightly
 @pytest.mark.needs("flink")
+@pytest.mark.usefixtures("java17")
 def test_flink_cli(binary):
     run_python(REST_SCRIPTS / "flink_cli.py", binary)

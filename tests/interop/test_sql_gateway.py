@@ -220,6 +220,7 @@ def lines(directory):
 
 @pytest.mark.nightly
 @pytest.mark.needs("flink-gateway")
+@pytest.mark.usefixtures("java17")
 def test_flink_sql_client(host):
     """Its script is the one of Flink's distribution, which finds the gateway's jar by the class path."""
     script = f"""SET 'sql-client.execution.result-mode' = 'tableau';

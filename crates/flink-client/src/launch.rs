@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
+use streamkeeper_jvm::{ACCESS_OPTIONS, Flink, bundled_jar, java_executable};
 use streamkeeper_sql::session::Session;
 use tempfile::TempDir;
 
@@ -196,7 +196,7 @@ impl Launch {
             Command::new(java_executable(self.config.get(JAVA_EXECUTABLE_KEY).filter(is_non_empty)));
         command
             .args(JVM_OPTIONS)
-            .args(OPEN_PACKAGES)
+            .args(ACCESS_OPTIONS)
             .arg(format!(
                 "-Dlog4j.configurationFile={}",
                 self.write_temp_file("log4j.properties", LOG_TO_STDERR)?.display()
@@ -224,7 +224,7 @@ impl Launch {
         symlink(&self.planner_jar, &agent)?;
         self.write_temp_file("config.yaml", "{}\n")?;
 
-        let options = [JVM_OPTIONS.join(" "), OPEN_PACKAGES.join(" "), user_jvm_options()].join(" ");
+        let options = [JVM_OPTIONS.join(" "), ACCESS_OPTIONS.join(" "), user_jvm_options()].join(" ");
         let mut command = Command::new(python_interpreter(interpreter, &self.config));
         command
             .arg(script)

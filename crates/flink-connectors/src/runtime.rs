@@ -17,7 +17,7 @@ use streamkeeper_connectors::catalog;
 use streamkeeper_connectors::registry::all_names;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
+use streamkeeper_jvm::{ACCESS_OPTIONS, Flink, bundled_jar, java_executable};
 use streamkeeper_text::did_you_mean;
 use streamkeeper_types::ConnectorError;
 
@@ -314,7 +314,7 @@ impl JarConnectors {
         let executable = java_executable(executable.as_deref());
         let mut command = Command::new(&executable);
         command.arg(format!("-Xmx{}m", heap_shares * HEAP_SHARE_MB));
-        command.args(JVM_OPTIONS).args(OPEN_PACKAGES).args(extra_options).args(options);
+        command.args(JVM_OPTIONS).args(ACCESS_OPTIONS).args(extra_options).args(options);
         command.arg("-cp").arg(self.class_path().map_err(OperatorError::recoverable)?);
         // Use a separate process group, so that Ctrl-C does not reach the JVM. The signal cancels the query,
         // which then closes its connectors.

@@ -18,9 +18,13 @@ use std::path::PathBuf;
 pub use self::flink::Flink;
 pub use self::jars::bundled_jar;
 
-/// The `--add-opens` options of Flink's own scripts. Kryo, Arrow and user code use reflection on these
-/// packages.
-pub const OPEN_PACKAGES: [&str; 11] = [
+/// What Flink's classes, their libraries and user code need from the JVM: `Unsafe` and native libraries, about
+/// which Java 24 and later would warn, and reflection on the packages that Flink's own scripts open.
+pub const ACCESS_OPTIONS: [&str; 14] = [
+    // Older JVMs lack the next two options.
+    "-XX:+IgnoreUnrecognizedVMOptions",
+    "--sun-misc-unsafe-memory-access=allow",
+    "--enable-native-access=ALL-UNNAMED",
     "--add-opens=java.base/java.lang=ALL-UNNAMED",
     "--add-opens=java.base/java.lang.reflect=ALL-UNNAMED",
     "--add-opens=java.base/java.io=ALL-UNNAMED",

@@ -61,17 +61,8 @@ const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(n
     new org.codehaus.janino.JavaSourceClassLoader(ClassLoader.getSystemClassLoader(), \
     new org.codehaus.commons.compiler.util.resource.MapResourceFinder(files), \"UTF-8\")\
     .loadClass(\"Worker\").getMethod(\"run\", in.getClass()).invoke(null, in);";
-/// Default JVM options, which `java.options` can override. A worker is single-threaded; libraries that work
-/// in Flink may use reflection on these packages.
-const DEFAULT_JVM_OPTIONS: [&str; 7] = [
-    "-XX:+UseSerialGC",
-    "-Xms32m",
-    "-Xmx512m",
-    "--add-opens=java.base/java.lang=ALL-UNNAMED",
-    "--add-opens=java.base/java.nio=ALL-UNNAMED",
-    "--add-opens=java.base/java.time=ALL-UNNAMED",
-    "--add-opens=java.base/java.util=ALL-UNNAMED",
-];
+/// Default JVM options, which `java.options` can override. A worker is single-threaded.
+const DEFAULT_JVM_OPTIONS: [&str; 3] = ["-XX:+UseSerialGC", "-Xms32m", "-Xmx512m"];
 
 /// How the JVM is started, and the jars and parameters that all functions receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -196,6 +187,7 @@ impl JavaRuntime {
         let mut command = Command::new(&executable);
         command
             .args(DEFAULT_JVM_OPTIONS)
+            .args(streamkeeper_jvm::ACCESS_OPTIONS)
             .args(options)
             .arg("-cp")
             .arg(class_path)

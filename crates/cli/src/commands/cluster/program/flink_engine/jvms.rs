@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process_group};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
-use streamkeeper_jvm::{Flink, OPEN_PACKAGES};
+use streamkeeper_jvm::{ACCESS_OPTIONS, Flink};
 
 use super::scripts::{ScriptInputs, flink_jars};
 use super::settings::{self, Settings};
@@ -124,7 +124,7 @@ impl JvmEnvironment {
 
         let version = java_version(self.java_command(&config_directory, &inputs));
         let mut command = java(&class_path);
-        command.args(OPEN_PACKAGES).args(inputs.jvm_options(role, memory.jvm_options, version));
+        command.args(ACCESS_OPTIONS).args(inputs.jvm_options(role, memory.jvm_options, version));
         command.args([SUPERVISED_MAIN, main_class]);
         if role != Role::Client {
             command.arg("--configDir").arg(&config_directory).args(memory.arguments);
