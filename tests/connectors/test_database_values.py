@@ -32,6 +32,7 @@ MATRIX = [pytest.param(ZONES[1], SAMPLE, id="sample"), *(pytest.param(zones, DEC
 ARRAY_MATRIX = [pytest.param(EAST, [kind for kind in ARRAYS if kind.family == "text"], id="sample"),
                 *(pytest.param(zones, ARRAYS, id=zones.server, marks=pytest.mark.nightly) for zones in ZONES)]
 REJECTED = ("rejected",)
+MYSQL_SERVERS = [pytest.param("mariadb", marks=pytest.mark.needs("mariadb")), pytest.param("mysql", marks=MYSQL)]
 
 
 @pytest.fixture(scope="module")
@@ -39,9 +40,7 @@ def postgres_values(postgres):
     return PostgresValues(postgres)
 
 
-@pytest.fixture(scope="module", params=[
-    pytest.param("postgres", marks=pytest.mark.needs("postgres")), pytest.param("mariadb", marks=pytest.mark.needs("mariadb")),
-    pytest.param("mysql", marks=MYSQL)])
+@pytest.fixture(scope="module", params=[pytest.param("postgres", marks=pytest.mark.needs("postgres")), *MYSQL_SERVERS])
 def database(request, module_directory):
     if request.param == "postgres":
         yield request.getfixturevalue("postgres_values")
@@ -277,6 +276,54 @@ def test_array_rejects_values_of_another_shape(binary, directory, cleanup, datab
     expected = dict(enumerate(result for values in cases.values() for result in values.values()))
     for path, files in paths.items():
         assert read_results(files, table, kinds) == [expected], path
+
+
+# The stored bytes of each character set, with their text, or REJECTED if Unicode lacks one of their codes.
+LEGACY_STRINGS = {
+    "cp1250": {b"a?\x8a": "a?Š", b"a\x81": REJECTED, b"?\x83": REJECTED}, "latin1": {b"?\x81\x80": "?\x81€"},
+    "greek": {b"\xe1": "α", b"\xff": REJECTED}, "sjis": {b"\x95\x5c?": "表?", b"\xf0\x40": REJECTED, b"\x87\x40": REJECTED},
+    "gbk": {b"\xd6\xd0": "中", b"\xaa\xa1": REJECTED}, "ujis": {b"\x8f\xb0\xa1": "丂", b"\x8f\xa1\xa1": REJECTED},
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("database", MYSQL_SERVERS, indirect=True)
+def test_code_without_a_unicode_mapping_is_a_bad_row(binary, directory, cleanup, database):
+    runner = runner_in(EAST, binary, database)
+    kinds = [Type("STRING", "text", []), Type("BYTES", "bytes", [])]
+    table = Table(database, [Type(f"varchar(9) CHARACTER SET {name}", "text", list(values)) for name, values in LEGACY_STRINGS.items()])
+    log_start = database.start_log(table.name)
+    table.fill()
+
+    paths = read_with_cdc(runner, directory, cleanup, table, kinds, log_start) | {"scan": Files(directory), "lookup": Files(directory)}
+    for path in ("scan", "lookup"):
+        runner.succeeds(read_script(paths[path], table, kinds, database.jdbc(table.name), is_lookup=path == "lookup"))
+
+    texts = dict(enumerate(text for values in LEGACY_STRINGS.values() for text in values.values()))
+    stored = dict(enumerate(value for _, value in table.cells))
+    for path, files in paths.items():
+        assert read_results(files, table, kinds) == [texts, stored], path
+
+
+@pytest.mark.nightly
+def test_inferred_type_rounds_no_value(binary, database):
+    runner = runner_in(EAST, binary, database)
+    name = next(NAMES)
+    database.run(f"CREATE TABLE {name} (id int PRIMARY KEY, t time(6), ts {'timestamp' if isinstance(database, PostgresValues) else 'datetime'}(6));"
+                 f"INSERT INTO {name} VALUES (1, '10:00:00.123', '2024-02-29 10:00:00.123456')")
+    cdc = database.cdc(name) | {"scan.startup.mode": "snapshot"}
+    connection = {key: value for key, value in cdc.items() if key not in ("connector", "table-name", "slot.name")} | {"type": cdc["connector"]}
+    schema = cdc.get("schema-name", cdc["database-name"])
+    inferred = [f"CREATE TABLE s {parts} {with_clause(options)}; SELECT t, ts FROM s"
+                for options in (cdc, database.jdbc(name)) for parts in ("", "(WATERMARK FOR ts AS ts)")]
+    inferred.append(f"CREATE CONNECTION db {with_clause(connection)}; SELECT t FROM db.`{schema}`.{name}")
+    for script in inferred:
+        assert "10:00:00.123" in runner.succeeds(script).stdout
+
+    database.run(f"UPDATE {name} SET t = '10:00:00.123456'")
+    for script in inferred:
+        runner.fails(script, "column `t`")
+    assert "10:00:00.123" in runner.succeeds(declare("s", "t TIME(3)", cdc) + "SELECT t FROM s").stdout
 
 
 def test_array_of_boxes_is_not_split_at_commas(binary, postgres_values):

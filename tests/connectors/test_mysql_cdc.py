@@ -143,7 +143,7 @@ def test_types(runner):
 
 
 def test_character_sets(runner, parameters):
-    """Each code of a character set is decoded as by the server."""
+    """Each mapped code of a character set is decoded as by the server."""
     database, args = runner.database, parameters(charsets=("ujis latin5 swe7", "all"))
     known = dict(row.split("\t") for row in database.ask("SELECT character_set_name, maxlen FROM information_schema.character_sets"))
     legacy = [name for name in known if not name.startswith(("utf", "ucs", "binary"))]
@@ -151,11 +151,17 @@ def test_character_sets(runner, parameters):
         codes = [*range(32, 256), *(lead << 8 | trail for lead in range(0x81, 0xff) for trail in range(0x40, 0xff) if known[name] != "1")]
         codes += [0x8f0000 | code for code in codes if code > 0xa1a0 and known[name] == "3"]
         codes += [0x81308130, 0x8135f437, 0x8431a439, 0x90308130, 0x9439fc36] * (name == "gb18030")
+        database.ask(f"CREATE TABLE all_{name} (code bigint, v varchar(4) CHARACTER SET {name}); SET sql_mode = ''; "
+                     f"INSERT INTO all_{name} VALUES " + ", ".join(f"({code}, x'{code:02x}')" for code in codes))
+
+        # A code that the server replaces is a bad row, which `test_database_values.py` covers.
+        converted = [row.split("\t") for row in database.ask(f"SELECT code, HEX(v), HEX(CONVERT(v USING utf8mb4)) FROM all_{name}")]
+        shown = [(code, text) for code, stored, text in converted
+                 if bytes.fromhex(text).count(b"?") == bytes.fromhex(stored).count(b"?") and "EFBFBD" not in text]
         start = database.here()
-        database.ask(f"CREATE TABLE cs_{name} (code bigint, v varchar(4) CHARACTER SET {name}); SET sql_mode = ''; "
-                     f"INSERT INTO cs_{name} VALUES " + ", ".join(f"({code}, x'{code:02x}')" for code in codes))
-        shown = [row.split("\t") for row in database.ask(f"SELECT code, HEX(CONVERT(v USING utf8mb4)) FROM cs_{name}")]
-        found = dict(rows_of(runner, database.log(f"cs_{name}", "code BIGINT, v STRING", APPEND | start) + f"SELECT code, HEX(v) FROM log LIMIT {len(codes)};"))
+        database.ask(f"CREATE TABLE cs_{name} LIKE all_{name}; "
+                     f"INSERT INTO cs_{name} SELECT * FROM all_{name} WHERE code IN ({', '.join(code for code, _ in shown)})")
+        found = dict(rows_of(runner, database.log(f"cs_{name}", "code BIGINT, v STRING", APPEND | start) + f"SELECT code, HEX(v) FROM log LIMIT {len(shown)};"))
         same(runner, [(code, text, found[code]) for code, text in shown if found[code] != text][:20], [], name)
 
 

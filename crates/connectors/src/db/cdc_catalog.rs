@@ -11,6 +11,7 @@ use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_types::ConnectorError;
 
 use super::definition::{MYSQL_SYSTEM_DATABASES, Vendor};
+use super::values::INFERRED_TYPES;
 use super::{mysql, postgres};
 
 struct CdcCatalog {
@@ -101,6 +102,7 @@ impl ExternalCatalog for CdcCatalog {
         };
         let mut table = infer_schema(&descriptor, &options(&descriptor, self.connector()))?;
         table.options = descriptor.options;
+        table.options.insert(INFERRED_TYPES.name.to_owned(), "true".to_owned());
         if self.vendor == Vendor::Postgres {
             adapt_to_replica_identity(&mut table);
         }

@@ -230,7 +230,8 @@ impl ChangeBatchBuilder {
     /// Records the outcome of converting `text` for a column.
     #[inline]
     pub(crate) fn check_value(&mut self, column: usize, text: &[u8], fit: Option<Fit>) {
-        match fit {
+        let CdcProjection { rules, columns, .. } = &*self.projection;
+        match fit.filter(|fit| rules.permits(*fit, &columns[column].data_type.kind)) {
             Some(fit) => self.warnings[column].observe(fit),
             None => self.reject_value(column, text),
         }

@@ -110,7 +110,7 @@ impl JdbcTable {
         let url = options.required("url")?;
         let user = options.get("username");
         let password = options.get("password").map(str::to_owned);
-        let rules = ReadRules::from_options(options)?;
+        let rules = ReadRules::from_options(table, options)?;
         let is_replica = options.bool(REPLICA_MODE, false)?;
 
         let mysql_url = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));

@@ -71,7 +71,7 @@ impl RowDecoder {
                 Conversion::Postgres => postgres::values::push(builder, &field.name, text, self.rules),
                 Conversion::MySql(reader) => reader.push(builder, field, text, self.rules, &mut self.scratch),
             };
-            let Some(fit) = fit else {
+            let Some(fit) = fit.filter(|fit| self.rules.permits(*fit, &field.data_type.kind)) else {
                 let reason = misfit_reason(selected, text);
                 self.columns.iter_mut().for_each(|column| column.builder.truncate(self.row_count));
                 return Err(reason);

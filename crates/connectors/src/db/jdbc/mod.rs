@@ -66,7 +66,7 @@ use self::sink::{CASCADE, DELIVERY_GUARANTEE, JdbcSink, LAG_TIMEOUT, ON_TIMEOUT,
 use self::source::JdbcSource;
 use crate::db::definition::{Vendor, common_definition};
 use crate::db::identity::{mysql_table, postgres_table};
-use crate::db::values::{LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
+use crate::db::values::{INFERRED_TYPES, LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -142,6 +142,7 @@ const OPTIONS: &[OptionSpec] = &[
     INFINITY,
     LEGACY_CONVERSIONS,
     MARK_REPLACEMENTS,
+    INFERRED_TYPES,
     VERBATIM_TIMESTAMPS,
     text(
         DELIVERY_GUARANTEE,

@@ -90,6 +90,20 @@ pub(super) fn quoted(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
+/// Whether a column's character set has codes that Unicode lacks. MySQL's `latin1` maps all its codes.
+fn may_have_unmapped_codes(table: &StoredTable, field: &Field) -> bool {
+    let collation = table.column(&field.name).and_then(|column| column.collation.as_deref());
+    let charset = collation.and_then(|collation| collation.split('_').next());
+    charset.is_some_and(|charset| charset != "latin1" && Charset::unicode(charset).is_none())
+}
+
+/// Selects a string in UTF-8. The server converts an unmapped code to `?`, so such a value is made invalid instead.
+fn checked_text_sql(name: &str) -> String {
+    let text = format!("CONVERT({name} USING utf8mb4)");
+    let is_exact = format!("CHAR_LENGTH(REPLACE({text}, '?', '')) = CHAR_LENGTH(REPLACE({name}, '?', ''))");
+    format!("IF({is_exact}, CAST({text} AS BINARY), REPLACE(CAST({text} AS BINARY), '?', x'ff'))")
+}
+
 impl Dialect for MySql {
     fn connect(&self) -> Result<Box<dyn Session>, DatabaseError> {
         Ok(Box::new(self.open(TargetServerType::Any)?))
@@ -143,6 +157,7 @@ impl Dialect for MySql {
             {
                 format!("CAST({name} AS BINARY)")
             }
+            (Kind::Other(_), _) if may_have_unmapped_codes(table, field) => checked_text_sql(&name),
             (kind, _) => kind.select_sql(name),
         };
         SelectedColumn { field: field.clone(), sql, conversion: Conversion::MySql(reader) }

@@ -1,5 +1,6 @@
 //! Converts a database's text of a value to a SQL type.
 
+use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_formats::column::Column;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::infinity::InfinityMode;
@@ -23,6 +24,10 @@ pub(crate) const VERBATIM_TIMESTAMPS: OptionSpec =
 pub(crate) const MARK_REPLACEMENTS: OptionSpec =
     OptionSpec { name: "mark-replacements", kind: Kind::Legacy, default: "", help: "" };
 
+/// The internal option of a table whose types a catalog has inferred.
+pub(crate) const INFERRED_TYPES: OptionSpec =
+    OptionSpec { name: "inferred-types", kind: Kind::Legacy, default: "", help: "" };
+
 /// The day of the marker for a replaced value. It is in 2260, within the range of every timestamp type.
 const MARKER_DAY: i32 = 106_000;
 
@@ -38,6 +43,18 @@ pub(crate) struct ReadRules {
     /// Whether a value that would be replaced by a limit or by NULL is read as a marker instead. It then differs
     /// from the replacement that a copy has stored.
     pub(crate) marks_replacements: bool,
+    rounding: Rounding,
+}
+
+/// Which values may be rounded or truncated to their columns' types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rounding {
+    /// The user has declared the types, which is like a cast.
+    All,
+    /// The types were inferred, but the user's WATERMARK has limited a timestamp to milliseconds.
+    Timestamps,
+    /// The types were inferred.
+    None,
 }
 
 impl ReadRules {
@@ -46,20 +63,48 @@ impl ReadRules {
         conversions: Conversions::Current,
         has_verbatim_timestamps: false,
         marks_replacements: false,
+        rounding: Rounding::All,
     };
 
-    pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
-        Ok(Self { infinity: InfinityMode::of(options)?, ..Self::without_infinity(options)? })
+    pub(crate) fn from_options(
+        table: &TableDescriptor,
+        options: &Options<'_>,
+    ) -> Result<Self, ConnectorError> {
+        Ok(Self { infinity: InfinityMode::of(options)?, ..Self::without_infinity(table, options)? })
     }
 
     /// The rules of a connector that lacks `scan.infinity.mode`.
-    pub(crate) fn without_infinity(options: &Options<'_>) -> Result<Self, ConnectorError> {
+    pub(crate) fn without_infinity(
+        table: &TableDescriptor,
+        options: &Options<'_>,
+    ) -> Result<Self, ConnectorError> {
+        let conversions = Conversions::of(options)?;
+        let is_inferred = table.inferred || options.bool(INFERRED_TYPES.name, false)?;
+        let rounding = match is_inferred && conversions == Conversions::Current {
+            false => Rounding::All,
+            true if table.cuts_times => Rounding::Timestamps,
+            true => Rounding::None,
+        };
         Ok(Self {
             infinity: InfinityMode::Fail,
-            conversions: Conversions::of(options)?,
+            conversions,
+            rounding,
             has_verbatim_timestamps: options.bool(VERBATIM_TIMESTAMPS.name, false)?,
             marks_replacements: options.bool(MARK_REPLACEMENTS.name, false)?,
         })
+    }
+
+    /// Whether a value with this fit may be read as the type `declared`.
+    #[inline]
+    pub(crate) fn permits(self, fit: Fit, declared: &TypeKind) -> bool {
+        fit == Fit::Exact
+            || match self.rounding {
+                Rounding::All => true,
+                Rounding::Timestamps => {
+                    matches!(declared, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
+                }
+                Rounding::None => false,
+            }
     }
 
     /// Whether a `timestamp` of MySQL is read as this type without a time zone's rules.
@@ -178,6 +223,9 @@ fn parse_boolean(text: &[u8]) -> Option<(bool, Fit)> {
 /// The remedy for a value that does not fit a column of this type.
 pub(crate) fn remedy(kind: &TypeKind, text: &[u8]) -> &'static str {
     match kind {
+        TypeKind::Char(_) | TypeKind::Varchar(_) => {
+            "it is not Unicode text: declare the column as BYTES to read it"
+        }
         _ if str::from_utf8(text).is_err() => "declare the column as BYTES to read it",
         _ if is_non_finite(text) => "declare the column as DOUBLE to read it",
         TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)

@@ -220,16 +220,16 @@ impl RowIndex {
         encode_value(Some(key.name.as_bytes()), &mut folded);
         for ((column, position), value) in key.columns.iter().zip(positions).zip(values) {
             let Some(value) = value else { return Ok(None) };
+            let charset = &format.projection.source_columns[*position].reader.charset;
+            let decoded = charset.decode(value, &mut self.scratch);
             match &column.collation {
-                Some(collation) => {
-                    let text = format.projection.source_columns[*position]
-                        .reader
-                        .charset
-                        .decode(value, &mut self.scratch);
-                    self.collations.fold(collation, &String::from_utf8_lossy(text), server, &mut folded)?;
+                // A lossy text would equal that of another parent.
+                Some(collation) if !decoded.is_lossy => {
+                    let text = String::from_utf8_lossy(decoded.text);
+                    self.collations.fold(collation, &text, server, &mut folded)?;
                     folded.push(b',');
                 }
-                None => encode_value(Some(value), &mut folded),
+                _ => encode_value(Some(value), &mut folded),
             }
         }
         Ok(Some(folded))

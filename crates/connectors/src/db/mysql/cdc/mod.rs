@@ -215,7 +215,7 @@ fn parse_settings(
 
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let mut projection = CdcProjection::new(table, request, None, has_kinds)?;
-    projection.rules = ReadRules::without_infinity(options)?;
+    projection.rules = ReadRules::without_infinity(table, options)?;
 
     let mut address = address(&table.name, options)?;
     let mut zone = zone.transpose()?;

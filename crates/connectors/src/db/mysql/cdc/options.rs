@@ -3,7 +3,7 @@
 use streamkeeper_formats::declared::{OptionSpec, choice, fixed, flag, needless, only, secret, text};
 
 use crate::db::cdc::{APPEND_ONLY, BLOCKS_CHECKPOINTS, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
-use crate::db::values::{LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
+use crate::db::values::{INFERRED_TYPES, LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
@@ -75,6 +75,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     APPEND_ONLY,
     LEGACY_CONVERSIONS,
     MARK_REPLACEMENTS,
+    INFERRED_TYPES,
     VERBATIM_TIMESTAMPS,
     MAX_CHECKPOINT_DELAY,
     text("connect.timeout", "30 s", ""),

@@ -111,7 +111,7 @@ pub(super) fn decode_text(query: &Query<'_>, catalog: &mut dyn Catalog) -> Opera
         _ => None,
     };
     let mut decoded = Vec::new();
-    Ok(String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut decoded))
+    Ok(String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut decoded).text)
         .into_owned())
 }
 

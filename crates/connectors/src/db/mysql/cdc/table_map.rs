@@ -190,8 +190,9 @@ impl LoggedColumn<'_> {
         let (Some(labels), Some(charset)) = (&self.labels, charset) else { return Ok(None) };
         let Some(charset) = catalog.charset(charset)? else { return Ok(None) };
         let mut scratch = Vec::new();
-        let labels =
-            labels.iter().map(|label| String::from_utf8_lossy(charset.decode(label, &mut scratch)).into());
+        let labels = labels
+            .iter()
+            .map(|label| String::from_utf8_lossy(charset.decode(label, &mut scratch).text).into());
         Ok(Some(if self.code == ENUM { Kind::Enum(labels.collect()) } else { Kind::Set(labels.collect()) }))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The legacy (non-Unicode) character sets differ from the WHATWG encodings of the same names, and between
 //! MySQL and MariaDB. So their code tables are read from the server. Invariant: a string decodes to what the
-//! server returns to a UTF-8 client.
+//! server returns to a UTF-8 client, and is marked as lossy if that replaces a code.
 
 use std::sync::Arc;
 
@@ -19,6 +19,13 @@ pub(crate) enum Charset {
     Utf16(&'static Encoding),
     Utf32,
     Legacy(Arc<CodeTable>),
+}
+
+/// A string in UTF-8.
+pub(crate) struct Decoded<'a> {
+    pub(crate) text: &'a [u8],
+    /// Whether a code without a Unicode mapping was replaced, so that different strings can have this text.
+    pub(crate) is_lossy: bool,
 }
 
 /// Maps the byte sequences of a legacy character set to Unicode characters.
@@ -80,13 +87,16 @@ impl CodeTable {
         is_complete.then_some(Self { single, double, triple, has_four_bytes, is_ascii_compatible })
     }
 
-    fn decode(&self, mut text: &[u8], out: &mut Vec<u8>) {
+    /// Returns whether a code was replaced.
+    fn decode(&self, mut text: &[u8], out: &mut Vec<u8>) -> bool {
+        let mut is_lossy = false;
         let find = |table: &[Option<char>], pair| *table.get(usize::from(u16::from_be_bytes(pair)))?;
         while let [first, rest @ ..] = text {
             if let (true, [0x81..=0xfe, b'0'..=b'9', _, _, after @ ..]) = (self.has_four_bytes, text) {
                 let mut utf8 = [0; 16];
                 let mut decoder = GB18030.new_decoder_without_bom_handling();
-                let (_, _, written, _) = decoder.decode_to_utf8(&text[..4], &mut utf8, true);
+                let (_, _, written, is_replaced) = decoder.decode_to_utf8(&text[..4], &mut utf8, true);
+                is_lossy |= is_replaced;
                 out.extend_from_slice(&utf8[..written]);
                 text = after;
                 continue;
@@ -95,9 +105,12 @@ impl CodeTable {
             let (character, length) = (triple.and_then(|pair| Some((find(&self.triple, *pair)?, 3))))
                 .or_else(|| Some((find(&self.double, *text.first_chunk()?)?, 2)))
                 .unwrap_or((self.single[usize::from(*first)], 1));
+            // The server maps some unassigned codes of TIS-620 and Big5 to U+FFFD.
+            is_lossy |= matches!(character, UNMAPPED | char::REPLACEMENT_CHARACTER) && *first != b'?';
             push_utf8(character, out);
             text = &text[length..];
         }
+        is_lossy
     }
 }
 
@@ -118,28 +131,31 @@ impl Charset {
     }
 
     /// Converts a string to UTF-8, using `scratch` if necessary.
-    pub(crate) fn decode<'a>(&self, text: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
+    pub(crate) fn decode<'a>(&self, text: &'a [u8], scratch: &'a mut Vec<u8>) -> Decoded<'a> {
         scratch.clear();
-        match self {
-            Self::Utf8 => return text,
-            Self::Legacy(table) if table.is_ascii_compatible && text.is_ascii() => return text,
+        let unchanged = Decoded { text, is_lossy: false };
+        let is_lossy = match self {
+            Self::Utf8 => return unchanged,
+            Self::Legacy(table) if table.is_ascii_compatible && text.is_ascii() => return unchanged,
             Self::Legacy(table) => table.decode(text, scratch),
             Self::Utf16(encoding) => {
                 let mut decoder = encoding.new_decoder_without_bom_handling();
                 scratch.resize(decoder.max_utf8_buffer_length(text.len()).unwrap_or_default(), 0);
-                let (_, _, written, _) = decoder.decode_to_utf8(text, scratch, true);
+                let (_, _, written, is_replaced) = decoder.decode_to_utf8(text, scratch, true);
                 scratch.truncate(written);
+                is_replaced
             }
             Self::Utf32 => {
+                let mut is_replaced = false;
                 for code in text.as_chunks().0 {
-                    push_utf8(
-                        char::from_u32(u32::from_be_bytes(*code)).unwrap_or(char::REPLACEMENT_CHARACTER),
-                        scratch,
-                    );
+                    let character = char::from_u32(u32::from_be_bytes(*code));
+                    is_replaced |= character.is_none();
+                    push_utf8(character.unwrap_or(char::REPLACEMENT_CHARACTER), scratch);
                 }
+                is_replaced
             }
-        }
-        scratch
+        };
+        Decoded { text: scratch, is_lossy }
     }
 }
 
@@ -151,7 +167,7 @@ mod tests {
     fn legacy_charset_decodes_codes_of_one_to_three_bytes() {
         let rows = [["5C", "A5"], ["A1C1", "301C"], ["8FA2B7", "7E"]].map(|row| row.map(str::to_owned));
         let charset = Charset::Legacy(Arc::new(CodeTable::new("ujis", 3, &rows).expect("a table")));
-        assert_eq!(charset.decode(b"\\\xa1\xc1\x8f\xa2\xb7\xa1", &mut Vec::new()), "¥〜~?".as_bytes());
-        assert_eq!(charset.decode(b"\\", &mut Vec::new()), "¥".as_bytes());
+        assert_eq!(charset.decode(b"\\\xa1\xc1\x8f\xa2\xb7\xa1", &mut Vec::new()).text, "¥〜~?".as_bytes());
+        assert_eq!(charset.decode(b"\\", &mut Vec::new()).text, "¥".as_bytes());
     }
 }

@@ -91,7 +91,7 @@ impl ValueReader {
                 &scratch[..]
             }
             (_, Column::Binary(_)) => text,
-            _ => self.charset.decode(text, scratch),
+            _ => Some(self.charset.decode(text, scratch)).filter(|decoded| !decoded.is_lossy)?.text,
         };
         rules.push(column, &field.name, text)
     }

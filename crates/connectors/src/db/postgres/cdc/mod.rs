@@ -312,7 +312,7 @@ fn parse_settings(
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let mut projection = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
     projection.marks_unchanged = mode == Mode::Upsert && has_kinds;
-    projection.rules = ReadRules::from_options(options)?;
+    projection.rules = ReadRules::from_options(table, options)?;
     let divergence = DivergenceMode::from_options(options)?.unwrap_or(DivergenceMode::Fail);
     let settings = Settings {
         schema: options.required("schema-name")?.to_owned(),

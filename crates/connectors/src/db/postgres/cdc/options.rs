@@ -6,7 +6,7 @@ use streamkeeper_formats::infinity::INFINITY;
 use super::job_slot::SUFFIX_OPTION;
 use super::temporary_slot::TEMPORARY_OPTION;
 use crate::db::cdc::{APPEND_ONLY, BLOCKS_CHECKPOINTS, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
-use crate::db::values::{LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
+use crate::db::values::{INFERRED_TYPES, LEGACY_CONVERSIONS, MARK_REPLACEMENTS, VERBATIM_TIMESTAMPS};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
@@ -49,6 +49,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     APPEND_ONLY,
     LEGACY_CONVERSIONS,
     MARK_REPLACEMENTS,
+    INFERRED_TYPES,
     VERBATIM_TIMESTAMPS,
     MAX_CHECKPOINT_DELAY,
     SNAPSHOT_ID,
