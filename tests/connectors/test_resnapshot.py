@@ -320,6 +320,21 @@ def test_topic_gets_tombstones_only_for_deleted_keys(binary, kafka, from_postgre
     assert to_topic.rows() == []
 
 
+@pytest.mark.nightly
+def test_topic_that_has_lost_records_is_not_replaced(binary, kafka, from_postgres, to_topic):
+    script = mirror(from_postgres, to_topic, f"SELECT * FROM {SNAPSHOT}")
+    sql_rows(binary, script, "--resnapshot")
+    kafka.forget(to_topic.name, 0, -1)
+    from_postgres.ask("DELETE FROM {t} WHERE id < 4")
+    remaining = to_topic.rows()
+    assert "Delete the topic" in sql_error(binary, script, "--resnapshot")
+    assert to_topic.rows() == remaining
+
+    kafka.remake(to_topic.name)
+    sql_rows(binary, script, "--resnapshot")
+    assert to_topic.rows() == from_postgres.rows()
+
+
 def test_resnapshot_repairs_a_lost_slot(binary, directory, cleanup, postgres, from_postgres, to_iceberg):
     job = Job(binary, KEYS.format(directory=directory) + mirror(from_postgres, to_iceberg), directory)
     cleanup.callback(job.kill)

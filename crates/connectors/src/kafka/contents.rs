@@ -4,7 +4,7 @@
 //! remaining keys at its first barrier. So consumers see no delete for a row that still exists.
 //!
 //! Invariant: every key with a value in the topic gets a new value or a tombstone. Keys that exceed the set's
-//! memory limit get their tombstones before the first new row.
+//! memory limit get their tombstones before the first new row. A topic that has lost records is rejected.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::{ControlFlow, Range};
@@ -134,11 +134,15 @@ impl TopicContents {
     }
 
     /// Visits the partition and the key of each record that has a value. The caller may append tombstones.
+    /// Fails if the topic has lost records, because their keys would get none.
     pub(super) fn for_each_key(
         &self,
         mut visit: impl FnMut(usize, &[u8]) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.for_each_record(self.retained_offsets()?, false, |partition, key, _| visit(partition, key))
+        self.check_complete()?;
+        self.for_each_record(self.retained_offsets()?, false, |partition, key, _| visit(partition, key))?;
+        // Records can also expire while they are read.
+        self.check_complete()
     }
 
     /// Visits the partition, key and value of the `unread` records that have both. With `read_committed`, it
