@@ -16,8 +16,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::SchemaRef;
+use streamkeeper_connector_api::bad_rows::row_ids;
+use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
@@ -49,8 +51,9 @@ pub struct ConflictState {
     stored: KeyedRows,
     on_conflict: OnConflict,
     options: MaterializerOptions,
-    /// The keys that received rows since the last watermark. `DO ERROR` checks them for conflicts.
+    /// The keys that have got a second row since `DO ERROR` last checked for conflicts.
     unchecked_keys: BTreeSet<u32>,
+    bad_rows: BadRows,
 }
 
 /// How a [`ConflictResolver`] treats retractions. The stored state does not depend on these options.
@@ -66,6 +69,8 @@ pub struct MaterializerOptions {
     /// Whether an unmatched retraction removes the emitted row of its key. A source may send only the key of
     /// an old row.
     pub falls_back_to_key: bool,
+    /// Whether `DO ERROR` reports a conflict as a deferred error, because no watermark will pass it.
+    pub defers_conflicts: bool,
 }
 
 impl ConflictResolver {
@@ -78,6 +83,7 @@ impl ConflictResolver {
             on_conflict,
             options: MaterializerOptions::default(),
             unchecked_keys: BTreeSet::new(),
+            bad_rows: BadRows::default(),
         })
     }
 
@@ -103,6 +109,46 @@ impl ConflictState {
             OnConflict::Nothing => self.stored.slots_of_key(key).next(),
             OnConflict::Deduplicate | OnConflict::Error => self.stored.last_of_key(key),
         }
+    }
+
+    fn has_conflict(&self, key: u32) -> bool {
+        self.stored.slots_of_key(key).nth(1).is_some()
+    }
+
+    /// The error for the key in this row of `key_columns`.
+    fn conflict_error(&self, key_columns: &[ArrayRef], row: usize) -> OperatorError {
+        let fields = self.stored.keys.iter().map(|column| &self.stored.columns[*column]);
+        let values = fields.zip(key_columns).map(|(field, column)| {
+            let value = shown(column, &field.data_type, row, Zone::UTC).unwrap_or_else(|| "NULL".into());
+            format!("{}={value}", field.name)
+        });
+        OperatorError::fatal(format!(
+            "Primary key constraint violation: multiple distinct records with the same primary key detected. \
+             Conflicting key: [{}]. If they are different rows, add a column that distinguishes them to the key",
+            values.collect::<Vec<_>>().join(", ")
+        ))
+    }
+
+    /// Reports the new conflicts, and cancels those of the `changed_keys` that a retraction has resolved.
+    fn defer_conflicts(&mut self, changed_keys: &[u32]) -> OperatorResult<()> {
+        let mut keys = Vec::from_iter(std::mem::take(&mut self.unchecked_keys));
+        keys.retain(|key| self.has_conflict(*key));
+        if self.bad_rows.has_pending() {
+            let resolved =
+                Vec::from_iter(changed_keys.iter().copied().filter(|key| !self.has_conflict(*key)));
+            self.bad_rows.clear_keys(row_ids(&self.table.key_columns(&resolved)?, resolved.len())?);
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+
+        let columns = self.table.key_columns(&keys)?;
+        for (row, id) in row_ids(&columns, keys.len())?.into_iter().enumerate() {
+            // A conflict is never a dead letter.
+            let no_letter = || BadRow::Row { json: Vec::new(), values: Vec::new() };
+            self.bad_rows.withhold_key(id, self.conflict_error(&columns, row), no_letter)?;
+        }
+        Ok(())
     }
 
     /// Buffers the changes that replace the sink's row `old` with `new`.
@@ -167,9 +213,13 @@ impl ContainerStorage for ConflictState {
 }
 
 impl KeyedLogic for ConflictState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     /// A key with an unchecked conflict is pending until the next watermark, which reports the conflict.
     fn has_pending_rows(&self, id: u32) -> bool {
-        self.unchecked_keys.contains(&id) && self.stored.slots_of_key(id).nth(1).is_some()
+        self.unchecked_keys.contains(&id) && self.has_conflict(id)
     }
 
     fn is_bound(&self, id: u32) -> bool {
@@ -236,7 +286,7 @@ impl KeyedLogic for ConflictState {
                 }
                 let number = self.stored.next_number(key);
                 self.stored.link_in_order(slots[row], key, identity, number);
-                if self.on_conflict == OnConflict::Error {
+                if self.on_conflict == OnConflict::Error && self.has_conflict(key) {
                     self.unchecked_keys.insert(key);
                 }
                 self.replace(old, self.emitted_row(key), &mut changes);
@@ -259,6 +309,9 @@ impl KeyedLogic for ConflictState {
                 self.stored.unmatched_retractions += 1;
             }
         }
+        if self.options.defers_conflicts {
+            self.defer_conflicts(&keys)?;
+        }
         let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.stored.rows)?;
 
         retracted.into_iter().for_each(|slot| self.stored.rows.remove(slot));
@@ -277,18 +330,11 @@ impl KeyedLogic for ConflictState {
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         for key in std::mem::take(&mut self.unchecked_keys) {
-            if self.on_conflict == OnConflict::Error && self.stored.slots_of_key(key).nth(1).is_some() {
-                let columns = self.table.key_columns(&[key])?;
-                let names = self.stored.keys.iter().map(|column| &self.stored.columns[*column]);
-                let values = names.zip(&columns).map(|(field, value)| {
-                    let value = shown(value, &field.data_type, 0, Zone::UTC).unwrap_or_else(|| "NULL".into());
-                    format!("{}={value}", field.name)
-                });
-                return Err(OperatorError::fatal(format!(
-                    "Primary key constraint violation: multiple distinct records with the same primary key detected. Conflicting key: \
-                     [{}]. Use ON CONFLICT DO NOTHING to keep the first record.",
-                    values.collect::<Vec<_>>().join(", ")
-                )));
+            if self.has_conflict(key) {
+                let error = self.conflict_error(&self.table.key_columns(&[key])?, 0);
+                return Err(error.map_message(|cause| {
+                    format!("{cause}. Use ON CONFLICT DO NOTHING to keep the first record.")
+                }));
             }
         }
         Ok(())

@@ -132,7 +132,7 @@ impl Lowering<'_> {
                     (stage, node.error_timeout, Disposal::Fail)
                 }
                 Some(stage) => (stage, node.error_timeout, disposal),
-                // A scalar subquery with several rows has no row to skip.
+                // A scalar subquery with several rows has no row to skip, and neither has ON CONFLICT DO ERROR.
                 None if node.error_timeout.is_some() => {
                     (Stage::Expression, node.error_timeout, Disposal::Fail)
                 }

@@ -32,7 +32,7 @@ use super::stream::{HashPartitioning, Stream};
 use super::{Lowering, Request};
 use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::delivery::{Delivery, SinkKind, continues_changelog};
-use crate::analysis::tables::metadata_column;
+use crate::analysis::tables::{metadata_column, tables};
 use crate::physical::added_columns::narrower_materializers;
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
@@ -146,12 +146,17 @@ impl Lowering<'_> {
         let columns = fields(&sink.plan.schema);
         let key = delivery.key.clone();
         let ttl = self.added_state_ttl();
+        let defers_conflicts = on_conflict == OnConflict::Error
+            && self.job_error_timeout().is_some()
+            && changelog::is_changelog(&sink.plan)
+            && tables(&sink.plan).iter().all(|table| table.watermark.is_none());
         let options = MaterializerOptions {
+            defers_conflicts,
             identity: delivery.identity.clone(),
             emits_update_before: delivery.kind == SinkKind::KeyedRetract
                 || self.undo_scope(sink, delivery).is_some(),
             falls_back_to_key: falls_back_to_key(sink),
-            deletes_unknown_keys: on_conflict == OnConflict::Deduplicate
+            deletes_unknown_keys: (on_conflict == OnConflict::Deduplicate || defers_conflicts)
                 && delivery.kind != SinkKind::Changelog,
         };
         let mode = if options.emits_update_before { ChangelogMode::ALL } else { ChangelogMode::UPSERT };
@@ -168,6 +173,9 @@ impl Lowering<'_> {
             .emitting(mode)
             .with_state(state)
             .with_ttl(ttl);
+        if defers_conflicts {
+            node.error_timeout = self.job_error_timeout();
+        }
         node.state_options = Some(self.state_options(&sink.plan));
         node.canonical_state = Some(meaning::canonical_materializer_state(sink, on_conflict, &delivery.key));
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
