@@ -9,7 +9,6 @@ use streamkeeper_formats::declared::OptionSpec;
 use streamkeeper_formats::file::files::local_path;
 use streamkeeper_formats::format::all_formats;
 use streamkeeper_formats::options::Options;
-use wildmatch::WildMatch;
 
 use crate::capabilities::ResolvedConnector;
 use crate::connector::OptionMap;
@@ -116,8 +115,20 @@ impl ResolvedConnector {
 
         let mut patterns = COMMON_OPERATIONAL_OPTIONS.iter().chain(self.capabilities.operational_options);
         is_credential(name)
-            || patterns.any(|pattern| WildMatch::new(pattern).matches(name))
+            || patterns.any(|pattern| matches_pattern(name, pattern))
             || self.declaration(name).is_some_and(|option| !option.has_effect())
+    }
+}
+
+/// Whether a name matches a pattern whose leading or trailing `*` is any text. A plan tests each option of each
+/// table many times, so no pattern is compiled.
+fn matches_pattern(name: &str, pattern: &str) -> bool {
+    let text = pattern.trim_matches('*');
+    match (pattern.starts_with('*'), pattern.ends_with('*')) {
+        (false, false) => name == text,
+        (false, true) => name.starts_with(text),
+        (true, false) => name.ends_with(text),
+        (true, true) => name.contains(text),
     }
 }
 
