@@ -144,6 +144,11 @@ impl JobManagerHandle {
             };
             drop(step_guard);
 
+            // A rollback has made this check obsolete, and the job may fail until the next one.
+            if !has_failed && !matches!(checked, Ok(true)) && self.has_other_version(job, documents) {
+                continue;
+            }
+
             let mut problems = controller.problems();
             let mut error = checked.as_ref().err().map(|error| match error {
                 Error::InvalidJob { reason, .. } => reason.to_string(),
@@ -184,6 +189,15 @@ impl JobManagerHandle {
             );
         }
         *lock(&entry.problems) = Some(Vec::new());
+    }
+
+    /// Whether the job's spec has changed since it had these `documents`.
+    fn has_other_version(&self, job: JobId, documents: &Job) -> bool {
+        let version = |documents: &Job| documents.spec.as_ref().map(|spec| spec.version);
+        let latest = self.job_documents().ok().flatten();
+        latest.is_some_and(|jobs| {
+            jobs.job(&job.to_string()).is_some_and(|now| version(now) != version(documents))
+        })
     }
 
     /// Whether a check would come too early.
@@ -413,7 +427,7 @@ impl JobManagerHandle {
         if resumes {
             return self.upgrade_ended(job, id, planned.request).map(|_| true);
         }
-        self.upgrade_from(job, Some(current), planned.request)
+        self.request_planned_upgrade(job, Some(current), planned.request, planned.new_plan)
     }
 }
 

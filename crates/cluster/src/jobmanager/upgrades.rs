@@ -23,6 +23,7 @@ use super::handle::JobManagerHandle;
 use super::{default_interval, key_groups};
 use crate::job_files::content::PackedFile;
 use crate::plan_version::{self, plan_record};
+use crate::planner::JobPlan;
 use crate::tables::{TableMarker, plain, table_path};
 
 /// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
@@ -53,7 +54,7 @@ impl JobManagerHandle {
     /// Makes the checks of [`Self::upgrade`], and changes nothing.
     pub(super) fn check_upgrade_request(&self, job: JobId, wanted: UpgradeRequest) -> Result<()> {
         let _deletion_guard = self.files().block_deletion();
-        self.validate_upgrade(job, self.with_role_of(job, wanted)?).map(drop)
+        self.validate_upgrade(job, self.with_role_of(job, wanted)?, None).map(drop)
     }
 
     /// Rejects an upgrade to another kind of job. A table's job stays suspended if it is.
@@ -99,9 +100,20 @@ impl JobManagerHandle {
         base: Option<&JobSpec>,
         wanted: UpgradeRequest,
     ) -> Result<bool> {
+        self.request_planned_upgrade(job, base, wanted, None)
+    }
+
+    /// Like [`Self::request_upgrade`], but reuses the `plan` of the wanted version if the caller has one.
+    pub(super) fn request_planned_upgrade(
+        &self,
+        job: JobId,
+        base: Option<&JobSpec>,
+        wanted: UpgradeRequest,
+        plan: Option<JobPlan>,
+    ) -> Result<bool> {
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&wanted.spec);
-        let Some((wanted, local_files)) = self.validate_upgrade(job, wanted)? else { return Ok(false) };
+        let Some((wanted, local_files)) = self.validate_upgrade(job, wanted, plan)? else { return Ok(false) };
 
         // Store the files again: if this is a standby, the leader may have deleted them during planning.
         self.files().add(&local_files)?;
@@ -118,6 +130,7 @@ impl JobManagerHandle {
         &self,
         job: JobId,
         wanted: UpgradeRequest,
+        plan: Option<JobPlan>,
     ) -> Result<Option<(UpgradeRequest, Vec<PackedFile>)>> {
         let store = JobStore::new(self.cluster().clone());
         let id = job.to_string();
@@ -156,7 +169,8 @@ impl JobManagerHandle {
                 return Ok(None);
             }
 
-            let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
+            let planned =
+                plan.map_or_else(|| self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() }), Ok);
             let planned = planned.map_err(|e| Error::invalid_job(wanted.spec.name.clone(), e))?;
             ScalingSettings::check(&wanted.spec.configuration).map_err(fail)?;
             let allow_non_restored_state = planned.settings.allow_non_restored_state;

@@ -36,6 +36,7 @@ use crate::jobmanager::documents::desired::{
 use crate::jobmanager::documents::restore_point;
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::job::pipeline_rules::survives_rollback;
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
@@ -58,7 +59,7 @@ pub(crate) struct PlannedUpgrade {
     pub(crate) current: Option<JobSpec>,
     /// The plans of the current and of the requested version, unless the comparison was skipped.
     old_plan: Option<JobPlan>,
-    new_plan: Option<JobPlan>,
+    pub(crate) new_plan: Option<JobPlan>,
     targets: BTreeSet<String>,
     mixed_targets: BTreeSet<String>,
 }
@@ -384,8 +385,14 @@ impl JobManagerHandle {
         if self.is_requested(job, &planned.request.id)? {
             return Ok(true);
         }
-        if self.spec_of(job)? != planned.current {
-            return Err(switching_error(job));
+        let current = self.spec_of(job)?;
+        if current != planned.current {
+            let last = self.read_job_documents(job)?.as_ref().and_then(last_upgrade);
+            if !current
+                .is_some_and(|current| survives_rollback(&planned.request.spec, &current, last.as_ref()))
+            {
+                return Err(switching_error(job));
+            }
         }
 
         self.supersede_backfills(job)?;

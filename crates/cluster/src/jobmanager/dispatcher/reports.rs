@@ -11,6 +11,7 @@ use super::{Dispatcher, Effect};
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId};
 use crate::jobmanager::job::phase::Phase;
+use crate::jobmanager::job::pipeline_rules::use_pipeline_remedy;
 use crate::rpc::message::FromTaskManager;
 use crate::storage_probe::ProbeResponse;
 
@@ -104,12 +105,17 @@ impl Dispatcher {
         }
     }
 
-    fn on_report(&mut self, worker: &WorkerId, id: JobId, report: Report) {
+    fn on_report(&mut self, worker: &WorkerId, id: JobId, mut report: Report) {
         let incompatibility = self.incompatibility(worker, id, &report);
         if incompatibility.is_none() {
             self.count_failure(worker, id, &report);
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
+        if let Report::Exited(_, Some(error)) = &mut report
+            && job.documents.spec.as_ref().is_some_and(|active| active.spec.role().is_pipeline())
+        {
+            use_pipeline_remedy(error);
+        }
         self.effects.extend(journal_entries::report_entry(id, job, worker, &report).map(Effect::Record));
         job.graph.on_report(worker, &report, self.now);
 

@@ -13,6 +13,7 @@
 //! - `scaling`: its adaptive scheduler and autoscaler; `load_sample`: the autoscaler's input
 //! - `wait_reasons`: human-readable reasons why the job is waiting; `mobility`: whether it can move
 //! - `execution_graph`, `execution`: its tasks, for display; `journal_entries`: its journal events
+//! - `pipeline_rules`: what differs for the job of a pipeline
 
 pub(crate) mod backoff;
 pub(super) mod execution;
@@ -25,6 +26,7 @@ pub(crate) mod messages;
 mod mobility;
 mod obstacles;
 pub(crate) mod phase;
+pub(crate) mod pipeline_rules;
 pub(crate) mod rescale;
 pub(crate) mod scaling;
 pub(crate) mod start;

@@ -34,6 +34,7 @@ use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus, shadow_checkpoint};
 use crate::jobmanager::job::fallback::Obstacle;
 use crate::jobmanager::job::known_documents::ActiveSpec;
+use crate::jobmanager::job::pipeline_rules::survives_rollback;
 use crate::jobmanager::job::upgrade::{NextVersion, SwitchPoint};
 use crate::pending_output::{self, FirstCommitter};
 use crate::plan_version::{self, plan_record};
@@ -188,7 +189,7 @@ fn prepare_switch(
 
             let shadow = shadow_checkpoint::take(&mut spec);
             let scaled_spec = JobSpec { parallelism, ..spec.clone() };
-            let prepared = check_base(recovered, base.as_ref()).and_then(|()| {
+            let prepared = check_base(recovered, base.as_ref(), &spec, status).and_then(|()| {
                 let planned = context.planner.plan(&scaled_spec);
                 let plan = planned.map_err(|error| SwitchError::Rejected(error.to_string()))?;
                 Ok((prepare_checkpoint(context, recovered, &spec, &plan, &point, shadow.as_ref())?, plan))
@@ -277,8 +278,16 @@ impl From<RuntimeError> for SwitchError {
 
 /// Checks that the job still runs the version that the new one was compared with. That comparison has decided
 /// which sinks need no backfill, so their rows could be wrong after any other version.
-fn check_base(recovered: &RecoveredJob, base: Option<&SpecDigest>) -> Result<(), SwitchError> {
-    if base.is_some_and(|base| *base != SpecDigest::of(&recovered.spec)) {
+fn check_base(
+    recovered: &RecoveredJob,
+    base: Option<&SpecDigest>,
+    next: &JobSpec,
+    status: &SharedStatus,
+) -> Result<(), SwitchError> {
+    let last = stored_upgrade_status(&lock(status));
+    if base.is_some_and(|base| *base != SpecDigest::of(&recovered.spec))
+        && !survives_rollback(next, &recovered.spec, last.as_ref())
+    {
         let reason = "another upgrade or a rollback has since changed the job's version: repeat the command";
         return Err(SwitchError::Rejected(reason.to_owned()));
     }
