@@ -31,6 +31,7 @@ pytestmark = pytest.mark.needs("postgres", "mariadb")
 
 NAMES = (f"d{n}" for n in itertools.count())
 CHECKPOINTS = "execution.checkpointing.interval=300 ms"
+BRIEF_DEFERRAL = "--set=table.exec.deferred-errors.timeout=200 ms"
 PASSWORD = "pa55'w0rd"
 ENVIRONMENT = os.environ | {"PGPASSWORD": PASSWORD, "MYSQL_PWD": "secret", "STREAMKEEPER_JARS": str(ROOT / "java")}
 FLINK_CDC_RESULTS = Path(__file__).with_name("flink_cdc_results.json")
@@ -268,17 +269,83 @@ def test_shards_are_merged_while_their_schemas_differ(create, mirror):
     mirror.await_rows(target, "merged", source.rows("s1") + source.rows("s2"))
 
 
+@nightly
+@pytest.mark.parametrize("origin", ["mysql", "postgres"])
+def test_shards_that_share_a_declared_key_pause_their_target(create, mirror, origin):
+    source, target = create(origin), create("postgres")
+    source.run(table("s1") + table("s2", first=3) + table("other"))
+    shards = rf"{source.schema}.s[0-9]"
+    route = [{"source-table": shards, "sink-table": "public.merged"}, {"source-table": f"{source.schema}.other", "sink-table": "public.other"}]
+    mirror.define(source, target, route=route, transform=[{"source-table": shards, "primary-keys": "id"}])
+    mirror.start("pipeline.yaml", "--set=table.exec.deferred-errors.timeout=2 s")
+    mirror.await_checkpoint()
+    mirror.run("verify", "pipeline.mirror")
+
+    # A row that moves is briefly in both shards.
+    source.run("INSERT INTO s2 VALUES (1, 9, 'new')")
+    time.sleep(0.5)
+    source.run("DELETE FROM s1 WHERE id = 1")
+    mirror.await_rows(target, "merged", source.rows("s1") + source.rows("s2"))
+    time.sleep(4)
+    assert "is paused" not in mirror.log.read_text()
+
+    source.run("INSERT INTO s1 VALUES (3, 9, 'two')")
+    mirror.await_message("merged is paused with its old rows")
+    assert "Conflicting key: [id=3]. If they are different rows, add a column" in mirror.log.read_text()
+    source.run("DELETE FROM other WHERE id = 1")
+    mirror.await_copy(source, target, "other")
+
+    mirror.kill()
+    target.run("DROP TABLE merged")
+    mirror.define(source, target, route=route, transform=[{"source-table": shards, "projection": "\\*, __table_name__ AS shard", "primary-keys": "shard, id"}])
+    mirror.start()
+    mirror.await_rows(target, "merged", [row | {"shard": shard} for shard in ("s1", "s2") for row in source.rows(shard)])
+
+
+@nightly
+def test_one_time_copy_of_shards_that_share_a_declared_key_fails(create, mirror):
+    source, target = create("mysql"), create("postgres")
+    source.run(table("s1") + table("s2", first=2))
+    source.options["scan.startup.mode"] = "snapshot"
+    mirror.define(source, target, sink_table="merged", transform=[{"source-table": rf"{source.schema}.\.*", "primary-keys": "id"}])
+    assert "Conflicting key: [id=2]" in mirror.run("mirror", "pipeline.yaml", code=1)
+
+
+@nightly
+@pytest.mark.parametrize("moment", ["snapshot", "log"])
+def test_code_without_a_unicode_mapping_fails_the_only_table_with_a_working_remedy(create, mirror, moment):
+    source, target = create("mysql"), create("postgres")
+    source.run("CREATE TABLE t (id int PRIMARY KEY, v varchar(9) CHARACTER SET cp1250); INSERT INTO t VALUES (1, 'a?')")
+    bad_row = "INSERT INTO t VALUES (2, x'6181')"
+    if moment == "snapshot":
+        source.run(bad_row)
+    mirror.define(source, target)
+    mirror.start("pipeline.yaml", BRIEF_DEFERRAL)
+    if moment == "log":
+        mirror.await_copy(source, target, "t")
+        source.run(bad_row)
+
+    assert mirror.process.wait(120) == 1
+    log = mirror.log.read_text()
+    assert all(part in log.splitlines()[-1] for part in ("column `v`", "BYTES", "--column-type", "--dead-letters")), log
+    assert "table.exec.dead-letter-table" not in log.splitlines()[-1]
+    assert "2" not in [row["id"] for row in target.rows("t")]
+
+    mirror.start("pipeline.yaml", "--column-type", "t.v=BYTES")
+    mirror.await_rows(target, "t", [{"id": 1, "v": r"\x613f"}, {"id": 2, "v": r"\x6181"}])
+
+
 @pytest.mark.parametrize(("behavior", "expected"), [
     ("lenient", [{"id": 1, "n": 1, "v": "a", "w": 7}, {"id": 2, "n": 5000000000, "v": "b", "w": 7}]),
-    pytest.param("ignore", [{"id": 1, "n": 1, "v": ""}, {"id": 2, "n": "", "v": ""}], marks=nightly),
-    pytest.param("try_evolve", [{"id": 1, "n": 1, "w": 7}, {"id": 2, "n": "", "w": 7}], marks=nightly),
+    pytest.param("ignore", [{"id": 1, "n": 1, "v": ""}, {"id": 2, "n": 5, "v": ""}], marks=nightly),
+    pytest.param("try_evolve", [{"id": 1, "n": 1, "w": 7}, {"id": 2, "n": 5, "w": 7}], marks=nightly),
     pytest.param("exception", [{"id": 1, "n": 1, "w": 7}, {"id": 2, "n": 5000000000, "w": 7}], marks=nightly),
 ])
 def test_schema_change_behavior(create, mirror, behavior, expected):
     source, target = create("mysql"), create("postgres")
-    source.run(table("t"))
+    source.run(table("t") + table("other"))
     mirror.define(source, target, behavior)
-    mirror.start()
+    mirror.start("pipeline.yaml", BRIEF_DEFERRAL)
     mirror.await_copy(source, target, "t")
     if behavior == "try_evolve":
         target.run("CREATE VIEW blocks_the_new_type AS SELECT n FROM t")
@@ -289,7 +356,59 @@ def test_schema_change_behavior(create, mirror, behavior, expected):
         assert f"table {source.schema}.t was altered" in mirror.log.read_text()
         mirror.define(source, target, "evolve")
         mirror.start()
+    elif behavior != "lenient":
+        mirror.await_message(".t is paused with its old rows")
+        assert "column `n` = 5000000000" in mirror.log.read_text()
+        assert all(row["n"] for row in target.rows("t"))
+        source.run("UPDATE t SET n = 5 WHERE id = 2")
     mirror.await_rows(target, "t", expected)
+
+
+# A column's old and new type, a value that both hold, and one that the old type would change.
+NARROWER_TYPES = [
+    ("smallint", "int", "-32768", "40000"), ("int", "numeric(12, 2)", "7", "7.25"), ("int", "text", "7", "seven"),
+    ("numeric(5, 2)", "numeric(9, 4)", "1.25", "1.2501"), ("numeric(5, 2)", "numeric(9, 2)", "999.99", "1000"),
+    ("real", "double precision", "0.5", "0.1234567890123"), ("varchar(3)", "text", "abc", "abcd"),
+    ("date", "timestamp", "2024-02-29", "2024-02-29 00:00:01"), ("timestamp(3)", "timestamp(6)", "2024-02-29 10:00:00.123", "2024-02-29 10:00:00.1234"),
+]
+
+
+@nightly
+def test_value_that_a_retained_type_would_change_is_a_bad_row(create, mirror):
+    source, target = create("postgres"), create("postgres")
+    source.run(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{at} {types[0]}' for at, types in enumerate(NARROWER_TYPES))});"
+               + "".join(f"INSERT INTO t (id, c{at}) VALUES ({at}, '{fitting}');" for at, (_, _, fitting, _) in enumerate(NARROWER_TYPES)))
+    mirror.define(source, target, "ignore")
+    mirror.start("pipeline.yaml", "--dead-letters", "rejected", BRIEF_DEFERRAL)
+    mirror.await_copy(source, target, "t")
+    fitting_rows = source.rows("t")
+
+    source.run("".join(f"ALTER TABLE t ALTER c{at} TYPE {new}; INSERT INTO t (id, c{at}) VALUES ({100 + at}, '{value}');"
+                       for at, (_, new, _, value) in enumerate(NARROWER_TYPES)) + "INSERT INTO t (id) VALUES (99)")
+
+    def letters():
+        return "".join(file.read_text() for file in mirror.directory.glob("rejected/part-*"))
+
+    until("the dead letters", lambda: mirror.is_alive() and len(letters().splitlines()) >= len(NARROWER_TYPES), 120)
+    mirror.await_rows(target, "t", fitting_rows + source.run("SELECT * FROM t WHERE id = 99"))
+
+
+@nightly
+def test_target_that_retains_an_array_type_is_paused(create, mirror):
+    source, target = create("postgres"), create("iceberg")
+    source.run(table("other") + "CREATE TABLE t (id int PRIMARY KEY, v int[]); INSERT INTO t VALUES (1, '{1}')")
+    mirror.define(source, target, "ignore")
+    mirror.start()
+    mirror.await_rows(target, "t", [{"id": 1, "v": "1"}])
+
+    source.run("ALTER TABLE t ALTER v TYPE bigint[]; INSERT INTO t VALUES (2, '{5000000000}')")
+    mirror.await_message("its column `v` cannot hold the values")
+    mirror.await_rows(target, "t", [{"id": 1, "v": "1"}])
+
+    mirror.kill()
+    mirror.define(source, target, "evolve")
+    mirror.start()
+    mirror.await_rows(target, "t", [{"id": 1, "v": "1"}, {"id": 2, "v": "5000000000"}])
 
 
 @nightly
@@ -596,12 +715,11 @@ def test_bad_value_pauses_only_its_table(request, create, mirror, side, moment, 
     if moment == "snapshot":
         source.run(bad_row)
     mirror.define(source, target)
-    timeout = "--set=table.exec.deferred-errors.timeout=200 ms"
     if place == "local":
-        mirror.start("pipeline.yaml", timeout)
+        mirror.start("pipeline.yaml", BRIEF_DEFERRAL)
     else:
         cluster = request.getfixturevalue("cluster")
-        mirror.run("run", "pipeline.yaml", "-d", timeout, "-m", f"127.0.0.1:{cluster.rest['jm0']}")
+        mirror.run("run", "pipeline.yaml", "-d", BRIEF_DEFERRAL, "-m", f"127.0.0.1:{cluster.rest['jm0']}")
     if moment == "log":
         mirror.await_copy(source, target, "t", "other")
         source.run(bad_row)
@@ -655,7 +773,9 @@ def test_migrations_do_not_stall_an_unrelated_table(request, create, mirror, par
 
     mirror.await_copy(source, target, *(f"{prefix}{step}" for prefix in ("t", "added") for step in range(given.migrations)))
     print(f"the longest stalls were {[round(stall, 1) for stall in sorted(stalls)[-5:]]} s")
-    assert max(stalls) < given.max_stall_s, mirror.log.read_text()
+    log = (mirror.log if place == "local" else Path(request.getfixturevalue("cluster").directory, "logs/jm0.log")).read_text()
+    assert "a rollback has since changed" not in log
+    assert max(stalls) < given.max_stall_s, log
 
 
 def test_local_mirror_is_verified_and_repaired_without_passwords(create, mirror, monkeypatch):

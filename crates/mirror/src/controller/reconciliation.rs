@@ -332,6 +332,7 @@ impl<'a> Reconciliation<'a> {
             None => self.system.create(target).map(|()| true)?,
             Some(stored) => self.alter(target, stored, written, problems)?,
         };
+        target.check_conversions()?;
         match self.system.claim(target) {
             // The job has managed without this permission so far.
             Err(error) if error.kind == ErrorKind::Invalid && previous.is_some() => {

@@ -207,7 +207,7 @@ fn create_table(
     format!("CREATE TEMPORARY TABLE {} (\n{}\n)", identifier(name), lines.join(",\n"))
 }
 
-/// Converts a value to its target column's type. A value that does not fit becomes NULL.
+/// Converts a value to its target column's type. A value that this would change is a bad row.
 fn converted(output: &Output, to: &ColumnType) -> String {
     let from = &output.column.column_type;
     let value = &output.value.sql;
@@ -220,13 +220,18 @@ fn converted(output: &Output, to: &ColumnType) -> String {
         };
     }
 
-    // A direct cast to a smaller integer would wrap around.
     let text = format!("CAST({value} AS STRING)");
-    match to {
-        ColumnType::Varchar(length) => format!("CASE WHEN CHAR_LENGTH({text}) <= {length} THEN {text} END"),
-        ColumnType::Array(_) => format!("CAST(NULL AS {sql_type})"),
-        _ => format!("TRY_CAST({text} AS {sql_type})"),
+    // The sink rejects a string that its column cannot hold.
+    if matches!(sql_type, TypeKind::Varchar(_) | TypeKind::Varbinary(_)) {
+        return format!("CAST({text} AS {sql_type})");
     }
+
+    // A cast can round or truncate, so the value must survive the way back. The other branch always fails, with
+    // an error that names the column and the value.
+    let narrowed = format!("TRY_CAST({text} AS {sql_type})");
+    let restored = format!("CAST(TRY_CAST(CAST({narrowed} AS STRING) AS {}) AS STRING)", from.to_sql());
+    let label = quote(&format!("column {} = ", identifier(&output.column.name)));
+    format!("CASE WHEN {restored} = {text} THEN {narrowed} ELSE CAST({label} || {text} AS {sql_type}) END")
 }
 
 impl Target<'_> {
@@ -296,11 +301,8 @@ impl Target<'_> {
         let value =
             |column: &Column| match branch.outputs.iter().find(|output| output.column.name == column.name) {
                 Some(output) if self.verbatim.declared_type(column).is_some() => output.value.sql.clone(),
-                // No other type converts to a geometry.
-                Some(output) if !matches!(column.column_type, ColumnType::Geometry(_)) => {
-                    converted(output, &column.column_type)
-                }
-                _ => format!("CAST(NULL AS {})", self.written_type(column)),
+                Some(output) => converted(output, &column.column_type),
+                None => format!("CAST(NULL AS {})", self.written_type(column)),
             };
         let values = Vec::from_iter(self.columns.iter().map(value)).join(", ");
         let select = format!("SELECT {values} FROM {}", identifier(&self.source_name(shard)));
@@ -314,8 +316,9 @@ impl Target<'_> {
             .shards
             .iter()
             .flat_map(|shard| shard.branches.iter().map(move |branch| self.select(shard, branch)));
+        let on_conflict = if self.checks_collisions { "\n    ON CONFLICT DO ERROR" } else { "" };
         format!(
-            "  INSERT INTO {} {}",
+            "  INSERT INTO {} {}{on_conflict}",
             identifier(&self.sink_name()),
             Vec::from_iter(selects).join("\n    UNION ALL ")
         )

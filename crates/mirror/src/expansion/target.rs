@@ -12,6 +12,7 @@ use super::verbatim::{VerbatimColumns, copied_column};
 use crate::definition::{Definition, Options, SchemaChangeBehavior, SinkKind};
 use crate::error::{Error, Result};
 use crate::schema::{Column, OriginalType, SourceTable, TableId, find_column};
+use crate::types::ColumnType;
 
 /// A target table, and the source tables that are routed to it.
 #[derive(Debug, Clone)]
@@ -25,6 +26,8 @@ pub(crate) struct Target<'a> {
     pub(crate) partition_keys: Vec<String>,
     pub(crate) properties: Options,
     pub(crate) shards: Vec<Shard<'a>>,
+    /// Whether the job must detect shards that share a key. Without a snapshot, it does not know their rows.
+    pub(super) checks_collisions: bool,
     pub(super) verbatim: VerbatimColumns,
 }
 
@@ -96,6 +99,7 @@ impl<'a> Target<'a> {
             key: first.key.clone(),
             partition_keys: first.partition_keys.clone(),
             properties,
+            checks_collisions: shards.len() > 1 && definition.source.takes_snapshot(),
             shards,
             verbatim,
         };
@@ -144,6 +148,27 @@ impl<'a> Target<'a> {
                 }
             }
         }
+    }
+
+    /// Rejects a column that has retained a type to which its values cannot be converted.
+    pub(crate) fn check_conversions(&self) -> Result<()> {
+        let branches = self.shards.iter().flat_map(|shard| &shard.branches);
+        for output in branches.flat_map(|branch| &branch.outputs) {
+            let Some(column) = find_column(&self.columns, &output.column.name) else { continue };
+            let is_convertible = match (&output.column.column_type, &column.column_type) {
+                (_, ColumnType::Geometry(_)) => self.verbatim.declared_type(column).is_some(),
+                (from @ ColumnType::Array(_), to) | (from, to @ ColumnType::Array(_)) => to.holds(from),
+                _ => true,
+            };
+            if !is_convertible {
+                return Err(Error::invalid(format!(
+                    "its column `{}` cannot hold the values of the source's new type. Set `schema.change.behavior` \
+                     to `evolve`",
+                    column.name
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the columns after the first `count` were NULL in all rows when the source added them.
