@@ -280,3 +280,15 @@ def test_benchmark_of_an_unchanged_project(binary, parameters, directory, cleanu
     assert changes(cluster.apply(project)) == {}
     client, leader = (after - earlier for after, earlier in zip(cpu_seconds(cluster), before, strict=True))
     print(f"{size} unchanged objects: {client:.2f} CPU seconds in the client, {leader:.2f} in the leader")
+
+
+@pytest.mark.nightly
+def test_index_of_a_materialized_table_survives_applies(small):
+    script = "CREATE MATERIALIZED TABLE scaled AS SELECT n * {} AS m FROM numbers;"
+    small.apply(script.format(2))
+    small.cluster.query(f"CREATE INDEX by_m ON {small.name}.scaled (m)")
+    assert small.apply(script.format(2)) == {}
+
+    small.apply(script.format(3))
+    small.await_rows("scaled WHERE m = 3", ["3"])
+    assert "index=[by_m]" in "".join(small.cluster.query(f"EXPLAIN SELECT * FROM {small.name}.scaled WHERE m = 3"))

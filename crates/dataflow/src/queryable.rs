@@ -7,6 +7,7 @@
 //! Invariant: a shard exposes the rows of a completed checkpoint, so readers never see rows that a restart
 //! rolls back. Shards with the same [`Version`] form a consistent snapshot.
 
+pub mod index;
 pub mod versions;
 pub mod writes;
 
@@ -18,6 +19,7 @@ use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::CodedError;
 
+use self::index::IndexQuery;
 use self::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
 use self::writes::{WriteId, WriteSession};
 use crate::base::ids::CheckpointId;
@@ -71,6 +73,8 @@ pub enum ShardQuery {
     /// A snapshot of all rows, then [`ShardChunk::Whole`], then the rows of every key that changes
     /// afterwards.
     Follow,
+    /// The rows in some ranges of an index, as one chunk.
+    Index(IndexQuery),
 }
 
 /// A query to a shard, with the reader's expected schema and the latest version that it has seen.
@@ -125,11 +129,17 @@ pub enum ShardError {
     /// The table does not support the request, for example because its schema differs from the expected one.
     #[error("{0}")]
     Unfit(CodedError),
+    /// The shard cannot serve this read from an index, so the reader must scan.
+    #[error("{0}")]
+    Unindexed(CodedError),
 }
 
 impl From<ShardError> for CodedError {
     fn from(error: ShardError) -> Self {
-        let (ShardError::Passing(cause) | ShardError::Gone(cause) | ShardError::Unfit(cause)) = error;
+        let (ShardError::Passing(cause)
+        | ShardError::Gone(cause)
+        | ShardError::Unfit(cause)
+        | ShardError::Unindexed(cause)) = error;
         cause
     }
 }

@@ -161,7 +161,9 @@ impl Tables {
             CatalogObject::View(_) | CatalogObject::Connection(_) => None,
         };
         let rules = match &parsed.object {
-            CatalogObject::Table(table) if table.is_plain() => table.rules().ok()?,
+            CatalogObject::Table(table) if table.is_plain() || materialized.is_some() => {
+                table.rules().ok()?
+            }
             _ => TableRules::default(),
         };
         let sources =

@@ -148,6 +148,7 @@ impl Shard for RemoteShard {
                 ShardQuery::Keys(_) => (ReadKind::Keys, READ_TIMEOUT),
                 ShardQuery::All => (ReadKind::All, READ_TIMEOUT),
                 ShardQuery::Follow => (ReadKind::Follow, READ_TIMEOUT),
+                ShardQuery::Index(query) => (ReadKind::Index(query.clone()), READ_TIMEOUT),
             };
             let mut connection = self.peer.acquire_connection()?;
             connection.set_timeout(timeout)?;

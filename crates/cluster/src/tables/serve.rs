@@ -88,6 +88,7 @@ fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
             ReadKind::Keys => ShardQuery::Keys(connection.read_rows()?),
             ReadKind::All => ShardQuery::All,
             ReadKind::Follow => ShardQuery::Follow,
+            ReadKind::Index(query) => ShardQuery::Index(query),
         };
         let result = serve_request(
             connection,

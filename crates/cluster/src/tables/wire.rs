@@ -16,6 +16,7 @@ use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_network::table_socket::{MAGIC, Stream, TableSocket};
 use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_dataflow::queryable::index::IndexQuery;
 use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
 use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
@@ -67,6 +68,7 @@ pub(super) enum ReadKind {
     Keys,
     All,
     Follow,
+    Index(IndexQuery),
 }
 
 /// One end of a connection. Written messages are buffered until [`Self::flush`].

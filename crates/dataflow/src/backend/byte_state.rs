@@ -84,6 +84,11 @@ impl ByteState {
         share.check_growth(0)
     }
 
+    /// Starts sorting and writing the buffered entries in the background.
+    pub fn flush(&mut self) {
+        self.runs.flush();
+    }
+
     /// Drops all entries.
     pub fn clear(&mut self) {
         self.runs.clear();

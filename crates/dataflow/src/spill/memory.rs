@@ -125,6 +125,11 @@ impl StateMemory {
         }
     }
 
+    /// Whether the job has a limit on the size of its spill files.
+    pub fn has_disk_limit(&self) -> bool {
+        self.disk_quota.is_some()
+    }
+
     pub(crate) fn disk_quota(&self) -> Option<Arc<DiskQuota>> {
         self.disk_quota.clone()
     }

@@ -185,6 +185,11 @@ impl History {
         self.completed.iter().rev()
     }
 
+    /// The ascending epochs of the retained and the pending versions.
+    pub(super) fn readable_epochs(&self) -> Vec<Epoch> {
+        self.completed.iter().chain(&self.pending).map(|barrier| barrier.epoch).collect()
+    }
+
     /// Retains versions for a reader that is about to choose among them.
     pub(super) fn on_listed(&mut self) {
         self.listed_at = Some(Instant::now());
@@ -302,8 +307,7 @@ impl History {
         // needs.
         self.abandon_pending(1);
         self.index = ReplacedRowIndex::default();
-        let epochs: Vec<Epoch> =
-            self.completed.iter().chain(&self.pending).map(|barrier| barrier.epoch).collect();
+        let epochs = self.readable_epochs();
         for (replaced_in, rows) in std::mem::take(&mut self.replaced_rows).batches {
             let is_needed =
                 |written: &Epoch| Some(epochs.iter().any(|epoch| (*written..replaced_in).contains(epoch)));

@@ -3,6 +3,7 @@
 //! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
 //!   checkpoint, which [`replaced_index`] finds by key in memory, and [`spilled_version`] on disk
 //! - [`shard`]: the rows and the history under a lock; [`writer`]: the operator that writes them
+//! - [`indexes`]: sorted copies of a shard's rows; [`index_keys`]: their keys; [`index_read`]: the ranges to read
 //! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
 //!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
@@ -17,6 +18,9 @@ mod first_write;
 mod follow;
 mod history;
 mod increments;
+mod index_keys;
+mod index_read;
+mod indexes;
 mod inputs;
 mod plain;
 mod reader;
@@ -32,6 +36,8 @@ mod summary;
 mod writer;
 
 pub use self::follow::TableChangelogOperator;
+pub use self::index_keys::is_indexable;
+pub use self::index_read::{FirstRows, IndexRead};
 pub use self::inputs::FollowedTables;
 pub use self::plain::{
     CommitSource, KeySet, LocalTable, RenewingHost, SequencePositions, TableTransaction, Uncommitted,

@@ -3,6 +3,8 @@
 //! Invariants: all rows of a scan come from the same checkpoint. A failure before the first row is retried; a
 //! later one fails the scan.
 
+mod indexed;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +16,8 @@ use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
 use streamkeeper_dataflow::queryable::{
-    ExpectedSchema, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse, TableLocation, TableName,
-    directory,
+    ExpectedSchema, OpenShardResponse, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
+    TableLocation, TableName, directory,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
@@ -286,6 +288,22 @@ impl Reader {
         Ok(rows)
     }
 
+    /// Sends a query to all shards, and checks that they respond with the same version.
+    fn ask_at_one_version(
+        &self,
+        location: &TableLocation,
+        query: &ShardQuery,
+        version: Option<&TableVersion>,
+    ) -> Result<Vec<OpenShardResponse>, ShardError> {
+        let responses = location.ask_all_at(&self.expected_schema, query, version)?;
+        responses.iter().try_for_each(|(head, _)| check_version(version, head))?;
+        match responses.iter().all(|(head, _)| head.version == responses[0].0.version) {
+            true => Ok(responses),
+            // Retry: lagging shards learn of the checkpoint from the next request.
+            false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
+        }
+    }
+
     /// Passes all rows to `each`, on several threads, until it returns `false`.
     pub(super) fn scan(
         &self,
@@ -294,13 +312,8 @@ impl Reader {
     ) -> OperatorResult<()> {
         let version = self.chosen_version(should_continue)?;
         let responses = self.with_retries(should_continue, |location| {
-            let responses = location.ask_all_at(&self.expected_schema, &ShardQuery::All, version.as_ref())?;
-            responses.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
-            match responses.iter().all(|(head, _)| head.version == responses[0].0.version) {
-                true => Ok(responses.into_iter().map(|(_, response)| response).collect()),
-                // Retry: lagging shards learn of the checkpoint from the next request.
-                false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
-            }
+            let responses = self.ask_at_one_version(location, &ShardQuery::All, version.as_ref())?;
+            Ok(responses.into_iter().map(|(_, response)| response).collect())
         });
 
         let emit_chunk = |chunk: ReceivedChunk<'_>| match chunk.chunk {

@@ -50,6 +50,12 @@ pub(super) struct EpochChanges {
     pub(super) keys: RecordBatch,
 }
 
+/// All rows that a batch has removed and added, in stored form. An update is both.
+pub(super) struct RowChanges {
+    pub(super) removed: RecordBatch,
+    pub(super) added: RecordBatch,
+}
+
 /// The rows of a table, updated by batches of rows with [counts](with_count_column). A count of 0 means that
 /// the row is absent.
 pub(super) struct TableRows {
@@ -68,6 +74,9 @@ pub(super) struct TableRows {
     pub(super) unmatched_retractions: i64,
     /// The changes that the last batch made.
     pub(super) last_batch_changes: Option<EpochChanges>,
+    /// Whether each batch sets `last_batch_rows`, which only indexes need.
+    pub(super) tracks_rows: bool,
+    pub(super) last_batch_rows: Option<RowChanges>,
 }
 
 /// A point-in-time snapshot of all rows.
@@ -110,6 +119,8 @@ impl KeyedOperator<TableRows> {
             total_count: 0,
             unmatched_retractions: 0,
             last_batch_changes: None,
+            tracks_rows: false,
+            last_batch_rows: None,
         });
 
         let summary = Summary::read(context)?;
@@ -290,6 +301,8 @@ impl KeyedLogic for TableRows {
         self.last_batch_changes =
             Some(EpochChanges { replaced: self.gather(&replaced)?, keys: first_writes });
 
+        let stored_slots = || Vec::from_iter(old_slots.iter().copied().filter(|slot| *slot != NO_ROW));
+        let removed = self.tracks_rows.then(|| self.gather(&stored_slots())).transpose()?;
         for ((id, ..), slot) in keys.iter().zip(old_slots).filter(|(_, slot)| *slot != NO_ROW) {
             self.stored.rows.remove(slot);
             self.stored.slots[*id as usize] = NO_ROW;
@@ -300,7 +313,9 @@ impl KeyedLogic for TableRows {
         let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
         let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
         columns.push(Arc::new(Int64Array::from_iter_values(new_rows.iter().map(|(.., count)| *count))));
-        let slots = self.stored.rows.add(self.with_epoch(columns)?)?;
+        let added = self.with_epoch(columns)?;
+        self.last_batch_rows = removed.map(|removed| RowChanges { removed, added: added.clone() });
+        let slots = self.stored.rows.add(added)?;
         new_rows.iter().zip(slots).for_each(|((id, ..), slot)| self.stored.slots[*id as usize] = slot);
 
         keys.iter()

@@ -7,6 +7,7 @@
 //! the task fails.
 
 mod handle;
+mod index_reads;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,6 +27,7 @@ use streamkeeper_sql_expr::shape::Shape;
 pub(super) use self::handle::ShardHandle;
 use super::change_counter::ChangeCounter;
 use super::history::{Barrier, History};
+use super::indexes::Indexes;
 use super::plain::{PreparedWrite, Sequences, WriteQueue};
 use super::rows::{Epoch, TableRows, counts_and_epochs};
 use crate::keyed::KeyedOperator;
@@ -37,6 +39,7 @@ const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
     pub(super) history: History,
+    indexes: Indexes,
     /// The write lock and the recent writes. Empty unless this is a plain table.
     pub(super) writes: WriteQueue,
     pub(super) sequences: Sequences,
@@ -51,6 +54,7 @@ impl ShardState {
         Ok(Self {
             rows,
             history: History::new(shape.kept_by(), context),
+            indexes: Indexes::new(context.memory.clone()),
             writes: WriteQueue::default(),
             sequences: Sequences::default(),
             prepared: None,
@@ -59,11 +63,13 @@ impl ShardState {
 
     /// Applies rows with their counts in the current epoch.
     pub(super) fn apply(&mut self, rows: RecordBatch) -> OperatorResult<()> {
+        self.rows.tiers.state.tracks_rows = !self.indexes.is_empty();
         for piece in self.rows.split(rows)? {
             self.rows.on_piece(0, piece, &mut Vec::new())?;
             let rows = &mut self.rows.tiers.state;
             if let Some(changed) = rows.last_batch_changes.take() {
                 self.history.record_changes(rows.epoch, changed)?;
+                self.indexes.on_write(rows.epoch, rows.last_batch_rows.take());
             }
         }
         Ok(())
@@ -87,7 +93,17 @@ impl ShardState {
             rows: total,
             is_final,
             inputs,
-        })
+        })?;
+        self.trim_indexes();
+        Ok(())
+    }
+
+    /// Frees the parts of the indexes that only dropped versions needed.
+    pub(super) fn trim_indexes(&mut self) {
+        if !self.indexes.is_empty() {
+            let row_count = self.rows.tiers.state.total_count.unsigned_abs();
+            self.indexes.trim(&self.history.readable_epochs(), row_count);
+        }
     }
 
     /// Makes the current epoch visible at once, as the version `checkpoint`.

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
@@ -22,10 +22,12 @@ use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, Ve
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_sql_expr::expr::ExprRef;
 
 use super::alignment::{AlignmentEvent, ShardAligner};
 use super::first_write::await_shard;
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
+use super::index_read::IndexRead;
 use super::inputs::FollowedTables;
 use super::reader::{Reader, ShardResponses, read_all};
 use crate::one_split::one_split;
@@ -43,13 +45,19 @@ pub(super) const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// version, it rereads the table, whose snapshot is always one version.
 const MAX_MIXED_VERSIONS: usize = 2;
 
-/// What the source reads: all rows, specific keys, or the changelog.
+/// What the source reads: all rows, specific keys, ranges of an index, or the changelog.
 #[derive(Debug, Clone)]
 pub enum ReadMode {
     /// A snapshot of all rows.
     All,
     /// The rows of these keys.
     Keys(Vec<ArrayRef>),
+    /// The rows that an index selects, or all rows if it cannot be used.
+    Index {
+        read: IndexRead,
+        /// The query's filter, if the read has a limit.
+        filter: Option<ExprRef>,
+    },
     /// A snapshot of the rows with their counts, followed by their changes.
     Changes {
         schema: SchemaRef,
@@ -115,6 +123,13 @@ impl Drop for TaskWaker {
     }
 }
 
+/// Counts the rows that pass a filter. If it fails, none does: the query's own filter then reports the error.
+fn count_matches(filter: Option<&ExprRef>, rows: &RecordBatch) -> usize {
+    let Some(filter) = filter else { return rows.num_rows() };
+    let is_match = filter.eval(rows).and_then(|result| result.into_array(rows.num_rows()));
+    is_match.map_or(0, |is_match| is_match.as_boolean_opt().map_or(0, |is_match| is_match.true_count()))
+}
+
 impl BatchSender {
     fn should_continue(&self) -> bool {
         !self.is_stopped.load(Ordering::Relaxed)
@@ -135,6 +150,15 @@ impl BatchSender {
             ReadMode::Keys(keys) => {
                 reader.look_up(keys, &should_continue).map(|found| _ = found.into_iter().all(send))
             }
+            ReadMode::Index { read, filter } => reader
+                .read_index(&read, &|rows| count_matches(filter.as_ref(), rows), &should_continue)
+                .and_then(|found| match found {
+                    Some(found) => {
+                        found.into_iter().all(send);
+                        Ok(())
+                    }
+                    None => reader.scan(&should_continue, &send),
+                }),
             ReadMode::Changes { schema, .. } => self.follow(&reader, &schema),
         };
         self.send(Message::End(result));

@@ -10,11 +10,13 @@ use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql_expr::shape::Shape;
+use streamkeeper_sql_expr::spec::SortKey;
+use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
 use super::reader::expand_counts;
-use super::{ShardWriter, TableChangelogOperator};
+use super::{FirstRows, IndexRead, ShardWriter, TableChangelogOperator};
 use crate::harness::{Harness, batch, rows};
 
 const KEY_COUNT: u16 = 300;
@@ -117,6 +119,20 @@ fn render_response(response: Box<dyn ShardResponse>) -> Vec<String> {
     all
 }
 
+/// A read of all rows through an index on the value.
+fn index_query(shape: &Shape) -> ShardQuery {
+    let order = vec![SortKey { column: 1, descending: true, nulls_first: false }];
+    let first = FirstRows { order, count: 10_000 };
+    ShardQuery::Index(IndexRead::plan(shape, &[1], &Predicate::TRUE, Some(&first)).unwrap().query)
+}
+
+fn is_indexed(response: Box<dyn ShardResponse>) -> bool {
+    match response.read(&mut |_| true) {
+        Err(ShardError::Unindexed(_)) => false,
+        other => other.map(|()| true).unwrap(),
+    }
+}
+
 fn check_against_model(steps: &[Step], has_key: bool, memory_limit: usize) {
     let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
     let shape = Shape { columns: columns.clone(), key: if has_key { vec![0] } else { Vec::new() } };
@@ -149,6 +165,8 @@ fn check_against_model(steps: &[Step], has_key: bool, memory_limit: usize) {
     let mut published = None::<(Model, Vec<_>)>;
     let mut slow_scans = Vec::new();
     let mut rows_by_version = BTreeMap::new();
+    // The first version that the index has served in this attempt.
+    let mut indexed_since = None;
 
     for step in steps {
         match (step, &published) {
@@ -163,6 +181,7 @@ fn check_against_model(steps: &[Step], has_key: bool, memory_limit: usize) {
             (Step::Restart, Some((model, state))) => {
                 (task, current, pending) = (start_writer(state), model.clone(), None);
                 rows_by_version.clear();
+                indexed_since = None;
                 follower = start_follower(&follower.checkpoint(true).unwrap());
                 // Expect no visible version: a subtask that gets no state cannot tell that it was restored,
                 // and waits for its next checkpoint.
@@ -212,11 +231,24 @@ fn check_against_model(steps: &[Step], has_key: bool, memory_limit: usize) {
 
         let details = query_shard(&shape, ShardQuery::Status).unwrap().details().cloned().unwrap();
         rows_by_version.insert(details.versions[0].version, expected.clone());
+
+        // An index that is built amid writes serves the versions that include them.
+        if indexed_since.is_some() || is_indexed(query_shard(&shape, index_query(&shape)).unwrap()) {
+            indexed_since.get_or_insert(details.versions[0].version);
+            let found = render_response(query_shard(&shape, index_query(&shape)).unwrap());
+            assert_eq!(found, expected, "an index read after {step:?}");
+        } else {
+            assert!(!matches!(step, Step::Restart), "a restored shard builds its index at once");
+        }
+
         for retained in details.versions.iter().skip(1).step_by(3) {
             let version = TableVersion { lineage: details.lineage.clone(), version: retained.version };
             let mut questions = vec![ShardQuery::All];
             if matches!(step, Step::Checkpoint) {
                 questions.push(ShardQuery::Keys(every_key.clone()));
+            }
+            if indexed_since.is_some_and(|first| first <= retained.version) {
+                questions.push(index_query(&shape));
             }
             for question in questions {
                 assert_eq!(

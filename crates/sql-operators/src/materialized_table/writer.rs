@@ -266,7 +266,12 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     }
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
-        if self.with_state(|state| Ok(state.history.publish_checkpoint(checkpoint)))? {
+        let is_published = self.with_state(|state| {
+            let is_published = state.history.publish_checkpoint(checkpoint);
+            state.trim_indexes();
+            Ok(is_published)
+        })?;
+        if is_published {
             self.open_shard.iter().for_each(|open| open.shard.notify_published());
         }
         Ok(())

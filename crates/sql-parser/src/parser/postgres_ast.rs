@@ -126,11 +126,12 @@ pub struct CreateIndex {
     pub if_not_exists: bool,
     pub name: Option<Ident>,
     pub table: ObjectName,
-    /// `None` for an index that is not unique, and has more than a list of columns. It affects no result.
-    pub index: Option<Index>,
+    pub index: Index,
+    /// Whether the statement has a `WHERE` clause. An index of all rows serves the same queries.
+    pub is_partial: bool,
 }
 
-/// An index of columns. It speeds up no query, but a unique one is enforced.
+/// An index of columns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Index {
     pub columns: Vec<String>,

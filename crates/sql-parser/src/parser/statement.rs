@@ -29,6 +29,9 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
         return Ok(Statement::Insert(Box::new(insert(cursor)?)));
     }
 
+    if let Some(statement) = super::index::index_statement(cursor)? {
+        return Ok(statement);
+    }
     if cursor.take(&["CREATE"]) {
         return create::create(cursor);
     }

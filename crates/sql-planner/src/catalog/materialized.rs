@@ -9,6 +9,7 @@ use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::postgres::rules::is_index_option;
 use streamkeeper_sql_parser::parser::{Drop, to_sql};
 
 use super::lazy_entry::LazyEntry;
@@ -63,6 +64,28 @@ impl CatalogTable {
             table.options.push(("connector".to_owned(), CONNECTOR.to_owned()));
         }
         table
+    }
+
+    /// Like [`Self::for_readers`], but with the indexes. Only a job that reads a snapshot gets them, so that a new
+    /// index does not change the statements of the table's dependents.
+    pub fn for_snapshot_readers(&self) -> Self {
+        let mut table = self.for_readers();
+        if self.materialized.is_some() {
+            table.options.extend(self.options.iter().filter(|(key, _)| is_index_option(key)).cloned());
+        }
+        table
+    }
+
+    /// Adds the indexes of a materialized table's previous definition, and drops those whose columns are gone.
+    ///
+    /// # Errors
+    /// When the option of an index is invalid.
+    pub fn inherit_indexes(&mut self, previous: &Self) -> Result<()> {
+        let mut rules = previous.rules()?;
+        rules.indexes.extend(self.rules()?.indexes);
+        rules.indexes.retain(|_, index| index.columns.iter().all(|name| self.column(name).is_some()));
+        self.set_rules(&rules);
+        Ok(())
     }
 
     /// The stored columns and the key of a materialized or [plain](super::plain) table. `None` for other

@@ -47,7 +47,7 @@ fn renamed_in(table: &CatalogTable, condition: &str, old: &str, new: &str) -> Re
     Ok(is_read.then(|| condition.to_string()))
 }
 
-#[allow(clippy::missing_errors_doc, reason = "each fails if the option of a rule is invalid")]
+#[allow(clippy::missing_errors_doc, reason = "each fails if a rule or a name is invalid")]
 impl CatalogTable {
     pub fn rules(&self) -> Result<TableRules> {
         TableRules::from_options(&self.options)
@@ -131,7 +131,7 @@ impl CatalogTable {
     }
 
     /// The declared spelling and the type of a stored column.
-    fn stored_column(&self, name: &str) -> Result<(&String, &DataType)> {
+    pub fn stored_column(&self, name: &str) -> Result<(&String, &DataType)> {
         let column = self
             .column(name)
             .or_else(|| self.columns.iter().find(|column| column.name.to_lowercase() == name));

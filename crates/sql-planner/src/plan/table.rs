@@ -38,6 +38,8 @@ pub struct Table {
     pub watermark: Option<Watermark>,
     /// Positions in `columns` of the primary key.
     pub primary_key: Vec<usize>,
+    /// The indexes and unique keys of a materialized or plain table.
+    pub indexes: Vec<TableIndex>,
     /// `PARTITIONED BY`, as positions in `physical`.
     pub partition_keys: Vec<usize>,
     /// The options of the WITH clause and of the hints.
@@ -52,6 +54,15 @@ pub struct Table {
     pub jar: Option<Arc<dyn HostedTable>>,
     /// The connector that the option `connector` selects.
     pub provider: ResolvedConnector,
+}
+
+/// An index through which queries can read a table.
+#[derive(Debug, Clone)]
+pub struct TableIndex {
+    /// The name of the index or of the unique constraint.
+    pub name: String,
+    /// The positions of its columns in [`Table::physical`].
+    pub columns: Vec<usize>,
 }
 
 /// The registered stream that provides a table's rows.

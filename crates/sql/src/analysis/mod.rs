@@ -39,6 +39,7 @@ pub(crate) mod repeated_events;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
 pub mod subscriptions;
+pub(crate) mod table_indexes;
 pub(crate) mod table_keys;
 pub(crate) mod tables;
 pub(crate) mod usage;

@@ -6,7 +6,7 @@ use streamkeeper_sql_operators::write_ahead::UndoScope;
 
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::kind::OperatorKind;
-use crate::physical::node::{Distribution, Edge, NodeId, PhysicalNode};
+use crate::physical::node::{Distribution, Edge, IndexUse, NodeId, PhysicalNode};
 
 /// Renders the pipeline of each sink. `shows_changes` adds the changelog mode of each operator.
 pub(super) fn execution_plan(plan: &PhysicalPlan, shows_changes: bool) -> String {
@@ -95,6 +95,7 @@ fn operator_text(plan: &PhysicalPlan, node: &PhysicalNode, shows_changes: bool) 
         if !filtered.is_empty() {
             attributes.push(format!("filterColumns=[{}]", column_names(node, &Vec::from_iter(filtered))));
         }
+        attributes.extend(source.index.as_ref().map(index_attributes));
         attributes.extend(source.limit.map(|limit| format!("limit=[{limit}]")));
     }
     if node.ttls.iter().any(|ttl| !ttl.is_zero()) {
@@ -115,6 +116,11 @@ fn operator_text(plan: &PhysicalPlan, node: &PhysicalNode, shows_changes: bool) 
 
     let name = if node.kind == OperatorKind::Source { "TableSourceScan" } else { node.kind.name() };
     format!("{name}({})", attributes.join(", "))
+}
+
+pub(super) fn index_attributes(index: &IndexUse) -> String {
+    let limit = index.limit.map(|limit| format!(", indexLimit=[{limit}]"));
+    format!("index=[{}]{}", index.name, limit.unwrap_or_default())
 }
 
 /// Names output columns of a node. A hidden column is shown by its position.

@@ -8,16 +8,18 @@ use std::fmt::Write as _;
 
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
 use streamkeeper_sql_parser::parser::ExplainDetail;
-use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::changelog::{self, ChangelogMode};
 use streamkeeper_sql_planner::plan::describe::{describe, names};
+use streamkeeper_sql_planner::plan::digest::table_text;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
+use streamkeeper_sql_planner::plan::{Node, Plan};
 
-use self::execution::execution_plan;
+use self::execution::{execution_plan, index_attributes};
 use self::keys::keys_section;
 use self::reuse::Reuse;
 use crate::optimizer::OptimizedJob;
 use crate::physical::dag::PhysicalPlan;
+use crate::physical::node::IndexUse;
 
 /// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,7 @@ enum PlanAnnotation {
 fn write_tree(
     plan: &Plan,
     annotation: PlanAnnotation,
+    indexes: &[&IndexUse],
     prefix: &str,
     indent: &str,
     text: &mut String,
@@ -44,6 +47,12 @@ fn write_tree(
     }
 
     let mut description = describe(plan);
+    if let Node::Scan { table, .. } = &plan.node
+        && let Some(index) = indexes.iter().find(|index| index.table == table_text(table))
+    {
+        let _ = description.pop();
+        let _ = write!(description, ", {})", index_attributes(index));
+    }
     let mut input_annotation = annotation;
     if let PlanAnnotation::Changes { before } = annotation {
         let _ = description.pop();
@@ -57,7 +66,7 @@ fn write_tree(
     for (i, input) in inputs.into_iter().enumerate() {
         let (branch, rest) = if i == last { ("+- ", "   ") } else { (":- ", ":  ") };
         let prefix = format!("{indent}{branch}");
-        write_tree(input, input_annotation, &prefix, &format!("{indent}{rest}"), text, reuse);
+        write_tree(input, input_annotation, indexes, &prefix, &format!("{indent}{rest}"), text, reuse);
     }
 }
 
@@ -112,6 +121,7 @@ pub(crate) fn explain(
     details: &[ExplainDetail],
 ) -> String {
     let shows_changes = details.contains(&ExplainDetail::ChangelogMode);
+    let indexes = Vec::from_iter(physical.nodes.iter().filter_map(|node| node.source()?.index.as_ref()));
     let mut ast = String::new();
     let mut optimized = String::new();
     for (sink, query) in bound.iter().zip(&job.queries) {
@@ -121,10 +131,11 @@ pub(crate) fn explain(
         let head = format!("Sink(table=[{}], fields=[{}])\n+- ", sink.table.name(), names(&sink.plan.schema));
         let (prefix, indent) = if is_select { ("", "") } else { (head.as_str(), "   ") };
 
-        for (text, plan, annotation) in
-            [(&mut ast, &sink.plan, PlanAnnotation::Nothing), (&mut optimized, query, changes)]
-        {
-            write_tree(plan, annotation, prefix, indent, text, &mut Reuse::of(plan));
+        for (text, plan, annotation, indexes) in [
+            (&mut ast, &sink.plan, PlanAnnotation::Nothing, &[][..]),
+            (&mut optimized, query, changes, &indexes[..]),
+        ] {
+            write_tree(plan, annotation, indexes, prefix, indent, text, &mut Reuse::of(plan));
             text.push('\n');
         }
     }

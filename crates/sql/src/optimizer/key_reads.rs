@@ -2,7 +2,7 @@
 //! the size of its tables.
 //!
 //! A filter that lists all values of the key becomes a key read, even if the query reads the table elsewhere
-//! too. A join of few rows with a table, on the table's whole key, becomes a lookup join.
+//! too. So does an equality on the first column of an index. A join of few rows with a table, on the table's whole key, becomes a lookup join.
 //!
 //! Invariant: all original conditions stay in the plan. Derived keys only narrow what is read.
 
@@ -35,7 +35,7 @@ fn rewrite(plan: Plan, key_read_count: &mut usize) -> Plan {
         return plan;
     }
     let mut plan = plan.map_inputs(&mut |input| rewrite(input, key_read_count));
-    if TableAccess::of(&plan).is_some_and(|access| access.lists_keys()) {
+    if TableAccess::of(&plan).is_some_and(|access| access.lists_keys() || access.lists_indexed_values()) {
         mark_as_key_read(&mut plan, key_read_count);
         return plan;
     }
@@ -81,6 +81,13 @@ impl<'a> TableAccess<'a> {
         self.filter.is_some_and(|filter| {
             enumerate_keys(&shape(self.table), &in_lists(filter, self.columns)).is_some()
         })
+    }
+
+    fn lists_indexed_values(&self) -> bool {
+        let Some(filter) = self.filter.filter(|_| !self.table.indexes.is_empty()) else { return false };
+        let is_indexed =
+            |column| self.table.indexes.iter().any(|index| index.columns.first() == Some(&column));
+        in_lists(filter, self.columns).iter().any(|list| is_indexed(list.column))
     }
 
     /// The scanned column that an output column copies.
@@ -139,7 +146,14 @@ fn join_by_key(plan: &Plan, key_read_count: &mut usize) -> Option<Plan> {
     let Node::Join { left, right, kind, condition, .. } = &plan.node else { return None };
     let width = left.schema.len();
     let right_width = right.schema.len();
-    let is_swapped = match (has_few_rows(left), has_few_rows(right), kind) {
+    // An index can match many rows, so a table that is read through one is rather looked up.
+    let is_read_by_index = |plan: &Plan| TableAccess::of(plan).is_some_and(|access| !access.lists_keys());
+    let (is_left_small, is_right_small) = match (has_few_rows(left), has_few_rows(right)) {
+        (true, true) if is_read_by_index(right) => (true, false),
+        (true, true) if is_read_by_index(left) => (false, true),
+        sizes => sizes,
+    };
+    let is_swapped = match (is_left_small, is_right_small, kind) {
         (true, false, JoinKind::Inner | JoinKind::Left | JoinKind::Semi | JoinKind::Anti) => false,
         (false, true, JoinKind::Inner | JoinKind::Right | JoinKind::Semi) => true,
         _ => return None,

@@ -146,11 +146,21 @@ pub(crate) struct SourceSpec {
     /// The rows and nested fields that the job needs. The source may emit more.
     pub(crate) pushdown: Option<Pushdown>,
     pub(crate) limit: Option<u64>,
+    pub(crate) index: Option<IndexUse>,
+}
+
+/// The index through which a source reads a table.
+pub(crate) struct IndexUse {
+    /// The canonical text of the table reference, which identifies the scan in the logical plan.
+    pub(crate) table: String,
+    pub(crate) name: String,
+    /// The number of matching rows after which the read ends.
+    pub(crate) limit: Option<u64>,
 }
 
 impl SourceSpec {
     pub(crate) fn new(source: Arc<dyn Source<RecordBatch>>) -> Self {
-        Self { source, watermarks: None, pushdown: None, limit: None }
+        Self { source, watermarks: None, pushdown: None, limit: None, index: None }
     }
 }
 

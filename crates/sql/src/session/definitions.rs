@@ -156,6 +156,9 @@ impl Session {
             body.push(match &*object {
                 CatalogObject::Table(table) => match lookups.plain_tables.get(path) {
                     Some(storage) => table.stored_in(*storage).show_create(path, temporary),
+                    None if lookups.snapshot_tables.contains(path) => {
+                        table.for_snapshot_readers().show_create(path, temporary)
+                    }
                     // Binding has reported an invalid connection.
                     None => connected(&self.catalog, table, &lookups.slot_owner, Span::empty())
                         .unwrap_or(Cow::Borrowed(table))

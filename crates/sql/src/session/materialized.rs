@@ -18,6 +18,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::parser::postgres::rules::{TableRules, is_index_option};
 use streamkeeper_sql_parser::parser::{
     AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement, to_sql,
 };
@@ -25,7 +26,7 @@ use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::binder::scope::Scope;
 use streamkeeper_sql_planner::catalog::materialized::{DIRECTORY, KEY, key_positions};
 use streamkeeper_sql_planner::catalog::{
-    Catalog, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
+    Catalog, CatalogObject, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
 };
 use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::clock_series::with_clock_series;
@@ -130,7 +131,8 @@ pub(super) fn build_catalog_table(
     if create.table.watermark.is_some() {
         return reject("a materialized table cannot have a WATERMARK: its rows are not read in time order");
     }
-    if let Some((key, _)) = create.table.options.iter().find(|(key, _)| key != KEY && key != DIRECTORY) {
+    let is_supported = |key: &str| key == KEY || key == DIRECTORY || is_index_option(key);
+    if let Some((key, _)) = create.table.options.iter().find(|(key, _)| !is_supported(key)) {
         return reject(&format!(
             "option '{key}' is not supported for a materialized table, whose rows are stored in its \
              job's state. To write them to external storage, use CREATE TABLE … WITH (…) AS SELECT …"
@@ -145,6 +147,11 @@ pub(super) fn build_catalog_table(
         Some(MaterializedTableDefinition { query, freshness: create.freshness.clone(), database });
     let table =
         CatalogTable { materialized, ..tables::build_catalog_table(catalog, &create.table, ctx, jars)? };
+    if table.rules()?.unique_keys().next().is_some() {
+        return reject(
+            "a materialized table cannot have a unique index: its query decides which rows it has",
+        );
+    }
     let persisted_columns = table.columns.iter().filter(|column| column.is_persisted()).count();
     match table.option(KEY).filter(|key| key_positions(key, persisted_columns).is_none()) {
         Some(key) => reject(&format!(
@@ -438,7 +445,14 @@ impl Session {
         if let Some(catalog) = catalog_in_effect {
             self.catalog = catalog;
         }
-        planned
+
+        let (mut table, job) = planned?;
+        if let Some(CatalogObject::Table(previous)) = self.catalog.object(path)
+            && previous.materialized.is_some()
+        {
+            table.inherit_indexes(previous)?;
+        }
+        Ok((table, job))
     }
 
     fn plan_materialized_in_current_context(
@@ -557,6 +571,9 @@ fn is_unique(plan: &Plan, features: PlanFeatures, key: &[usize]) -> bool {
         || Keys::of(plan).unique().iter().any(|unique| unique.iter().all(|column| key.contains(column)))
 }
 
+/// The statements of a table's job. They omit its indexes, which can therefore change without a restart.
 pub(super) fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
+    let mut table = table.clone();
+    table.set_rules(&TableRules::default());
     job.definitions.into_iter().chain([table.show_create(path, false)]).collect()
 }

@@ -191,6 +191,8 @@ struct StatementLookups {
     statement_time: Option<String>,
     /// The resolved plain tables, each with the storage of its rows.
     plain_tables: BTreeMap<ObjectPath, Storage>,
+    /// The materialized tables of which a snapshot is read.
+    snapshot_tables: BTreeSet<ObjectPath>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
     files: BTreeMap<ObjectPath, (CatalogTable, BTreeMap<String, String>)>,
     /// The consumer of the replication slots that the tables do not name.

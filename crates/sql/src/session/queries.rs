@@ -68,6 +68,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
         metadata: Vec::new(),
         watermark: None,
         primary_key: Vec::new(),
+        indexes: Vec::new(),
         partition_keys: Vec::new(),
         options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
         inferred: false,

@@ -105,6 +105,7 @@ impl Session {
             }
 
             let in_job = table.show_create(&path, false);
+            table.inherit_indexes(&stored)?;
             stored.columns = table.columns;
             stored.options = table.options;
             Ok(TableStatements { in_job, in_catalog: stored.show_create(&path, false) })

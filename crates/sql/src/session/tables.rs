@@ -32,7 +32,9 @@ use streamkeeper_sql_planner::catalog::{
 };
 use streamkeeper_sql_planner::plan::batch::scan_snapshots;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
-use streamkeeper_sql_planner::plan::table::{Metadata, Table, TableColumn, Watermark};
+use streamkeeper_sql_planner::plan::table::{
+    Metadata, SCAN_MODE, SNAPSHOT, Table, TableColumn, TableIndex, Watermark,
+};
 use streamkeeper_sql_planner::plan::{Column, Plan, column};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
@@ -193,9 +195,12 @@ impl RelationResolver for CatalogResolver<'_> {
             {
                 let hints =
                     scan_hints(&path, hints, self.reads_changelogs).map_err(|error| error.at(span))?;
+                if hints[SCAN_MODE] == SNAPSHOT {
+                    super::lock_lookups(self.lookups).snapshot_tables.insert(path.clone());
+                }
                 Ok(ResolvedRelation::Table(Arc::new(resolve(
                     &path,
-                    &table.for_readers(),
+                    &table.for_snapshot_readers(),
                     &hints,
                     self.ctx,
                     &self.jars,
@@ -436,8 +441,10 @@ pub(super) fn resolve(
     jars: &Arc<JarConnectors>,
 ) -> Result<Table, SqlError> {
     let mut options: BTreeMap<String, String> = table.options.iter().cloned().collect();
+    let mut rules = TableRules::default();
     if table.option("connector") == Some(CONNECTOR) {
-        // Rules concern only writes, so a new index or default must not change the uids of the table's readers.
+        rules = table.rules()?;
+        // A new index or default must not change the uids of the table's readers.
         options.retain(|key, _| !is_rule_option(key));
     }
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
@@ -468,6 +475,7 @@ pub(super) fn resolve(
     Ok(Table {
         path: [path.catalog.clone(), path.database.clone(), path.object.clone()],
         former_name: None,
+        indexes: resolve_indexes(&rules, &physical),
         physical,
         partition_keys: partitions,
         columns,
@@ -481,6 +489,20 @@ pub(super) fn resolve(
         jar: jar.map(|jar| Arc::new(jar) as _),
         provider,
     })
+}
+
+/// The indexes and unique keys among a table's rules.
+fn resolve_indexes(rules: &TableRules, physical: &[Field]) -> Vec<TableIndex> {
+    let non_unique = rules.indexes.iter().filter(|(_, index)| !index.is_unique);
+    let position = |name: &String| physical.iter().position(|field| field.name == *name);
+    let resolve = |(name, columns): (&String, &Vec<String>)| {
+        Some(TableIndex { name: name.clone(), columns: columns.iter().map(position).collect::<Option<_>>()? })
+    };
+    non_unique
+        .map(|(name, index)| (name, &index.columns))
+        .chain(rules.unique_keys())
+        .filter_map(resolve)
+        .collect()
 }
 
 /// Whether only a JAR can provide a connector of this name.

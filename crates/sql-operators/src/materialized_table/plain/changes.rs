@@ -134,6 +134,11 @@ impl TableChanges {
         !self.truncates && self.entries.is_empty() && self.appended.is_empty()
     }
 
+    /// The number of changed rows.
+    pub(super) fn len(&self) -> usize {
+        self.entries.len() + self.appended.iter().map(RecordBatch::num_rows).sum::<usize>()
+    }
+
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }

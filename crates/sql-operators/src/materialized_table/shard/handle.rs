@@ -16,6 +16,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::Shard;
+use super::index_reads::PendingIndexRead;
 use crate::materialized_table::BATCH_ROWS;
 use crate::materialized_table::history::{Barrier, FollowerStep};
 use crate::materialized_table::increments::{SeenKeys, to_increments};
@@ -84,7 +85,7 @@ impl queryable::Shard for ShardHandle {
             ));
         }
 
-        if matches!(request.question, ShardQuery::Keys(_)) {
+        if matches!(request.question, ShardQuery::Keys(_) | ShardQuery::Index(_)) {
             *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
 
@@ -114,6 +115,9 @@ impl queryable::Shard for ShardHandle {
                     } else {
                         ResponseBody::Rows(Some(shard.look_up(state, selected.epoch, keys, &columns)?))
                     }
+                }
+                ShardQuery::Index(query) => {
+                    ResponseBody::Index(shard.begin_index_read(state, selected.epoch, query, &columns)?)
                 }
                 ShardQuery::All | ShardQuery::Follow => {
                     shard.snapshot_count.fetch_add(1, Ordering::Relaxed);
@@ -150,6 +154,7 @@ struct ShardResponse {
 
 enum ResponseBody {
     Rows(Option<RecordBatch>),
+    Index(PendingIndexRead),
     Scan(Scan),
 }
 
@@ -173,6 +178,10 @@ impl queryable::ShardResponse for ShardResponse {
         match self.body {
             ResponseBody::Rows(rows) => {
                 rows.map(|rows| each(ShardChunk::Rows(rows), None));
+                Ok(())
+            }
+            ResponseBody::Index(read) => {
+                each(ShardChunk::Rows(read.run()?), None);
                 Ok(())
             }
             ResponseBody::Scan(mut scan) => {

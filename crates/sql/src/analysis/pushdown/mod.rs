@@ -16,6 +16,7 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(crate) use self::consumers::of_scans;
+pub(crate) use self::predicate::implied_by;
 
 /// Extracts the comparisons that `condition` implies. `columns` lists the columns that the source reads.
 pub fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {

@@ -24,6 +24,7 @@ use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::source_rows::suspect_columns;
+use crate::analysis::table_indexes::remap_order;
 use crate::analysis::{pushdown, watermark_column};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::PhysicalNode;
@@ -76,6 +77,15 @@ impl Lowering<'_> {
             }
             (_, Some(filter)) => of_input.rank_limit = RankLimit::of(input, filter),
             (_, None) => of_input.limit = request.limit,
+        }
+
+        if matches!(&input.node, Node::Scan { table, .. } if table.is_materialized()) {
+            let scanned = |output: usize| match projection.get(output)? {
+                ScalarExpr::Column { index, .. } => Some(*index),
+                _ => None,
+            };
+            of_input.condition = filter.cloned();
+            of_input.first_rows = request.first_rows.as_ref().and_then(|first| remap_order(first, scanned));
         }
 
         let stream = self.build_with_watermarks(input, of_input)?;

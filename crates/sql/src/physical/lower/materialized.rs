@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::bad_rows::null_on_error;
@@ -16,13 +18,13 @@ use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 use streamkeeper_sql_planner::plan::digest::{fields_text, fingerprint, table_text};
 use streamkeeper_sql_planner::plan::{Plan, Table};
 
-use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
-use crate::analysis::pushdown::InListPredicate;
+use super::{Lowering, Request};
+use crate::analysis::table_indexes::{IndexScan, choose_index};
 use crate::analysis::table_keys::{KEY_READ, enumerate_keys, shape};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
-use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
+use crate::physical::node::{Implementation, IndexUse, PhysicalNode, SourceSpec, State};
 use crate::physical::sink_audit::ServedResult;
 use crate::physical::watermark::CommitWatermark;
 use crate::planner_config::PlannerConfig;
@@ -52,6 +54,17 @@ fn table_reader(
 ) -> Result<Reader, SqlError> {
     let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
     rows.adapt(Reader::new(name, shape, columns).preferring(reads.input_jobs.clone()), table, shape)
+}
+
+/// Whether a source can evaluate an expression too, with the same result and without side effects.
+fn is_repeatable(expr: &ScalarExpr) -> bool {
+    fn calls_udf(expr: &ScalarExpr) -> bool {
+        matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
+    }
+    expr.is_deterministic()
+        && documents(expr).is_empty()
+        && expr.operator_supplied_function().is_none()
+        && !calls_udf(expr)
 }
 
 impl Lowering<'_> {
@@ -126,13 +139,22 @@ impl Lowering<'_> {
         }
     }
 
+    /// The index through which a snapshot of a table is read.
+    fn index_scan(&self, table: &Table, columns: &[usize], request: &Request) -> Option<IndexScan> {
+        // A read with a limit counts the rows that reach the sort, so the Calc must pass on exactly these.
+        let condition = request.condition.as_ref();
+        let can_count = self.config.dead_letter_table.is_none() && condition.is_none_or(is_repeatable);
+        let first_rows = request.first_rows.as_ref().filter(|_| can_count);
+        choose_index(table, columns, condition, first_rows, self.ctx.time_zone)
+    }
+
     /// Builds a source that reads `columns` of a materialized table, as a snapshot or as a changelog.
     pub(super) fn scan_materialized_table(
         &mut self,
         plan: &Plan,
         table: &Table,
         columns: &[usize],
-        in_lists: &[InListPredicate],
+        request: &Request,
     ) -> Result<Stream, SqlError> {
         let shape = shape(table);
         let mut read = columns.to_vec();
@@ -144,20 +166,31 @@ impl Lowering<'_> {
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         let mut reader = table_reader(table, &shape, &read, &self.table_reads, &self.config.session_rows)?;
         let TableReads { snapshot, followed, .. } = &self.table_reads;
+        let mut index_name = None;
         let reads = if table.is_changelog() {
             let followed = (followed.clone(), followed.add(reader.name().clone()));
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
         } else {
             reader.join_snapshot(snapshot);
-            enumerate_keys(&shape, in_lists).map_or(ReadMode::All, ReadMode::Keys)
+            if let Some(keys) = enumerate_keys(&shape, &request.in_lists) {
+                ReadMode::Keys(keys)
+            } else if let Some(IndexScan { index, read }) = self.index_scan(table, columns, request) {
+                index_name = Some(index.unwrap_or_else(|| format!("{}_pkey", table.path[2])));
+                let filter = request.condition.as_ref().filter(|_| read.limit().is_some());
+                ReadMode::Index { filter: filter.map(|filter| self.compile(filter)).transpose()?, read }
+            } else {
+                ReadMode::All
+            }
         };
 
-        let name = format!(
-            "{}[{}]",
-            table.path[2],
-            if matches!(reads, ReadMode::Keys(_)) { "Lookup" } else { "Source" }
-        );
+        let (kind, limit) = match &reads {
+            ReadMode::Keys(_) => ("Lookup", None),
+            ReadMode::Index { read, .. } => ("Index", read.limit().map(|limit| limit as u64)),
+            ReadMode::All | ReadMode::Changes { .. } => ("Source", None),
+        };
+        let name = format!("{}[{kind}]", table.path[2]);
         let mut source = SourceSpec::new(Arc::new(TableSource { reader, reads }));
+        source.index = index_name.map(|name| IndexUse { table: table_text(table), name, limit });
         // A snapshot needs no watermarks: none of its rows is late, and its end closes all windows.
         if let Some(watermark) = table.watermark.as_ref().filter(|_| table.is_changelog()) {
             let read_position = |column: usize| read.iter().position(|at| *at == column).unwrap_or(0);

@@ -88,6 +88,7 @@ use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::readers::Readers;
 use crate::analysis::repeated_events::counted_plans;
 use crate::analysis::source_rows::SourceRow;
+use crate::analysis::table_indexes::FirstRows;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
 use crate::optimizer::generations::OptimizedGenerations;
@@ -237,6 +238,10 @@ struct Request {
     in_lists: Vec<InListPredicate>,
     /// The number of rows that suffices.
     limit: Option<u64>,
+    /// The whole filter on a scan of a materialized table.
+    condition: Option<ScalarExpr>,
+    /// The rows that suffice, among those that satisfy `condition`.
+    first_rows: Option<FirstRows>,
     rank_limit: Option<RankLimit>,
     /// The columns of a join or an UNNEST that the consumer reads. `None` stands for all.
     read_columns: Option<BTreeSet<usize>>,

@@ -13,6 +13,7 @@ use streamkeeper_sql_planner::plan::{Node, Plan, changelog, fields};
 
 use super::stream::Stream;
 use super::{Lowering, Request};
+use crate::analysis::table_indexes::FirstRows;
 use crate::analysis::tables::tables;
 use crate::physical::kind::{Lateness, OperatorKind};
 
@@ -51,6 +52,8 @@ impl Lowering<'_> {
         }
 
         let mut request = Request::changes(true);
+        request.first_rows =
+            fetch.map(|fetch| FirstRows { order: order.to_vec(), count: fetch.saturating_add(offset) });
         if order.is_empty() {
             request.limit = fetch.map(|fetch| fetch.saturating_add(offset));
         }

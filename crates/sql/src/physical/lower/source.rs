@@ -54,7 +54,7 @@ impl Lowering<'_> {
             return self.read_registered_stream(plan, table, columns, stream);
         }
         if table.is_materialized() {
-            return self.scan_materialized_table(plan, table, columns, &request.in_lists);
+            return self.scan_materialized_table(plan, table, columns, &request);
         }
         if self.readers.subscribes
             && let Some(key) = self.readers.key(table, self.config)
@@ -159,7 +159,8 @@ impl Lowering<'_> {
         };
 
         self.plan.info.has_cdc_source |= added_columns::is_cdc(table);
-        let source = SourceSpec { source: scan.source, watermarks, pushdown, limit: request.limit };
+        let source =
+            SourceSpec { source: scan.source, watermarks, pushdown, limit: request.limit, index: None };
         let mut node =
             self.source_node(plan, OperatorKind::Source, source).with_state(meaning::of_source(table));
         self.plan.info.source_tables.insert(node.uid.clone(), table.name());

@@ -5,6 +5,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::postgres::rules::is_index_option;
 use streamkeeper_sql_parser::parser::{
     AlterRelation, AlterTable, ColumnChange, DropKind, RelationChange, Statement, TableAction,
 };
@@ -177,7 +178,9 @@ impl Session {
         if table.columns.is_empty() {
             return Err(unsupported("dropping the last column of a table"));
         }
-        if !table.is_plain() && !table.rules()?.to_options().is_empty() {
+        let is_supported =
+            |key: &str| table.is_plain() || table.materialized.is_some() && is_index_option(key);
+        if !table.rules()?.to_options().iter().all(|(key, _)| is_supported(key)) {
             return Err(unsupported("a default or constraint in a table with a connector"));
         }
         tables::set_computed_types(table, &self.context(), true)?;

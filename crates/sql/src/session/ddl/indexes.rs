@@ -1,66 +1,80 @@
 //! Executes `CREATE INDEX` and `DROP INDEX`.
 //!
-//! An index that is not unique affects no result. Earlier releases accepted and ignored each of them, so one that
-//! cannot be stored or found causes only a notice.
+//! They change only the catalog: a table's shards build an index when a query first reads it.
 
 use sqlparser::ast::ObjectName;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_operators::materialized_table::is_indexable;
 use streamkeeper_sql_parser::parser::postgres::rules::{TableRules, unused_name};
 use streamkeeper_sql_parser::parser::{CreateIndex, Index, folded};
 use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
 use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath};
-use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::names::last_part;
 use super::rejection;
 use crate::session::{Result, Session};
 
-fn has_computed_column(table: &CatalogTable, index: &Index) -> bool {
-    let mut computed = table.columns.iter().filter(|column| !column.is_persisted());
-    computed.any(|column| index.columns.iter().any(|name| name.eq_ignore_ascii_case(&column.name)))
-}
-
 impl Session {
     pub(super) fn create_index(&mut self, create: &CreateIndex) -> Result<()> {
         let path = self.find_relation(&create.table)?;
-        let can_store =
-            self.plain_key(&path).is_some() && self.features().includes(PlanChange::PostgresColumns);
-        match &create.index {
-            Some(index)
-                if can_store && (index.is_unique || !has_computed_column(&self.table_at(&path)?, index)) =>
-            {
-                self.add_index(&path, create, index)
-            }
-            Some(Index { is_unique: true, .. }) => Err(rejection(
-                SqlState::FeatureNotSupported,
-                "CREATE UNIQUE INDEX is supported only on a table without a connector, from plan version 4",
-            )),
-            _ => {
-                self.note("this index has no effect, and is not stored".to_owned());
-                Ok(())
-            }
-        }
-    }
+        let table = self.table_at(&path)?;
+        let index = self.resolve_index(&path, &table, &create.index)?;
 
-    fn add_index(&mut self, path: &ObjectPath, create: &CreateIndex, index: &Index) -> Result<()> {
-        let mut rules = self.table_at(path)?.rules()?;
+        let mut rules = table.rules()?;
         let is_taken =
             |name: &str| rules.has_name(name) || self.catalog.indexed_table(&path.parent(), name).is_some();
         let name = match &create.name {
             Some(name) => folded(name),
             None => unused_name(&format!("{}_{}_idx", path.object, index.columns.join("_")), is_taken),
         };
-
         if is_taken(&name) {
             let message = format!("relation \"{name}\" already exists");
-            if index.is_unique && !create.if_not_exists {
+            // A script may be run again.
+            let is_repeated = !index.is_unique && rules.indexes.get(&name) == Some(&index);
+            if !create.if_not_exists && !is_repeated {
                 return Err(rejection(SqlState::DuplicateTable, message));
             }
             self.note(format!("{message}, skipping"));
             return Ok(());
         }
-        rules.indexes.insert(name, index.clone());
-        self.alter_rules(path, &rules)
+
+        if create.is_partial {
+            self.note(format!("index \"{name}\" holds all rows, not only those of its WHERE clause"));
+        }
+        rules.indexes.insert(name, index);
+        self.alter_rules(&path, &rules)
+    }
+
+    /// Checks that a table can have an index, and spells its columns as the table does.
+    fn resolve_index(&self, path: &ObjectPath, table: &CatalogTable, index: &Index) -> Result<Index> {
+        let unsupported = |reason: String| {
+            let message = format!("cannot create an index on `{}`: {reason}", path.object);
+            Err(rejection(SqlState::FeatureNotSupported, message))
+        };
+        let is_plain = self.plain_key(path).is_some();
+        if !is_plain && table.materialized.is_none() {
+            return unsupported(
+                "its rows are stored elsewhere; index them there, or in a materialized table that copies them"
+                    .to_owned(),
+            );
+        }
+        if !is_plain && index.is_unique {
+            return unsupported("a materialized table cannot enforce a UNIQUE INDEX; omit UNIQUE".to_owned());
+        }
+
+        let mut columns = Vec::new();
+        for name in &index.columns {
+            let (name, data_type) = table.stored_column(name)?;
+            // A unique key of any type is enforced, if necessary by scanning.
+            if !index.is_unique && !is_indexable(data_type) {
+                return unsupported(format!(
+                    "column \"{name}\" has the type {}; index numbers, strings, times or booleans",
+                    data_type.kind
+                ));
+            }
+            columns.push(name.clone());
+        }
+        Ok(Index { columns, is_unique: index.is_unique })
     }
 
     pub(super) fn drop_index(&mut self, name: &ObjectName, if_exists: bool) -> Result<()> {
@@ -70,6 +84,7 @@ impl Session {
             Ok(schema) => vec![schema],
             Err(error) => return self.skip_if(if_exists, error),
         };
+        // Release 0.3.0 accepted some indexes without storing them, so a missing one is no error.
         let Some(path) = schemas.iter().find_map(|schema| self.catalog.indexed_table(schema, &index)) else {
             self.note(format!("index \"{index}\" does not exist, skipping"));
             return Ok(());

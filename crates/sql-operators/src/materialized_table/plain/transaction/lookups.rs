@@ -1,7 +1,7 @@
 //! Finds rows by key, as a transaction sees them.
 //!
-//! A table is indexed only by its primary key. The first lookup by other columns scans the locked table and counts
-//! their values, and the transaction then keeps these counts current.
+//! A lookup by other columns than the primary key reads an index. Once these reads would cost more than a scan, the
+//! transaction scans the locked table instead, counts the values of the columns, and keeps the counts current.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -12,8 +12,15 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::TableTransaction;
 use crate::keys::key_columns;
+use crate::materialized_table::IndexRead;
 use crate::materialized_table::plain::changes::{duplicate_key_error, lock};
-use crate::materialized_table::plain::key_set::{KeyCounts, KeySet};
+use crate::materialized_table::plain::key_set::{KeyCounts, KeySet, complete_keys};
+
+/// The cost of finding one key in an index, in scanned rows.
+const INDEX_LOOKUP_COST: u64 = 32;
+
+/// Up to this cost, an index is read without asking for the size of the table.
+const NEGLIGIBLE_COST: u64 = 1024;
 
 impl TableTransaction {
     /// The rows that have these keys, including the transaction's own changes.
@@ -88,12 +95,48 @@ impl TableTransaction {
             counts.update(&self.look_up(keys.to_vec())?, 1)?;
             return counts.contains(keys);
         }
+        self.index_cost += self.index_read_cost(keys);
+        if let Some(found) = self.read_index(columns, keys, self.index_cost)? {
+            found.iter().try_for_each(|rows| counts.update(rows, 1))?;
+            return counts.contains(keys);
+        }
 
         self.scan(|transaction, rows| {
             transaction.reserve(&rows.project(columns)?)?;
             counts.update(&rows, 1)
         })?;
         self.key_counts.entry(columns.to_vec()).or_insert(counts).contains(keys)
+    }
+
+    /// The cost of an index read in scanned rows. It also returns each row that the transaction has written.
+    fn index_read_cost(&self, keys: &[ArrayRef]) -> u64 {
+        INDEX_LOOKUP_COST * keys[0].len() as u64 + lock(&self.changes).len() as u64
+    }
+
+    /// A superset of the rows that have one of these values in `columns`. Returns `None` if no index is ready, or
+    /// if a scan is cheaper than `cost`.
+    fn read_index(
+        &self,
+        columns: &[usize],
+        keys: &[ArrayRef],
+        cost: u64,
+    ) -> OperatorResult<Option<Vec<RecordBatch>>> {
+        debug_assert!(self.has_read, "only the lock keeps the rows current");
+        if cost > NEGLIGIBLE_COST {
+            // The index is built even if this transaction scans, so that a loaded table is ready for small writes.
+            let no_rows = IndexRead::of_keys(&self.shape, columns, keys, std::iter::empty())?;
+            let table_row_count = no_rows.map_or(Ok(0), |read| self.reader.prepare_index(&read))?;
+            if cost > table_row_count {
+                return Ok(None);
+            }
+        }
+
+        let is_complete = complete_keys(keys);
+        let Some(read) = IndexRead::of_keys(&self.shape, columns, keys, is_complete.set_indices())? else {
+            return Ok(None);
+        };
+        let reader = self.reader.clone().with_uncommitted(&self.shape, self.uncommitted());
+        reader.read_index(&read, &RecordBatch::num_rows, &|| true)
     }
 
     /// The rows that have one of these values in `columns`.
@@ -111,7 +154,7 @@ impl TableTransaction {
         let mut wanted = KeySet::of_columns(&self.shape, columns)?;
         wanted.index.intern(keys, keys[0].len(), &mut Vec::new())?;
         let mut found = Vec::new();
-        self.scan(|transaction, rows| {
+        let mut collect_wanted = |transaction: &mut Self, rows: RecordBatch| {
             let is_wanted: BooleanBuffer =
                 wanted.ids_of(&key_columns(&rows, columns)?)?.iter().map(Option::is_some).collect();
             if is_wanted.count_set_bits() > 0 {
@@ -120,7 +163,11 @@ impl TableTransaction {
                 found.push(rows);
             }
             Ok(())
-        })?;
+        };
+        match self.read_index(columns, keys, self.index_read_cost(keys))? {
+            Some(batches) => batches.into_iter().try_for_each(|rows| collect_wanted(self, rows))?,
+            None => self.scan(collect_wanted)?,
+        }
         Ok(concat_batches(&self.schema, &found)?)
     }
 
