@@ -5,9 +5,12 @@ use std::io::{self, Cursor, ErrorKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use calamine::{Cell, Data, DataRef, Reader, SheetType, SheetVisible, Sheets, open_workbook_auto_from_rs};
+use calamine::{
+    Cell, Data, DataRef, Ods, Reader, SheetType, SheetVisible, Sheets, Xls, XlsError, XlsOptions, Xlsb, Xlsx,
+};
 use streamkeeper_types::text::number::write_plain_f64;
 
+use super::dense::{self, MAX_DENSE_CELLS};
 use super::grid::{Bounds, Grid, Position};
 use super::{Sheet, SheetName};
 
@@ -21,8 +24,32 @@ fn unreadable(cause: impl Display) -> io::Error {
     invalid_workbook(format!("it is not a readable workbook ({cause}); is it protected by a password?"))
 }
 
+/// Opens a workbook by its content, since its extension may be wrong.
+fn open(bytes: &[u8]) -> io::Result<Book<'_>> {
+    if !bytes.starts_with(b"PK") {
+        let mut options = XlsOptions::default();
+        options.max_cells = MAX_DENSE_CELLS as usize;
+        return match Xls::new_with_options(Cursor::new(bytes), options) {
+            Ok(book) => Ok(Sheets::Xls(book)),
+            Err(XlsError::CellLimitExceeded { .. }) => Err(dense::too_many_cells()),
+            Err(cause) => Err(unreadable(cause)),
+        };
+    }
+
+    if let Ok(book) = Xlsx::new(Cursor::new(bytes)) {
+        return Ok(Sheets::Xlsx(book));
+    }
+    if let Ok(book) = Xlsb::new(Cursor::new(bytes)) {
+        return Ok(Sheets::Xlsb(book));
+    }
+    let mut archive = zip::ZipArchive::new(Cursor::new(bytes)).map_err(unreadable)?;
+    let content = archive.by_name("content.xml").map_err(|_| unreadable("its format is unknown"))?;
+    dense::check_ods(io::BufReader::new(content))?;
+    Ods::new(Cursor::new(bytes)).map(Sheets::Ods).map_err(unreadable)
+}
+
 pub(super) fn read(bytes: &[u8], requested: Option<SheetName>) -> io::Result<Sheet> {
-    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(unreadable)?;
+    let mut book = open(bytes)?;
     let (name, others) = match requested {
         Some(requested) => (find_sheet(&book, requested.as_str())?, Vec::new()),
         None => choose_sheet(&mut book)?,
@@ -76,7 +103,7 @@ fn choose_sheet(book: &mut Book<'_>) -> io::Result<(String, Vec<String>)> {
 }
 
 /// Visits the cells that have a value. The library's ranges would allocate the empty cells between them too, but
-/// it has no other interface for `.xls` and `.ods`.
+/// it has no other interface for `.xls` and `.ods`, which are therefore [limited](dense).
 fn for_each_cell(
     book: &mut Book<'_>,
     sheet: &str,

@@ -2,6 +2,7 @@
 //!
 //! Invariant: until the limits are checked, memory is proportional to the cells that have a value.
 
+use std::collections::TryReserveError;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -10,6 +11,12 @@ use std::ops::Range;
 const MAX_SHEET_BYTES: usize = 2 << 30;
 /// Maximum number of empty cells between the others. Each becomes a field.
 const MAX_EMPTY_CELLS: u64 = 100_000_000;
+/// The size of 32,767 characters of three bytes, in quotes.
+const MAX_CELL_BYTES: usize = 100 << 10;
+
+fn out_of_memory(_: TryReserveError) -> io::Error {
+    io::Error::new(ErrorKind::OutOfMemory, "its sheet does not fit into the free memory: save it as CSV")
+}
 
 /// The position of a cell, from 0. Positions are ordered as a table is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,6 +70,9 @@ pub(super) struct Grid {
 impl Grid {
     /// Adds a cell, whose CSV field `write` appends.
     pub(super) fn push(&mut self, position: Position, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+        // Reserve room for a cell of Excel's maximum length, so that a failed allocation is an error.
+        self.fields.try_reserve(MAX_CELL_BYTES).and(self.cells.try_reserve(1)).map_err(out_of_memory)?;
+
         let start = self.fields.len();
         write(&mut self.fields);
         if self.fields.len() + size_of_val(self.cells.as_slice()) > MAX_SHEET_BYTES {
@@ -92,7 +102,8 @@ impl Grid {
             self.cells.sort_by_key(|(position, _)| *position);
         }
         let mut cells = self.cells.into_iter().peekable();
-        let mut out = Vec::with_capacity(area as usize + self.fields.len());
+        let mut out = Vec::new();
+        out.try_reserve_exact(area as usize + self.fields.len()).map_err(out_of_memory)?;
         for row in first.row..=last.row {
             for column in first.column..=last.column {
                 let mut field = 0..0;

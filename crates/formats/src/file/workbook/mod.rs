@@ -7,6 +7,8 @@
 #[cfg(feature = "xlsx")]
 mod cells;
 #[cfg(feature = "xlsx")]
+mod dense;
+#[cfg(feature = "xlsx")]
 mod grid;
 
 use std::collections::VecDeque;
