@@ -1,6 +1,6 @@
 //! Finds the header of a CSV file whose columns are matched by name.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::number::trim;
@@ -26,30 +26,44 @@ pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<St
         name => String::from_utf8_lossy(name).trim().to_owned(),
     });
     let names: Vec<String> = names.collect();
-    let original: HashSet<String> = names.iter().cloned().collect();
-    let mut taken = HashSet::new();
+    let original: HashSet<&String> = names.iter().collect();
+    let mut last_suffixes: HashMap<&String, usize> = HashMap::new();
     let mut unique = Vec::with_capacity(names.len());
-    for name in names {
-        let mut candidate = name.clone();
-        for number in 1.. {
-            if (candidate == name || !original.contains(&candidate)) && taken.insert(candidate.clone()) {
-                break;
+    for name in &names {
+        let Some(suffix) = last_suffixes.get_mut(name) else {
+            last_suffixes.insert(name, 0);
+            unique.push(name.clone());
+            continue;
+        };
+        unique.push(loop {
+            *suffix += 1;
+            let candidate = format!("{name}_{suffix}");
+            if !original.contains(&candidate) {
+                break candidate;
             }
-            candidate = format!("{name}_{number}");
-        }
-        unique.push(candidate);
+        });
     }
     unique
+}
+
+/// The position of each name's first occurrence.
+pub(crate) fn positions_by_name<'a>(
+    names: impl IntoIterator<Item = &'a String>,
+) -> HashMap<&'a String, usize> {
+    let mut positions = HashMap::new();
+    for (at, name) in names.into_iter().enumerate() {
+        positions.entry(name).or_insert(at);
+    }
+    positions
 }
 
 /// Whether a record is the header of these columns. Most of its fields must be column names. At least two
 /// must match, unless the record or the table has only one column.
 pub(crate) fn matches_column_names(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
     let non_blank = record.iter().filter(|text| !trim(text).is_empty()).count();
-    let matching = names
-        .iter()
-        .zip(record)
-        .filter(|(name, text)| !trim(text).is_empty() && columns.iter().any(|column| column.name == **name));
+    let known: HashSet<&String> = columns.iter().map(|column| &column.name).collect();
+    let matching =
+        names.iter().zip(record).filter(|(name, text)| !trim(text).is_empty() && known.contains(name));
     let matching = matching.count();
     matching * 2 > non_blank && (matching >= 2 || record.len() == 1 || columns.len() == 1)
 }
@@ -179,8 +193,9 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
 }
 
 fn is_unit_row(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
+    let positions = positions_by_name(columns.iter().map(|column| &column.name));
     let is_typed = |name: &String| {
-        let column = columns.iter().find(|column| column.name == *name);
+        let column = positions.get(name).map(|at| &columns[*at]);
         column
             .is_some_and(|column| !matches!(column.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_)))
     };

@@ -30,7 +30,9 @@ use crate::infinity::InfinityMode;
 use crate::options::Options;
 pub(crate) use decode::CsvDecoder;
 pub use encode::CsvEncoder;
-pub(crate) use header::{MAX_HEADER_SEARCH_RECORDS, column_names, count_titles, matches_column_names};
+pub(crate) use header::{
+    MAX_HEADER_SEARCH_RECORDS, column_names, count_titles, matches_column_names, positions_by_name,
+};
 pub(crate) use missing::is_missing_marker;
 pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, find_footer};
 pub(crate) use records::Records;

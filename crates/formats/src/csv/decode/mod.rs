@@ -116,7 +116,8 @@ impl CsvDecoder {
 
     /// Reorders the columns to match the file. Columns that the file lacks come last.
     fn reorder_columns(&mut self, mut names: Vec<String>) {
-        let position = |name: &String| self.fields.iter().position(|field| field.name == *name);
+        let positions = header::positions_by_name(self.fields.iter().map(|field| &field.name));
+        let position = |name: &String| positions.get(name).copied();
 
         // An unnamed column is named after its position.
         loop {
@@ -129,12 +130,18 @@ impl CsvDecoder {
 
         let mut order: Vec<Option<usize>> = names.iter().map(position).collect();
         self.width = order.len();
-        order.extend(
-            (0..self.fields.len()).filter(|at| !order.contains(&Some(*at))).map(Some).collect::<Vec<_>>(),
-        );
+        let mut file_indexes = vec![None; self.fields.len()];
+        for (file_index, column) in order.iter().enumerate() {
+            if let Some(column) = column {
+                file_indexes[*column].get_or_insert(file_index);
+            }
+        }
+        for (column, file_index) in file_indexes.iter_mut().enumerate().filter(|(_, index)| index.is_none()) {
+            *file_index = Some(order.len());
+            order.push(Some(column));
+        }
 
-        let file_index = |column: &usize| order.iter().position(|at| *at == Some(*column)).unwrap_or(0);
-        self.projection = self.projection.iter().map(file_index).collect();
+        self.projection = self.projection.iter().map(|column| file_indexes[*column].unwrap_or(0)).collect();
         self.columns = order.iter().map(|at| at.and_then(|at| self.columns[at].take())).collect();
         let unknown = |at: usize| Field::new(names[at].clone(), DataType::string());
         let fields = order

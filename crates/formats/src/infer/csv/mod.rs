@@ -31,7 +31,7 @@ use streamkeeper_types::text::number::trim;
 use super::{InferredFormat, Sample, UserOptions, blanks};
 use crate::csv::{
     Coverage, CsvOptions, Footer, MAX_HEADER_SEARCH_RECORDS, OTHER_DECIMAL_OPTION, Records, TAIL_BYTES,
-    column_names, count_titles, find_footer, matches_column_names,
+    column_names, count_titles, find_footer, matches_column_names, positions_by_name,
 };
 use crate::file::workbook::is_workbook;
 
@@ -216,7 +216,8 @@ impl<'a> SampledTable<'a> {
 
         let has_header = header.is_some();
         let names = header.unwrap_or_else(|| numbered_columns(&files));
-        let position = |name: &String| names.iter().position(|column| column == name);
+        let positions = positions_by_name(&names);
+        let position = |name: &String| positions.get(name).copied();
         let positions = files
             .iter()
             .map(|file| match &file.names {
@@ -230,7 +231,9 @@ impl<'a> SampledTable<'a> {
     /// Passes the values of a column to `take`, until it returns false. Missing values are skipped.
     fn for_each_value(&self, column: usize, take: &mut dyn FnMut(&[u8]) -> bool) {
         for (file, positions) in self.files.iter().zip(&self.positions) {
-            let Some(own) = positions.iter().position(|position| *position == Some(column)) else { continue };
+            // Most files have their columns in the table's order, which saves the search.
+            let mut candidates = (column..positions.len()).chain(0..column.min(positions.len()));
+            let Some(own) = candidates.find(|at| positions[*at] == Some(column)) else { continue };
             let fields = file.rows.clone().filter_map(|at| file.records.field(at, own));
             if !fields.filter(|field| columns::is_value(field, &self.options)).all(&mut *take) {
                 return;
@@ -433,11 +436,8 @@ fn find_headers(
             ));
         };
         files[at].set_header(header_row);
-        for name in files[at].names.iter().flatten() {
-            if !names.contains(name) {
-                names.push(name.clone());
-            }
-        }
+        let known = positions_by_name(columns.iter().map(|column| &column.name));
+        names.extend(files[at].names.iter().flatten().filter(|name| !known.contains_key(name)).cloned());
     }
     Ok(Some(names))
 }
