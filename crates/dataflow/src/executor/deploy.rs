@@ -32,6 +32,7 @@ use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
+use crate::spill::machine;
 use crate::task::bursts::BURST_DURATION;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::mailbox::{Mail, Mailbox};
@@ -40,6 +41,29 @@ use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};
 use crate::transport::channel::Signal;
 use crate::transport::exchange::{EdgeSetup, Peer};
 use crate::transport::network::EdgeId;
+
+/// The address space of a task: a stack of 2 MiB, and room for its first allocations.
+const TASK_ADDRESS_SPACE_BYTES: u64 = 3 << 20;
+
+/// Fewer tasks start without reading the system's limits.
+const MIN_CHECKED_TASKS: usize = 32;
+
+/// Fails unless the threads fit under `ulimit -v`. Their stacks would otherwise fill the address space, and the
+/// next allocation of any thread would abort the process.
+fn check_address_space(threads: usize) -> Result<(), Error> {
+    if threads < MIN_CHECKED_TASKS {
+        return Ok(());
+    }
+
+    let needed = threads as u64 * TASK_ADDRESS_SPACE_BYTES;
+    let Some(free) = machine::free_address_space().filter(|free| *free < needed) else { return Ok(()) };
+    Err(Error::Resources(SqlState::InsufficientResources.error(format!(
+        "cannot start {threads} tasks: their threads need {} MiB of address space, but only {} MiB are free. \
+         Lower the parallelism, split the job, or raise `ulimit -v`",
+        needed >> 20,
+        free >> 20
+    ))))
+}
 
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
@@ -68,7 +92,15 @@ impl ExecutorLoop {
         earlier.sort_by_key(|task| task.id);
         let reused_tasks = self.choose_reused_tasks(earlier, &local_tasks, deployment.restore);
 
-        if let Err(error) = self.try_deploy(&deployment, &local_tasks, reused_tasks) {
+        let new_threads = local_tasks.len().saturating_sub(reused_tasks.len());
+        let deployed = match check_address_space(new_threads) {
+            Ok(()) => self.try_deploy(&deployment, &local_tasks, reused_tasks),
+            Err(error) => {
+                self.stop(reused_tasks.into_values().collect());
+                Err(error)
+            }
+        };
+        if let Err(error) = deployed {
             let failure = OperatorError::from(error);
             for task in local_tasks {
                 if let Some(started) = self.tasks.remove(&(task.vertex, task.subtask)) {

@@ -55,15 +55,22 @@ fn effective_limit(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Option<
 fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<MemoryLimit> {
     let proc = |file: &str| read(&Path::new("/proc").join(file));
     let meminfo = proc("meminfo");
-    let address_space = number(&proc("self/limits"), "Max address space");
     let limits = [
         MemoryLimit { all: kib(&meminfo, "MemTotal:"), free: kib(&meminfo, "MemAvailable:") },
-        MemoryLimit {
-            all: address_space,
-            free: address_space.saturating_sub(kib(&proc("self/status"), "VmSize:")),
-        },
+        address_space(read),
     ];
     limits.into_iter().chain(cgroup::limits(mounts, read)).filter(|limit| limit.all > 0).collect()
+}
+
+fn address_space(read: &impl Fn(&Path) -> String) -> MemoryLimit {
+    let all = number(&read(Path::new("/proc/self/limits")), "Max address space");
+    MemoryLimit { all, free: all.saturating_sub(kib(&read(Path::new("/proc/self/status")), "VmSize:")) }
+}
+
+/// The unmapped bytes under the address space limit (`ulimit -v`), if the process has one.
+pub(crate) fn free_address_space() -> Option<u64> {
+    let limit = address_space(&read);
+    (limit.all > 0).then_some(limit.free)
 }
 
 /// Parses the number after `name` in a `/proc` file. Returns 0 if there is none.
