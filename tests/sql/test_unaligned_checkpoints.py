@@ -40,6 +40,10 @@ JOBS = {
         "SELECT n, slow(n + i) FROM (SELECT n FROM input WHERE n < 200), UNNEST(ARRAY[" + ", ".join(map(str, range(100))) + "]) AS u(i)",
         [(n, n + i) for n in range(200) for i in range(100)],
     ),
+    "branches": (
+        "SELECT n, slow(n) FROM input UNION ALL SELECT n, -n FROM input WHERE k = 1",
+        [(n, n) for n in range(ROWS)] + [(n, -n) for n in range(1, ROWS, KEYS)],
+    ),
     "late-rows": (
         """SELECT MIN(n), COUNT(*) FROM (SELECT slow(n) n, ts FROM input) GROUP BY TUMBLE(ts, INTERVAL '20' SECOND)""",
         [(n, 18 if n else 20) for n in range(0, ROWS - 20, 20)],

@@ -19,6 +19,7 @@ mod changelog_sort;
 pub mod conflict;
 mod early_retractions;
 pub mod exact_retractions;
+pub mod expand;
 mod external_sort;
 pub mod first_rows;
 pub mod gather;

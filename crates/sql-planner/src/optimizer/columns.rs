@@ -56,7 +56,8 @@ fn prune(mut plan: Plan, needed: &[usize], walk: &mut Walk<'_, ColumnPruning>) -
     let produced = plan.prune_outputs(needed);
     let origins = plan.origins();
     let widths: Vec<usize> = plan.node.operands().iter().map(|operand| operand.schema.len()).collect();
-    let starts: Vec<usize> = (0..widths.len()).map(|operand| widths[..operand].iter().sum()).collect();
+    let starts =
+        Vec::from_iter(widths.iter().scan(0, |end, width| Some(std::mem::replace(end, *end + width))));
 
     let passed = produced.iter().zip(&origins).filter(|(old, _)| needed.binary_search(old).is_ok());
     let mut read: Vec<usize> = passed.flat_map(|(_, origins)| origins).copied().collect();

@@ -30,6 +30,9 @@ use crate::plan::{Plan, Schema};
 /// A subplan [is nested](is_nested) if it has this many times more nodes as a tree than as a DAG.
 const NESTED_EXPANSION: usize = 3;
 
+/// More distinct demands on a subplan are merged where possible. Each copy would have its own tasks and state.
+const MAX_COPIES: usize = 8;
+
 /// A rule that rewrites a plan from the top down.
 pub(super) trait TopDownRule: Sized {
     /// A consumer's requirement on a node's output, such as the columns that it reads or the filter that it
@@ -117,7 +120,9 @@ pub(super) fn apply<R: TopDownRule>(
                 && contains_join(plan)
                 && decisions.allows("share", &shape(plan))
         };
-        walk.collect_demands(&plans, &mut may_merge);
+        let limits_copies =
+            features.includes(PlanChange::FusedBranches) && features.has(Feature::SharedViews);
+        walk.collect_demands(&plans, limits_copies, &mut may_merge);
     }
     plans.into_iter().map(|plan| walk.adapt_root(plan)).collect()
 }
@@ -207,7 +212,12 @@ impl<R: TopDownRule> Walk<'_, R> {
         rewritten
     }
 
-    fn collect_demands(&mut self, plans: &[Plan], may_merge: &mut dyn FnMut(&Plan) -> bool) {
+    fn collect_demands(
+        &mut self,
+        plans: &[Plan],
+        limits_copies: bool,
+        may_merge: &mut dyn FnMut(&Plan) -> bool,
+    ) {
         self.is_collecting = true;
         for plan in plans {
             self.adapt_root(plan.clone());
@@ -219,8 +229,9 @@ impl<R: TopDownRule> Walk<'_, R> {
         digests.sort_by_cached_key(|digest| Reverse(self.common[digest].plan.size().height));
         for digest in digests {
             let Some(common) = self.common.get_mut(&digest) else { continue };
+            let has_many_demands = limits_copies && common.demands.len() > MAX_COPIES;
             let plan = common.plan.clone();
-            for demand in common.merge_demands::<R>(may_merge) {
+            for demand in common.merge_demands::<R>(&mut |plan| has_many_demands || may_merge(plan)) {
                 self.rule.rewrite(plan.clone(), demand, self);
             }
         }

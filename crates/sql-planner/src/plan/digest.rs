@@ -402,6 +402,13 @@ const NOT_IN_UIDS: &str = "\0corrected\0";
 /// that renaming a view or adding a query does not lose state.
 const LABEL_DELIMITER: &str = "\0label\0";
 
+/// The text of a literal's value. Two values of one Arrow type are equal if their texts are.
+pub(super) fn literal_text(value: &dyn Array) -> String {
+    let mut text = String::new();
+    write_literal(value, 0, &mut text);
+    text
+}
+
 /// Appends the exact representation of a value: the bits of a float, or the unscaled integer of a decimal or
 /// time.
 fn write_literal(array: &dyn Array, row: usize, text: &mut String) {

@@ -88,5 +88,6 @@ changes! {
     PythonAccumulators since 5, Improvement: "Python aggregates that receive each row once",
     InferredFractions since 5, Correction: "fractions in AVG and division of integers whose type was inferred",
     ExactSinks since 5, Correction: "materializers despite upsert-materialize NONE, and exact retractions of lookups in changelog sinks",
+    FusedBranches since 5, Improvement: "one task for all grouping sets, and for the UNION ALL branches that read one input",
     StrictStatements since 5, Improvement: "errors for invalid settings, hidden UDFs, and queries that can lose or retain rows",
 }

@@ -58,8 +58,15 @@ impl PlanWriter<'_> {
         }
         self.text.push('\n');
 
-        for (position, edge) in node.inputs.iter().enumerate() {
-            let is_last = position + 1 == node.inputs.len();
+        // An Expand lists the operators of each branch on one line, and then their common input.
+        for branch in node.branches() {
+            let text = |id: &NodeId| operator_text(self.plan, &self.plan.nodes[*id], self.shows_changes);
+            self.text += &format!("{indent}:  {}\n", Vec::from_iter(branch.iter().map(text)).join(" -> "));
+        }
+        let inputs = &node.branches().first().map_or(node, |branch| &self.plan.nodes[branch[0]]).inputs;
+
+        for (position, edge) in inputs.iter().enumerate() {
+            let is_last = position + 1 == inputs.len();
             let (branch, continuation) = if is_last { ("+- ", "   ") } else { (":- ", ":  ") };
             self.text += &format!("{indent}{branch}");
 

@@ -71,7 +71,7 @@ pub(crate) struct ReaderTask {
 /// A chain of operators that becomes one vertex of the job graph.
 pub(crate) struct Task {
     /// The operators, each of which is chained to the previous one. There is at least one. A task that copies
-    /// several tables has one such chain after the other.
+    /// several tables has one such chain after the other. So do the branches of an Expand, which start its task.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) parallelism: usize,
     /// Whether the task reads its inputs in event-time order.
@@ -109,11 +109,14 @@ impl PhysicalPlan {
         self.nodes.len() - 1
     }
 
-    /// The number of edges that leave each node.
+    /// The number of edges that leave each node. The branches of an Expand share one.
     pub(crate) fn consumer_counts(&self) -> Vec<usize> {
         let mut counts = vec![0; self.nodes.len()];
         for edge in self.nodes.iter().flat_map(|node| &node.inputs) {
             counts[edge.from] += 1;
+        }
+        for branch in self.nodes.iter().flat_map(|node| node.branches().iter().skip(1)) {
+            counts[self.nodes[branch[0]].inputs[0].from] -= 1;
         }
         counts
     }

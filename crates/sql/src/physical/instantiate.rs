@@ -16,6 +16,7 @@ use streamkeeper_dataflow::task::table_router::{SharedTable, TableRouter};
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_sql_expr::spec::JoinSide;
 use streamkeeper_sql_operators::account::{AccountedOperator, Footprint};
+use streamkeeper_sql_operators::expand::{Branch, Expand};
 use streamkeeper_sql_operators::join::hash::BUILD_STATE;
 use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
 use streamkeeper_sql_operators::keys::HashKeys;
@@ -27,7 +28,8 @@ use super::kind::{OperatorKind, StateKind};
 use super::meaning::truncate_description;
 use super::named_keys::NamedKeys;
 use super::node::{
-    Distribution, Implementation, JoinLayout, NodeId, OperatorSettings, PhysicalNode, SourceSpec,
+    Distribution, ExpandSpec, Implementation, JoinLayout, NodeId, OperatorSettings, PhysicalNode, SourceSpec,
+    SqlOperatorFactory,
 };
 
 /// A table of a reader that is in the graph.
@@ -174,8 +176,11 @@ impl PhysicalPlan {
         dead_letters: &[Port<RecordBatch>],
         graph: &mut JobGraph,
     ) -> Port<RecordBatch> {
-        let head = &self.nodes[task.nodes[0]];
-        let rest = task.nodes[1..].iter().map(|id| self.operator(&self.nodes[*id])).collect();
+        // An Expand runs the nodes before it, and takes the input of the first.
+        let expand = task.nodes.iter().position(|id| self.nodes[*id].kind == OperatorKind::Expand);
+        let operators = &task.nodes[expand.unwrap_or(0)..];
+        let head = &self.nodes[operators[0]];
+        let rest = operators[1..].iter().map(|id| self.operator(&self.nodes[*id])).collect();
         if let Some(SourceSpec { source, watermarks, .. }) = head.source() {
             return graph.add_source(
                 &head.name,
@@ -199,7 +204,8 @@ impl PhysicalPlan {
             matches!(node.implementation, Implementation::Existing(_))
                 || graph.vertices[ports[&id].vertex()].chain.last().is_some_and(|last| last.uid == node.uid)
         };
-        let inputs = head.inputs.iter().filter(|edge| ends_task(edge.from)).map(|edge| Input {
+        let edges = &self.nodes[task.nodes[0]].inputs;
+        let inputs = edges.iter().filter(|edge| ends_task(edge.from)).map(|edge| Input {
             from: ports[&edge.from],
             exchange: exchange(&edge.distribution),
             index: edge.index,
@@ -211,6 +217,7 @@ impl PhysicalPlan {
     fn operator(&self, node: &PhysicalNode) -> OperatorNode<RecordBatch, RecordBatch> {
         let make = match &node.implementation {
             Implementation::Operator(make) => Arc::clone(make),
+            Implementation::Expand(spec) => self.expand_factory(spec),
             Implementation::Connector(operator) => return operator.clone(),
             Implementation::Source(_) | Implementation::Existing(_) => unreachable!("a source has no input"),
         };
@@ -239,7 +246,15 @@ impl PhysicalPlan {
             let operator = AccountedOperator::new(operator).with_input_screens(input_screens.clone());
             Box::new(operator.with_result_screen(result_screen.clone()).with_gathered_input(gather_limits))
         });
-        OperatorNode::new(&node.uid, &node.name, factory)
+        let parts = node.branches().iter().flatten().map(|id| self.nodes[*id].uid.clone()).collect();
+        OperatorNode { parts, ..OperatorNode::new(&node.uid, &node.name, factory) }
+    }
+
+    fn expand_factory(&self, spec: &ExpandSpec) -> SqlOperatorFactory {
+        let operators = |ids: &Vec<NodeId>| ids.iter().map(|id| self.operator(&self.nodes[*id])).collect();
+        let branches: Arc<[Branch]> = spec.branches.iter().map(operators).collect();
+        let (output, is_changelog) = (spec.output.clone(), spec.is_changelog);
+        Arc::new(move |_| Box::new(Expand::new(Arc::clone(&branches), &output, is_changelog)))
     }
 
     /// The nodes that this plan adds to the graph.

@@ -28,6 +28,8 @@ pub(crate) enum OperatorKind {
     /// Adds the row kind column to insert-only rows.
     Inserts,
     Union,
+    /// Runs the branches of a union that read one input.
+    Expand,
     /// `UNNEST`, or a table function.
     Correlate,
     /// `FROM_CHANGELOG` or `TO_CHANGELOG`.
@@ -148,6 +150,7 @@ impl OperatorKind {
             Self::ExactRetractions => ("ExactRetractions", Retractions, ForwardsLateRows, Own),
             Self::Inserts => ("Inserts", Stateless, Neutral, Forwarded),
             Self::Union => ("Union", Stateless, MergesTables, Forwarded),
+            Self::Expand => ("Expand", Stateless, Neutral, Forwarded),
             Self::Correlate => ("Correlate", Transient, Neutral, Forwarded),
             Self::ProcessTableFunction => ("ProcessTableFunction", Stateless, Neutral, Own),
             Self::MlPredict => ("MLPredict", Checkpointed, Neutral, Forwarded),

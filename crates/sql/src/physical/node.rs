@@ -21,6 +21,7 @@ use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 use streamkeeper_sql_planner::plan::describe::describe;
 use streamkeeper_sql_planner::plan::{BuildSide, Plan};
 use streamkeeper_types::pushdown::Pushdown;
+use streamkeeper_types::schema::Field;
 
 use super::kind::{Lateness, OperatorKind};
 
@@ -135,8 +136,18 @@ pub(crate) enum Implementation {
     /// The output of a vertex that the graph already has.
     Existing(Port<RecordBatch>),
     Operator(SqlOperatorFactory),
+    /// Runs other nodes, which precede it in its task.
+    Expand(ExpandSpec),
     /// A connector's sink or writer, which has to bound its own buffers.
     Connector(OperatorNode<RecordBatch, RecordBatch>),
+}
+
+/// The branches of an [`Expand`](streamkeeper_sql_operators::expand::Expand), and their common output.
+pub(crate) struct ExpandSpec {
+    /// The nodes of each branch, in order. The first nodes have the same input.
+    pub(crate) branches: Vec<Vec<NodeId>>,
+    pub(crate) output: Vec<Field>,
+    pub(crate) is_changelog: bool,
 }
 
 /// A source, and what the plan asks of it.
@@ -260,6 +271,14 @@ impl PhysicalNode {
         match &self.implementation {
             Implementation::Source(source) => Some(source),
             _ => None,
+        }
+    }
+
+    /// The branches that the node runs. Empty unless it is an Expand.
+    pub(crate) fn branches(&self) -> &[Vec<NodeId>] {
+        match &self.implementation {
+            Implementation::Expand(spec) => &spec.branches,
+            _ => &[],
         }
     }
 

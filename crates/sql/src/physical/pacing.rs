@@ -97,6 +97,7 @@ fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
             | K::ExactRetractions
             | K::Inserts
             | K::Union
+            | K::Expand
             | K::Correlate
             | K::ProcessTableFunction
             | K::TemporalFilter

@@ -1,5 +1,7 @@
 //! Derives the keys of each kind of plan node from those of its operands.
 
+use std::collections::HashSet;
+
 use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_expr::expr::types::{exact_digits, is_integer};
 use streamkeeper_sql_expr::expr::{ScalarExpr, operands};
@@ -8,6 +10,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::{Key, Keys, join};
 use crate::plan::changelog::is_changelog;
+use crate::plan::digest::literal_text;
 use crate::plan::versions::row_key;
 use crate::plan::{Node, Plan, PlanRef, Table};
 
@@ -156,16 +159,17 @@ fn union_keys(width: usize, inputs: &[PlanRef], input_keys: &[Keys]) -> Keys {
 }
 
 fn identifies_union_branch(inputs: &[PlanRef], column: usize) -> bool {
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for input in inputs {
         let Node::Calc { projection, .. } = &input.node else { return false };
         let ScalarExpr::Literal { value, data_type } = without_lossless_casts(&projection[column]) else {
             return false;
         };
-        if data_type.to_arrow() != input.schema[column].data_type.to_arrow() || seen.contains(&value) {
+        if data_type.to_arrow() != input.schema[column].data_type.to_arrow()
+            || !seen.insert(literal_text(value.as_ref()))
+        {
             return false;
         }
-        seen.push(value);
     }
     true
 }

@@ -38,6 +38,7 @@ mod stream;
 mod subscriptions;
 mod temporal;
 mod transactions;
+mod union;
 mod unnest;
 mod values;
 mod window_aggregate;

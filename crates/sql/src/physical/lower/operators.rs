@@ -4,14 +4,12 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::clock_bound::ClockBound;
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
 use streamkeeper_sql_expr::spec::{
-    CalcSpec, SortKey, WindowInput, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
+    SortKey, WindowInput, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
 };
 use streamkeeper_sql_operators::account::SqlOperator;
-use streamkeeper_sql_operators::calc::Calc;
 use streamkeeper_sql_operators::changelog_functions::{FromChangelog, ToChangelog};
 use streamkeeper_sql_operators::exact_retractions::ExactRetractions;
 use streamkeeper_sql_operators::input_screen::ValueRule;
-use streamkeeper_sql_operators::inserts::InsertsToChangelog;
 use streamkeeper_sql_operators::processing_time::{ClockRole, ProcessingTimeAdapter};
 use streamkeeper_sql_operators::temporal_filter::TemporalFilter;
 use streamkeeper_sql_operators::window::WindowTableFunction;
@@ -19,9 +17,7 @@ use streamkeeper_sql_operators::window_rank::WindowRank;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_planner::plan::describe::describe;
 use streamkeeper_sql_planner::plan::digest::digest;
-use streamkeeper_sql_planner::plan::{
-    JoinAlgorithm, Node, Plan, PlanRef, Window, WindowSource, changelog, fields,
-};
+use streamkeeper_sql_planner::plan::{JoinAlgorithm, Node, Plan, Window, WindowSource, changelog, fields};
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 
 use super::deferred_errors::retracts_dead_letters;
@@ -189,7 +185,7 @@ impl Lowering<'_> {
                 Some(_) => self.build_with_watermarks(input, Request::changes(need_before)),
                 None => self.build(input, need_before),
             },
-            Node::Union { inputs } => self.build_union(plan, inputs, is_changelog, need_before),
+            Node::Union { inputs } => self.union(plan, inputs, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(
                 format!("{}() cannot be planned in this position", function.sql_name()),
                 Span::empty(),
@@ -216,39 +212,6 @@ impl Lowering<'_> {
 
     pub(super) fn time_windows(&self, column: usize, window: Window) -> WindowInput {
         WindowInput::TimeColumn { column, time_zone: self.window_zone(Some(window)), kind: window.kind }
-    }
-
-    fn build_union(
-        &mut self,
-        plan: &Plan,
-        inputs: &[PlanRef],
-        is_changelog: bool,
-        need_before: bool,
-    ) -> Result<Stream, SqlError> {
-        let mut streams = Vec::new();
-        for input in inputs {
-            let stream = self.build(input, need_before)?;
-            streams.push(if changelog::is_changelog(input) == is_changelog {
-                stream
-            } else {
-                let columns = fields(&input.schema);
-                let node = self.operator_node(input, OperatorKind::Inserts, move |_| {
-                    Box::new(InsertsToChangelog::new(&columns))
-                });
-                self.chain(stream, node.described(""))
-            });
-        }
-        self.pack_shards(inputs, &mut streams);
-
-        let spec = CalcSpec {
-            live: None,
-            filter: None,
-            projection: None,
-            output: fields(&plan.schema),
-            changelog: is_changelog,
-        };
-        let node = self.operator_node(plan, OperatorKind::Union, move |_| Box::new(Calc::new(spec.clone())));
-        Ok(self.merge(streams, node, is_changelog))
     }
 }
 

@@ -35,7 +35,7 @@ impl Lowering<'_> {
         stream
     }
 
-    fn start_task(&mut self, inputs: Vec<Edge>, node: PhysicalNode, parallelism: usize) -> Stream {
+    pub(super) fn start_task(&mut self, inputs: Vec<Edge>, node: PhysicalNode, parallelism: usize) -> Stream {
         let uid = node.uid.clone();
         let last = self.plan.add(node, inputs);
         Stream { last, open_chain: vec![last], parallelism, uid }
