@@ -12,6 +12,9 @@ use crate::{Error, error};
 /// of this crate's parser.
 const MAX_NESTING: usize = 60;
 
+/// Maximum number of UNIONs in a query. Each deepens its tree, which is bound and run recursively.
+const MAX_UNIONS: usize = 350;
+
 /// Parses one query as PostgreSQL does.
 pub fn parse(text: &str) -> Result<Box<Query>, Error> {
     let dialect = PostgreSqlDialect {};
@@ -19,6 +22,11 @@ pub fn parse(text: &str) -> Result<Box<Query>, Error> {
         .tokenize()
         .map_err(|cause| error("42601", format!("syntax error: {}", cause.message)))?;
     tokens.retain(|token| !matches!(token, Token::Whitespace(_)));
+    let is_union = |token: &&Token| matches!(token, Token::Word(word) if word.keyword == Keyword::UNION);
+    if tokens.iter().filter(is_union).count() > MAX_UNIONS {
+        return Err(error("54001", format!("a catalog query can have at most {MAX_UNIONS} UNIONs")));
+    }
+
     let mut parser =
         Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens(unqualify_operators(&tokens));
     let query = parser.parse_query().map_err(|cause| match cause {

@@ -117,14 +117,14 @@ pub(crate) fn tokenize_with_limits(text: &str) -> Result<Vec<Token<'_>>> {
     Ok(all)
 }
 
-/// Counts the tokens that can deepen the syntax tree. The rows of `INSERT … VALUES` are siblings in the tree,
-/// so only the longest row counts.
+/// Counts the tokens that can deepen the syntax tree. The rows of `INSERT … VALUES` and the branches of a UNION
+/// are siblings in the tree, so only the longest one counts.
 fn count_nesting_tokens(all_tokens: &[Token<'_>]) -> usize {
+    let can_nest =
+        |token: &&Token<'_>| matches!(token.kind, TokenKind::Word | TokenKind::Symbol) && !token.is(",");
     let count = |tokens: &[Token<'_>]| {
-        tokens
-            .iter()
-            .filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Symbol) && !token.is(","))
-            .count()
+        let branches = tokens.split(|token| token.is("union"));
+        branches.map(|branch| branch.iter().filter(can_nest).count()).max().unwrap_or(0)
     };
     let is_insert = all_tokens.first().is_some_and(|first| first.is("insert"));
     let Some(values_index) = all_tokens.iter().position(|token| is_insert && token.is("values")) else {

@@ -65,6 +65,7 @@ use crate::planning::bounded;
 pub use accessors::quote_time_unit;
 pub use accessors::{clauses, map_elements};
 pub use ast::*;
+pub use balance::union_all_branches;
 pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
 pub use display::to_sql;
 pub use effect::Effect;
@@ -134,6 +135,7 @@ pub fn parse_query(text: &str) -> Result<Box<Query>> {
 }
 
 /// Applies the parser's nesting limit to a statement in PostgreSQL's syntax that another parser will read.
+/// That parser must balance or limit UNION ALL chains.
 ///
 /// # Errors
 /// When the statement is nested too deeply. Syntax errors are left to that parser.

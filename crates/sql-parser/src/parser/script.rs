@@ -72,13 +72,13 @@ fn parse_statements(text: &str, tokens: Vec<TokenWithSpan>) -> Result<Vec<Spanne
 }
 
 fn parse_tokens(original: &[TokenWithSpan]) -> Result<Statement> {
+    depth::check(original)?;
     let mut tokens = original.to_vec();
     let is_statement_set = starts_with_begin_statement_set(&tokens) && tokens.len() > 3;
     if is_statement_set {
         // Skip `BEGIN STATEMENT SET;`.
         tokens.drain(..4);
     }
-    depth::check(&tokens)?;
     let tokens = rewrite(tokens)?;
     let mut cursor = Cursor::new(tokens.clone());
     let result = if is_statement_set {

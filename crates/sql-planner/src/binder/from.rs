@@ -32,7 +32,7 @@ impl Binder<'_> {
             product = Some(match product {
                 None => self.table_with_joins(table)?,
                 Some((plan, scope)) => {
-                    plan.check_join_height().map_err(|error| error.at(table.relation.span()))?;
+                    plan.check_growth().map_err(|error| error.at(table.relation.span()))?;
                     let joined = self.join(plan, scope, &table.relation, JoinKind::Inner, None)?;
                     table.joins.iter().try_fold(joined, |left, join| self.join_clause(left, join))?
                 }
@@ -55,7 +55,7 @@ impl Binder<'_> {
 
     fn join_clause(&mut self, left: (Plan, Scope), join: &ast::Join) -> Result<(Plan, Scope), SqlError> {
         let span = join.span();
-        left.0.check_join_height().map_err(|error| error.at(span))?;
+        left.0.check_growth().map_err(|error| error.at(span))?;
         let (kind, constraint) = match &join.join_operator {
             JoinOperator::Join(c) | JoinOperator::Inner(c) => (JoinKind::Inner, c),
             JoinOperator::Left(c) | JoinOperator::LeftOuter(c) => (JoinKind::Left, c),

@@ -9,6 +9,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::{ScalarExpr, literal_bigint, literal_null};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{clause_marker, walk};
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
@@ -35,29 +36,36 @@ impl Grouping {
     pub(super) fn new(elements: &[Expr]) -> Result<Self, SqlError> {
         let is_distinct = elements.first().and_then(clause_marker).is_some();
         let elements = &elements[usize::from(is_distinct)..];
-        let mut sets: Vec<Vec<Expr>> = vec![Vec::new()];
+        let mut keys = Vec::new();
+        let mut sets: Vec<Vec<usize>> = vec![Vec::new()];
         let mut has_sets = false;
         for element in elements {
-            let choices = element_sets(element)?;
-            has_sets |= !matches!(element, Expr::Tuple(_)) && is_grouping_construct(element);
-            let combine = |set: &Vec<Expr>| {
-                choices.iter().map(|choice| [set.as_slice(), choice].concat()).collect::<Vec<_>>()
-            };
-            sets = sets.iter().flat_map(combine).collect();
-            if sets.len() > MAX_SETS {
-                let message = format!("GROUP BY exceeds the limit of {MAX_SETS} grouping sets");
-                return Err(SqlError::validation(message, element.span()));
+            let choices = element_sets(element, &mut keys)?;
+            has_sets |= is_grouping_construct(element);
+            check_set_count(sets.len() * choices.len(), element)?;
+            if let [choice] = choices.as_slice() {
+                spend(sets.len() * choice.len());
+                sets.iter_mut().for_each(|set| set.extend(choice));
+            } else {
+                let combined =
+                    sets.iter().flat_map(|set| choices.iter().map(|choice| concat([set.as_slice(), choice])));
+                sets = combined.collect();
             }
         }
 
+        // Number the keys in the order in which the sets list them.
+        let written = keys;
         let mut keys: Vec<Expr> = Vec::new();
-        let mut key_index = |key: &Expr| {
-            keys.iter().position(|other| other == key).unwrap_or_else(|| {
-                keys.push(key.clone());
-                keys.len() - 1
-            })
-        };
-        let sets: Vec<Vec<usize>> = sets.iter().map(|set| set.iter().map(&mut key_index).collect()).collect();
+        let mut numbers = vec![None; written.len()];
+        for key in sets.iter_mut().flatten() {
+            let expr = written[*key];
+            *key = *numbers[*key].get_or_insert_with(|| {
+                keys.iter().position(|other| other == expr).unwrap_or_else(|| {
+                    keys.push(expr.clone());
+                    keys.len() - 1
+                })
+            });
+        }
         Ok(Self { keys, sets: has_sets.then_some(sets), is_distinct })
     }
 
@@ -78,15 +86,32 @@ impl Grouping {
     }
 }
 
+fn check_set_count(count: usize, element: &Expr) -> Result<(), SqlError> {
+    if count <= MAX_SETS {
+        return Ok(());
+    }
+    Err(SqlError::validation(
+        format!("GROUP BY exceeds the limit of {MAX_SETS} grouping sets"),
+        element.span(),
+    ))
+}
+
+/// Builds a grouping set from its parts, and charges the planning budget for it.
+fn concat<'p>(parts: impl IntoIterator<Item = &'p [usize]>) -> Vec<usize> {
+    let set = Vec::from_iter(parts.into_iter().flatten().copied());
+    spend(set.len());
+    set
+}
+
 /// The arguments of a ROLLUP or CUBE that was parsed as a function call, each as a list of expressions.
-fn call_arguments(function: &ast::Function) -> Vec<Vec<Expr>> {
+fn call_arguments(function: &ast::Function) -> Vec<&[Expr]> {
     match &function.args {
         FunctionArguments::List(list) => list
             .args
             .iter()
             .filter_map(|arg| match arg {
-                FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::Tuple(part))) => Some(part.clone()),
-                FunctionArg::Unnamed(FunctionArgExpr::Expr(part)) => Some(vec![part.clone()]),
+                FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::Tuple(part))) => Some(part.as_slice()),
+                FunctionArg::Unnamed(FunctionArgExpr::Expr(part)) => Some(std::slice::from_ref(part)),
                 _ => None,
             })
             .collect(),
@@ -94,42 +119,51 @@ fn call_arguments(function: &ast::Function) -> Vec<Vec<Expr>> {
     }
 }
 
-/// The grouping sets that one GROUP BY element expands to.
-fn element_sets(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
-    let parts = |parts: &[Vec<Expr>]| parts.to_vec();
-    let (name, parts) = match element {
+/// Appends `added` to `keys`, and returns their positions.
+fn add_keys<'e>(keys: &mut Vec<&'e Expr>, added: &'e [Expr]) -> Vec<usize> {
+    keys.extend(added);
+    (keys.len() - added.len()..keys.len()).collect()
+}
+
+/// The grouping sets that one GROUP BY element expands to, as positions in `keys`, to which its keys are added.
+fn element_sets<'e>(element: &'e Expr, keys: &mut Vec<&'e Expr>) -> Result<Vec<Vec<usize>>, SqlError> {
+    let (is_cube, parts) = match element {
         Expr::GroupingSets(sets) => {
             let mut expanded = Vec::new();
             for set in sets {
                 match set.as_slice() {
                     // Expand a nested construct, as in `GROUPING SETS (ROLLUP (a, b), …)`.
-                    [only] if is_grouping_construct(only) => expanded.extend(element_sets(only)?),
-                    _ => expanded.push(set.clone()),
+                    [only] if is_grouping_construct(only) => expanded.extend(element_sets(only, keys)?),
+                    _ => expanded.push(add_keys(keys, set)),
                 }
+                check_set_count(expanded.len(), element)?;
             }
             return Ok(expanded);
         }
-        Expr::Rollup(lists) => ("ROLLUP", parts(lists)),
-        Expr::Cube(lists) => ("CUBE", parts(lists)),
+        Expr::Rollup(lists) => (false, lists.iter().map(Vec::as_slice).collect()),
+        Expr::Cube(lists) => (true, lists.iter().map(Vec::as_slice).collect()),
         Expr::Function(function) if is_grouping_construct(element) => {
-            let name = function.name.to_string().to_ascii_uppercase();
-            (if name == "CUBE" { "CUBE" } else { "ROLLUP" }, call_arguments(function))
+            (function.name.to_string().eq_ignore_ascii_case("CUBE"), call_arguments(function))
         }
-        Expr::Tuple(keys) => return Ok(vec![keys.clone()]),
-        key => return Ok(vec![vec![key.clone()]]),
+        Expr::Tuple(set) => return Ok(vec![add_keys(keys, set)]),
+        key => return Ok(vec![add_keys(keys, std::slice::from_ref(key))]),
     };
-    if name == "ROLLUP" {
-        return Ok((0..=parts.len()).rev().map(|len| parts[..len].concat()).collect());
+
+    let parts = Vec::from_iter(parts.into_iter().map(|part| add_keys(keys, part)));
+    let count = parts.len();
+    if !is_cube {
+        check_set_count(count + 1, element)?;
+        return Ok((0..=count).rev().map(|len| concat(parts[..len].iter().map(Vec::as_slice))).collect());
     }
-    if parts.len() > MAX_SETS.ilog2() as usize {
+    if count > MAX_SETS.ilog2() as usize {
         let message = format!("CUBE takes at most {} keys", MAX_SETS.ilog2());
         return Err(SqlError::validation(message, element.span()));
     }
 
-    let count = parts.len();
     let subset_keys = |set: usize| {
-        let parts = (0..count).filter(|part| set & (1 << (count - 1 - part)) != 0).map(|part| &parts[part]);
-        parts.flatten().cloned().collect()
+        concat(
+            (0..count).filter(|part| set & (1 << (count - 1 - part)) != 0).map(|part| parts[part].as_slice()),
+        )
     };
     Ok((0..1usize << count).rev().map(subset_keys).collect())
 }

@@ -272,7 +272,9 @@ impl<'a> Binder<'a> {
         let plan = self.query_in_scope(rewritten.as_ref().unwrap_or(query));
         self.ctes.truncate(outer_cte_count);
         self.depth -= 1;
-        Ok(self.label_volatile_calls(plan?, query))
+        let plan = plan?;
+        plan.check_growth().map_err(|error| error.at(query.span()))?;
+        Ok(self.label_volatile_calls(plan, query))
     }
 
     /// Labels the volatile calls that are written in `query`. Its source location identifies it, because
@@ -326,6 +328,11 @@ impl<'a> Binder<'a> {
             ast::SetExpr::Query(query) => self.query(query),
             ast::SetExpr::Values(values) if self.is_postgres => self.postgres_values(values, &[]),
             ast::SetExpr::Values(values) => self.values(values),
+            ast::SetExpr::SetOperation {
+                op: ast::SetOperator::Union,
+                set_quantifier: ast::SetQuantifier::All,
+                ..
+            } => self.union_all_chain(body),
             ast::SetExpr::SetOperation { left, op, set_quantifier, right } => {
                 self.set_operation((left, right), *op, *set_quantifier, body.span())
             }

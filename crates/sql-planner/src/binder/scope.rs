@@ -7,9 +7,13 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::{ScalarExpr, call, literal_string};
 use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::plan::{Schema, column};
+use crate::plan::{Schema, column, nested_field_count};
+
+/// Searching this many columns for a name counts as one planning step.
+const SEARCHED_COLUMNS_PER_STEP: usize = 256;
 
 /// A relation in FROM.
 #[derive(Debug, Clone)]
@@ -69,6 +73,12 @@ impl Scope {
         self.first.iter().copied().chain(others.filter(|at| !self.unexpanded.contains(at)))
     }
 
+    /// A reference to a column. It copies the column's type, for which the planning budget is charged.
+    pub(super) fn reference(&self, index: usize) -> ScalarExpr {
+        spend(1 + nested_field_count(&self.schema[index].data_type));
+        column(&self.schema, index)
+    }
+
     /// The position of the column with this name, which must be unambiguous.
     pub(super) fn column_index(&self, name: &str, span: Span) -> Result<usize, SqlError> {
         match self.resolve(&[Ident::with_span(span, name)])? {
@@ -93,6 +103,7 @@ impl Scope {
     /// Resolves a compound name to a column. Also returns the number of parts consumed; the remaining parts
     /// are ROW fields.
     pub(crate) fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
+        spend(self.schema.len() / SEARCHED_COLUMNS_PER_STEP);
         let names: Vec<String> = parts.iter().map(|p| p.value.clone()).collect();
         let span = Span::union_iter(parts.iter().map(|p| p.span));
         // Try the longest qualifier first. In `a.b`, column `b` of relation `a` wins over field `b` of column
@@ -119,7 +130,7 @@ impl Scope {
                         span,
                     ));
                 }
-                return Ok((column(&self.schema, index), qualifier_len + 1));
+                return Ok((self.reference(index), qualifier_len + 1));
             }
             if qualifier_len > 0 && !candidates.is_empty() && parts.len() == qualifier_len + 1 {
                 return Err(self.unknown_column_error(

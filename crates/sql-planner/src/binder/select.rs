@@ -504,7 +504,7 @@ fn split_field(expr: &mut Expr) -> bool {
 
 fn star_item(scope: &Scope, index: usize, span: Span) -> SelectListItem {
     SelectListItem {
-        expr: SelectListExpr::Bound(column(&scope.schema, index), span),
+        expr: SelectListExpr::Bound(scope.reference(index), span),
         name: scope.schema[index].name.clone(),
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! Invariant: NULLs compare equal, as in GROUP BY, which is used to match the rows of the two inputs.
 
-use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
+use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::failed_results::OnFailure;
 use streamkeeper_sql_expr::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
 use streamkeeper_sql_expr::spec::AggregateCall;
 use streamkeeper_sql_parser::error::SqlError;
+use streamkeeper_sql_parser::parser::union_all_branches;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::aggregate::AggregationPlan;
@@ -25,10 +26,10 @@ impl Binder<'_> {
     ) -> Result<Plan, SqlError> {
         let all = quantifier == SetQuantifier::All;
         match operator {
-            SetOperator::Union if all => self.union(left, right, span),
             SetOperator::Union => {
-                let union = self.union(left, right, span)?;
-                Ok(self.distinct(union))
+                debug_assert!(!all, "UNION ALL is bound as a chain");
+                let sides = self.set_operands(left, right, span)?;
+                Ok(self.distinct(union_all(sides, "UNION ALL", span)?))
             }
             SetOperator::Intersect | SetOperator::Except => {
                 let sides = self.set_operands(left, right, span)?;
@@ -38,9 +39,22 @@ impl Binder<'_> {
         }
     }
 
-    fn union(&mut self, left: &SetExpr, right: &SetExpr, span: Span) -> Result<Plan, SqlError> {
-        let sides = self.set_operands(left, right, span)?;
-        union_all(sides, "UNION ALL", span)
+    /// Binds the branches of a UNION ALL from left to right, which is the order in which their types are unified.
+    pub(super) fn union_all_chain(&mut self, chain: &SetExpr) -> Result<Plan, SqlError> {
+        let branches = union_all_branches(chain);
+        let mut union = self.set_expr(branches[0])?;
+        let mut span = branches[0].span();
+        for branch in &branches[1..] {
+            span = span.union(&branch.span());
+            let right = self.set_expr(branch)?;
+            union = union_all(self.with_unified_types([union, right], span)?, "UNION ALL", span)?;
+        }
+        Ok(union)
+    }
+
+    fn set_operands(&mut self, left: &SetExpr, right: &SetExpr, span: Span) -> Result<[Plan; 2], SqlError> {
+        let sides = [self.set_expr(left)?, self.set_expr(right)?];
+        self.with_unified_types(sides, span)
     }
 }
 
@@ -83,6 +97,7 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
     for side in [left, right] {
         let side = cast_columns(side, &schema, span)?;
         match side.node {
+            Node::Union { inputs: nested } if inputs.is_empty() => inputs = nested,
             Node::Union { inputs: nested } => inputs.extend(nested),
             _ => inputs.push(PlanRef::new(side)),
         }

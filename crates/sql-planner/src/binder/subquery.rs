@@ -59,6 +59,7 @@ impl Binder<'_> {
         }
 
         for part in with_subqueries {
+            plan.check_growth().map_err(|error| error.at(part.span()))?;
             match subquery(part) {
                 Some((Subquery::Exists(query), negated)) => {
                     let right = self.bind_subquery(&query, scope)?;
@@ -239,6 +240,7 @@ impl Binder<'_> {
     ) -> Result<(Plan, Scope), SqlError> {
         for ExtractedSubquery { column, subquery, span, required, is_compared } in subqueries {
             let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) = &subquery;
+            plan.check_growth().map_err(|error| error.at(span))?;
             let right = self.bind_subquery(query, visible)?;
             let value;
             (plan, value) = match &subquery {

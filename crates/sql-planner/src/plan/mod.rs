@@ -38,6 +38,7 @@ pub mod volatile;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
 use streamkeeper_sql_expr::expr::{ScalarExpr, and_all, inferred_integers, intrinsics};
 use streamkeeper_sql_expr::models::Prediction;
@@ -212,6 +213,19 @@ impl Clone for Plan {
 /// Maximum number of operators on a path through the plan. Chained operators call each other on the task's
 /// stack.
 const MAX_HEIGHT: usize = 500;
+
+/// Maximum number of columns and nested fields of a query or join.
+const MAX_FIELDS: usize = 100_000;
+
+/// The number of ROW fields at all levels of a type. Each copy of the type copies them.
+pub(crate) fn nested_field_count(data_type: &DataType) -> usize {
+    match &data_type.kind {
+        TypeKind::Row(fields) => fields.iter().map(|field| 1 + nested_field_count(&field.data_type)).sum(),
+        TypeKind::Array(element) | TypeKind::Multiset(element) => nested_field_count(element),
+        TypeKind::Map(key, value) => nested_field_count(key) + nested_field_count(value),
+        _ => 0,
+    }
+}
 
 fn check_consecutive_operators(count: usize) -> Result<(), SqlError> {
     if count <= MAX_HEIGHT {
@@ -481,9 +495,18 @@ impl Plan {
         check_consecutive_operators(self.size().height)
     }
 
-    /// Rejects a plan with too many consecutive joins while it is bound. Each join has the columns of all earlier
-    /// ones, so binding and optimizing such a plan would take quadratic memory.
-    pub(crate) fn check_join_height(&self) -> Result<(), SqlError> {
+    /// Rejects a plan that has grown too large while it is bound. Each join has the columns of all earlier ones, so
+    /// a chain of them takes quadratic memory. Each query can double the columns or the fields of its input.
+    pub(crate) fn check_growth(&self) -> Result<(), SqlError> {
+        spend(self.schema.len());
+        let fields: usize = self.schema.iter().map(|column| 1 + nested_field_count(&column.data_type)).sum();
+        if fields > MAX_FIELDS {
+            let message = SqlState::StatementTooComplex.error(format!(
+                "a query or join has more than {MAX_FIELDS} columns, counting the fields of ROW columns; \
+                 select fewer columns"
+            ));
+            return Err(SqlError::new(ErrorKind::Validation, message));
+        }
         check_consecutive_operators(self.size().join_height)
     }
 

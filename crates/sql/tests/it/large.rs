@@ -71,8 +71,8 @@ fn planned_task_count(script: &str) -> Result<Option<usize>, String> {
 fn large_values_unions_and_cte_chains_are_planned() {
     let rows = join_range(0..20_000, ", ", |i| format!("({i}, 'a{i}')"));
     assert_eq!(planned_task_count(&format!("SELECT * FROM (VALUES {rows})")), Ok(Some(1)));
-    let parts = join_range(0..200, " UNION ALL ", |i| format!("SELECT {i}"));
-    assert!(planned_task_count(&parts).is_ok());
+    let parts = join_range(0..1_000, " UNION ALL ", |i| format!("SELECT {i}"));
+    assert_eq!(planned_task_count(&parts), Ok(Some(1)));
     let steps =
         join_range(1..100, ", ", |i| format!("c{i} AS (SELECT a + 1 AS a FROM c{} WHERE a > {i})", i - 1));
     assert_eq!(

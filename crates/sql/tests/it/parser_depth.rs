@@ -112,7 +112,7 @@ fn large_but_realistic_statements_are_accepted() {
     assert_accepted("15 CASEs", &format!("SELECT {}", nest("CASE WHEN a THEN 1 ELSE ", "1", " END", 15)));
     assert_accepted("15 subqueries", &format!("SELECT * FROM {}", nest("(SELECT * FROM ", "t", ")", 15)));
     assert_accepted("30 calls", &format!("SELECT {}", nest("f(", "a", ")", 30)));
-    assert_accepted("100 UNIONs", &format!("SELECT 1{}", " UNION ALL SELECT 1".repeat(100)));
+    assert_accepted("1,000 UNION ALLs", &format!("SELECT 1{}", " UNION ALL SELECT 1".repeat(1_000)));
     assert_accepted("20,000 values", &format!("SELECT a IN (1{})", ", -1".repeat(20_000)));
     assert_accepted("5,000 rows", &format!("INSERT INTO t VALUES (1, -1){}", ", (1, 2 + 3)".repeat(5_000)));
     let columns: Vec<String> = (0..2000).map(|i| format!("c{i} AS a + {i} * 2")).collect();

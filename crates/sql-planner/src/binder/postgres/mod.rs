@@ -135,16 +135,8 @@ impl Binder<'_> {
         Ok(Plan { node: Node::Values { rows }, schema })
     }
 
-    /// Binds the operands of a set operation. In the PostgreSQL dialect, both operands are cast to their
-    /// common column types.
-    pub(super) fn set_operands(
-        &mut self,
-        left: &ast::SetExpr,
-        right: &ast::SetExpr,
-        span: Span,
-    ) -> Result<[Plan; 2]> {
-        let left = self.set_expr(left)?;
-        let right = self.set_expr(right)?;
+    /// In the PostgreSQL dialect, casts the operands of a set operation to their common column types.
+    pub(super) fn with_unified_types(&self, [left, right]: [Plan; 2], span: Span) -> Result<[Plan; 2]> {
         if !self.is_postgres || left.schema.len() != right.schema.len() {
             return Ok([left, right]);
         }

@@ -218,11 +218,18 @@ fn values_as_union(body: &mut SetExpr) -> Result<()> {
 fn union_of_rows(rows: &[&[Expr]]) -> Result<SetExpr> {
     let [row] = rows else {
         let (left, right) = rows.split_at(rows.len() / 2);
+        let mut right_body = union_of_rows(right)?;
+        if right.len() > 1 {
+            // The parentheses decide the order of casts, on which the uids of released plans depend.
+            let mut nested = parse_query("SELECT 1")?;
+            *nested.body = right_body;
+            right_body = SetExpr::Query(nested);
+        }
         return Ok(SetExpr::SetOperation {
             left: Box::new(union_of_rows(left)?),
             op: ast::SetOperator::Union,
             set_quantifier: ast::SetQuantifier::All,
-            right: Box::new(union_of_rows(right)?),
+            right: Box::new(right_body),
         });
     };
 
