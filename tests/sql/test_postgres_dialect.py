@@ -3,6 +3,7 @@
 import itertools
 import math
 import os
+import random
 import re
 import struct
 import subprocess
@@ -195,6 +196,36 @@ def test_a_quotient_is_right_up_to_its_range_and_an_error_beyond(clients):
     query = "SELECT 100.0 * (id + {}) / 0.001 FROM t WHERE id = 0"
     assert difference(*(client.ask(query.format(10**15 - 1)) for client in clients)) is None
     assert overflows_a_quotient(clients, query.format(10**15))
+
+
+JSON_SCALARS = ["null", "true", "0", "1", "1.0", "10", "1e1", "0.10", "1e-1", '"a"', '"1"', '""', r'"\u0061"', r'"a\\"', r'"\",]"', '"b: {"']
+JSON_KEYS = ['"a"', '"b"', '"aa"', r'"\",]"', '""']
+
+
+def random_document(rng: random.Random, depth: int, width: int) -> str:
+    kind = rng.randrange(4) if depth else 0
+    items = [random_document(rng, depth - 1, width) for _ in range(rng.randint(0, width) if kind else 0)]
+    if kind == 0:
+        return rng.choice(JSON_SCALARS)
+    return "{" + ",".join(f"{rng.choice(JSON_KEYS)}:{item}" for item in items) + "}" if kind == 1 else f"[{','.join(items)}]"
+
+
+def test_random_documents_have_the_same_texts_and_contain_the_same(clients: tuple[Client, Client], parameters: Callable[..., SimpleNamespace]) -> None:
+    ours, theirs = clients
+    given = parameters(documents=(40, 400))
+    rng = random.Random(given.seed)
+    rows = ", ".join(f"({number}, '{random_document(rng, 3, width=number % 4 + 1)}'::jsonb)" for number in range(given.documents))
+    columns = [name for (name,) in theirs.connection.execute("SELECT attname FROM pg_attribute WHERE attrelid = 't'::regclass AND attnum > 0")]
+    queries = [
+        f"WITH d (id, doc) AS (VALUES {rows}) SELECT a.doc @> b.doc, a.doc <@ b.doc, a.doc ? (b.doc #>> '{{}}') FROM d a, d b ORDER BY a.id, b.id",
+        f"SELECT json_agg(doc ORDER BY id), jsonb_agg(jsonb_build_object(id, doc) ORDER BY id) FROM (VALUES {rows}) d (id, doc)",
+        "SELECT g, json_agg(t ORDER BY id), jsonb_agg(t ORDER BY id) FROM t GROUP BY g ORDER BY g",
+        *(f"SELECT json_build_object('v', {name}), jsonb_build_object('v', {name}) FROM t ORDER BY id" for name in columns),
+    ]
+    for query in queries:
+        expected = theirs.ask(query)
+        assert not isinstance(expected, str), expected
+        assert difference(ours.ask(query), expected) is None, query[:200]
 
 
 SUPERSET_GRAINS = [

@@ -216,7 +216,7 @@ impl Binder {
             .enumerate()
             .find(|(_, function)| accepts_arguments(function))
             .ok_or_else(|| undefined_function_error(name, &args))?;
-        self.needs_system_table |= function.result_type == Type::TIMESTAMPTZ;
+        self.needs_system_table |= matches!(function.result_type, Type::TIMESTAMPTZ | Type::JSON);
 
         let first_type = args.first().map_or(Type::TEXT, |arg| arg.data_type);
         let data_type = match function.result_type {

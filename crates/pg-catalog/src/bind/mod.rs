@@ -53,7 +53,7 @@ struct Binder {
     /// The [registers](crate::plan) read so far, from which the outer references of a subquery are derived.
     registers_read: Vec<usize>,
     reads_table: bool,
-    /// Whether the query uses date/time values or `char`, which only the SQL engine implements in full. Such
+    /// Whether the query uses date/time values, JSON or `char`, which only the SQL engine implements in full. Such
     /// a query is rejected unless it also reads a system table.
     needs_system_table: bool,
 }

@@ -191,7 +191,7 @@ fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
 }
 
 /// Returns a comparator of the values of two columns, for which `-0` equals `0`.
-fn value_comparator(
+pub(super) fn value_comparator(
     args: &Args<'_>,
     left: &ArrayRef,
     right: &ArrayRef,

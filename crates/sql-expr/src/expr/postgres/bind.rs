@@ -23,7 +23,7 @@ use super::operators::{
 };
 use super::table::{call, resolve};
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text, no_overload_error};
-use super::{Bound, flink_call, functions, has_corrections, input, invalid, json, to_sql_error};
+use super::{Bound, containment, flink_call, functions, has_corrections, input, invalid, json, to_sql_error};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
 use crate::expr::infer::typed_call;
@@ -420,6 +420,8 @@ impl Expressions<'_> {
             "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => self.bind_arithmetic(&symbol, left, right)?,
             "^" => self.resolve_call("power", vec![left, right])?,
             "->" | "->>" | "#>" | "#>>" => json::extract(&symbol, left, right, ctx)?,
+            "@>" | "<@" => containment::bind_contains(&symbol, left, right, ctx)?,
+            "?" => containment::bind_exists(left, right, ctx)?,
             "^@" => call("starts_with", vec![left, right], ctx)?,
             "||" => operators::concatenate(left, right, ctx)?,
             "~" | "~*" | "!~" | "!~*" => {

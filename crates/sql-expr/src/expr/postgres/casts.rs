@@ -40,7 +40,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload(UNPADDED, "N", TEXT, strict!(|a, value: Numeric| unpadded_text(&value))),
 ];
 
-fn unpadded_text(value: &Numeric) -> String {
+pub(super) fn unpadded_text(value: &Numeric) -> String {
     let (unscaled, scale) = without_trailing_zeros(value.unscaled, value.scale);
     decimal_text(unscaled, scale)
 }

@@ -10,7 +10,7 @@ use super::operators::{
 };
 use super::table::{call, resolve};
 use super::types::{PgType, Target, kind_of, literal_text, no_overload_error};
-use super::{Bound, flink_call, invalid};
+use super::{Bound, flink_call, invalid, json_build};
 use crate::expr::{EvalContext, ScalarExpr, literal_int, literal_null, literal_string};
 
 /// Maps an alias to the function's name in the overload table.
@@ -62,6 +62,9 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
         ("nextval" | "currval" | "setval" | "lastval", _) => Err(invalid(SqlState::FeatureNotSupported.error(format!(
             "{name}() is not supported: declare a SERIAL or identity column, and read its values with RETURNING"
         )))),
+        ("to_json" | "to_jsonb" | "$json_agg" | "$jsonb_agg", [_]) | ("json_build_object" | "jsonb_build_object", _) => {
+            json_build::bind(name, args, ctx)
+        }
         ("array_cat", [left, right]) => concatenate(left.clone(), right.clone(), ctx),
         ("array_append" | "array_position" | "array_remove", [array, value])
         | ("array_prepend", [value, array])

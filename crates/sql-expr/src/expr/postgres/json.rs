@@ -212,7 +212,7 @@ fn write_canonical(value: &Json, out: &mut String) -> Result<()> {
     Ok(())
 }
 
-fn write_string(text: &str, out: &mut String) {
+pub(super) fn write_string(text: &str, out: &mut String) {
     out.push_str(&serde_json::Value::from(text).to_string());
 }
 

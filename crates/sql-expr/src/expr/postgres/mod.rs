@@ -9,7 +9,8 @@
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
 //!   evaluation of its functions; `capabilities`: which of them are total or strict; `integers`: that of integer arithmetic
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
-//! - `text_types`: `uuid`, `json` and `jsonb`; `json`: their operators
+//! - `text_types`: `uuid`, `json` and `jsonb`; `json`: their operators; `json_build`: converts values to JSON;
+//!   `containment`: `@>`, `<@` and `?`
 //! - `exact`: exact results of `power`, `sqrt` and `log`; `clock_series`: a series that ends at the current time
 //! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
 //!   inverses
@@ -22,6 +23,7 @@ mod bind;
 mod capabilities;
 mod casts;
 mod clock_series;
+mod containment;
 mod datetime;
 mod exact;
 mod format_datetime;
@@ -30,6 +32,7 @@ mod functions;
 mod input;
 mod interval;
 mod json;
+mod json_build;
 mod math;
 mod operators;
 mod output;
@@ -47,6 +50,7 @@ pub(crate) use self::capabilities::{is_strict, is_total};
 pub use self::casts::{assign, cast_to, evaluate, unify};
 pub use self::clock_series::ClockSeries;
 pub use self::interval::{Interval, interval_length, intervals, is_interval};
+pub use self::operators::any_equality;
 pub use self::output::shown_in_postgres;
 pub(crate) use self::table::kernel;
 pub use self::text_types::{normalized, parse_uuid};

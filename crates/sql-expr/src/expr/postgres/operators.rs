@@ -257,6 +257,13 @@ pub(super) fn quantified(
     }
 }
 
+/// The value and the array of a bound `value = ANY (array)` whose elements are not known yet.
+pub fn any_equality(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
+    let ScalarExpr::Call { function: "$quantified", args, .. } = condition else { return None };
+    let [array, value, operator, is_all] = &args[..] else { return None };
+    (literal_text(operator) == Some("=") && *is_all == literal_boolean(false)).then_some([value, array])
+}
+
 /// Binds `+`, `-`, `*`, `/`, `%` or a bitwise operator.
 pub(super) fn arithmetic(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Bound {
     use PgType as P;

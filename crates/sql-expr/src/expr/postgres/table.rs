@@ -11,22 +11,24 @@ use streamkeeper_types::schema::TypeKind;
 use super::casts::{cast_to, fold_constant};
 use super::types::{PgType, Target};
 use super::{
-    Bound, arrays, casts, datetime, exact, format_datetime, format_number, interval, json, math, regexp,
-    strings, text_types,
+    Bound, arrays, casts, containment, datetime, exact, format_datetime, format_number, interval, json,
+    json_build, math, regexp, strings, text_types,
 };
 use crate::expr::functions::Kernel;
 use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, literal_string};
 
-const TABLES: [&[Overload]; 12] = [
+const TABLES: [&[Overload]; 14] = [
     arrays::TABLE,
     casts::TABLE,
+    containment::TABLE,
     datetime::TABLE,
     exact::TABLE,
     format_datetime::TABLE,
     format_number::TABLE,
     interval::TABLE,
     json::TABLE,
+    json_build::TABLE,
     math::TABLE,
     regexp::TABLE,
     strings::TABLE,

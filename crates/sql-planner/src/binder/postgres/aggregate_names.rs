@@ -9,7 +9,8 @@ pub(super) const SCHEMA: &str = "pg_catalog";
 /// The aggregates that skip NULL arguments and do not depend on an order.
 const SIMPLE_AGGREGATES: &str =
     "count sum avg min max bool_and bool_or every stddev stddev_pop stddev_samp variance var_pop var_samp";
-const ORDERED_AGGREGATES: &str = "array_agg string_agg percentile_cont percentile_disc mode";
+const ORDERED_AGGREGATES: &str =
+    "array_agg string_agg json_agg jsonb_agg percentile_cont percentile_disc mode";
 /// The aggregates of two numbers, which skip a row in which either is NULL.
 pub(super) const REGRESSION_AGGREGATES: &str = "corr covar_pop covar_samp regr_avgx regr_avgy regr_count regr_intercept \
     regr_r2 regr_slope regr_sxx regr_sxy regr_syy";

@@ -51,7 +51,7 @@ pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregate
         let name = if order.is_empty() { None } else { pending_name(function) };
         let name = name.unwrap_or_default().to_owned();
         match (&*name, &mut function.over, &mut function.args) {
-            ("array_agg" | "string_agg", None, FunctionArguments::List(list))
+            ("array_agg" | "string_agg" | "json_agg" | "jsonb_agg", None, FunctionArguments::List(list))
                 if list.clauses.is_empty()
                     && list.duplicate_treatment != Some(DuplicateTreatment::Distinct) =>
             {
@@ -354,6 +354,10 @@ impl Binder<'_> {
             ("string_agg", [value, separator], _) if !self.scalar(separator, scope)?.is_constant() => {
                 let pair = call("row", [value, separator].map(|text| cast(text.clone(), "text")));
                 Some(call("$string_agg_pairs", [original.collected_array(&pair)]))
+            }
+            ("json_agg" | "jsonb_agg", [_], _) => {
+                let values = self.rewritten_call(original, "array_agg", pg_type, scope)?;
+                values.map(|values| call(&format!("${name}"), [values]))
             }
             ("array_agg", [value], _) if original.is_distinct && pg_type == PgType::Interval => Some(call(
                 "$distinct_intervals",
