@@ -100,7 +100,7 @@ pub const PROCESSES: &[Setting] = &[
      loopback address")
         .otherwise("`rest.bind-address` with authentication, 127.0.0.1 without"),
     setting("sql.postgres.max-connections", Kind::Integer(1, 100_000), "1024", "maximum number of concurrent PostgreSQL connections"),
-    setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "maximum number of concurrent PostgreSQL queries, not counting key lookups; further queries wait"),
+    setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "maximum number of concurrent PostgreSQL queries, not counting small reads; further queries wait"),
     setting("taskmanager.host", Kind::Text, "localhost", "the host name that other processes use to reach a TaskManager"),
     setting(DATA_PORT_KEY, PORTS, "0", "the TaskManager's data exchange port, or a range of them; 0: any free port"),
     setting(DATA_BIND_PORT_KEY, PORTS, "", "the same, if `taskmanager.data.port` is 0"),

@@ -1,7 +1,7 @@
 //! PostgreSQL's data types: OIDs, names, and implicit casts.
 
 /// A type, by its OID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Type(pub u32);
 
 /// The `pg_type` entry of a non-array type.

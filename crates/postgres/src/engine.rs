@@ -12,9 +12,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_pg_catalog::Error;
-use streamkeeper_sql::session::{
-    CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
-};
+use streamkeeper_sql::session::{Arguments, CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session};
 use streamkeeper_types::schema::Field;
 
 use crate::error::unsupported;
@@ -120,7 +118,7 @@ pub trait Engine: Send {
     fn prepare_write(
         &mut self,
         _statement: &str,
-        _arguments: &WriteArguments,
+        _arguments: &Arguments,
     ) -> Result<Option<PreparedWrite>, Error> {
         Ok(None)
     }

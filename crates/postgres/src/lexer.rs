@@ -1,5 +1,5 @@
 //! Splits a client's SQL text into tokens and statements without building a syntax tree. That is enough to
-//! recognize commands and key lookups, and to measure the size of a query. Performs no I/O.
+//! recognize commands and cached queries, and to measure the size of a query. Performs no I/O.
 
 use std::borrow::Cow;
 

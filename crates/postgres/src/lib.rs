@@ -1,7 +1,7 @@
 //! A PostgreSQL wire protocol frontend for Streamkeeper SQL: a [`Server`] with one thread per client, backed
 //! by a [`Cluster`].
 //!
-//! A query runs in one of three ways. A key lookup is sent to one subtask of a materialized table. A system
+//! A query runs in one of three ways. A small read of one table runs on the connection's thread, from a cached plan. A system
 //! catalog query is executed by `streamkeeper-pg-catalog`. Any other query is planned in the PostgreSQL
 //! dialect and runs as a job in this process. Views use that dialect too, and other statements are Flink SQL.
 //! Each layer depends only on those below it:
@@ -10,7 +10,8 @@
 //! - `connection`: the simple and the extended query protocol
 //! - `session`: statement execution, transactions, settings and cursors; `statement`: prepared statements
 //! - `rows`: sending results; `subscribe`: changelogs; `preview`: samples of unbounded sources
-//! - `lookup`: key lookups; `query`: queries that run as jobs; `template`: the values of parameters (no I/O)
+//! - `read_cache`: the plans of reads that need no job; `query`: queries that run as jobs
+//! - `template`: the values of parameters; `literals`: turns literals into parameters (no I/O)
 //! - `clients`: the connection limit and cancellation; `query_limit`: admission control; `interrupt`: ending a
 //!   statement early
 //! - `names`: folds and resolves the names in a statement (no I/O)
@@ -29,12 +30,13 @@ pub mod error;
 pub mod explain;
 mod interrupt;
 pub mod lexer;
+mod literals;
 mod login;
-mod lookup;
 mod names;
 mod preview;
 mod query;
 mod query_limit;
+mod read_cache;
 mod rows;
 mod server;
 mod session;

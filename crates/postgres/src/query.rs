@@ -3,7 +3,6 @@
 //! Invariant: the result ends without an error only if the job has finished, or has produced all the rows
 //! that a LIMIT requests.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,11 +12,11 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::config::RUNTIME_MODE;
-use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{PlannedJob, QueryDescription, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Statement, parse_query};
 use streamkeeper_sql_parser::planning::bounded;
-use streamkeeper_types::schema::{DataType, Field};
+use streamkeeper_types::schema::Field;
 
 use crate::engine::Engine;
 use crate::error::{Result, error, of_coded, of_sql};
@@ -63,10 +62,7 @@ fn in_batch_or_streaming_mode<T: Send>(
 }
 
 /// The columns of a query in Flink SQL, and the types of its parameters.
-pub(crate) fn describe(
-    engine: &mut dyn Engine,
-    text: &str,
-) -> Result<(Vec<Field>, BTreeMap<usize, DataType>)> {
+pub(crate) fn describe(engine: &mut dyn Engine, text: &str) -> Result<QueryDescription> {
     in_batch_or_streaming_mode(engine, text, |session, statement| match statement {
         Statement::Query(query) => session.describe_query(query),
         _ => Ok(Default::default()),

@@ -31,8 +31,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The minimum limit on unauthenticated connections. If the connection limit is higher, it is used instead.
 const MIN_UNAUTHENTICATED_LIMIT: usize = 128;
 
-/// Stack size of a connection thread. It can be small, because syntax trees are built on other threads.
-const STACK_BYTES: usize = 512 << 10;
+/// Stack size of a connection thread. It evaluates shallow expressions, and syntax trees are built on other
+/// threads.
+const STACK_BYTES: usize = 2 << 20;
 
 /// Limits on concurrent connections and queries.
 #[derive(Debug, Clone, Copy)]

@@ -17,13 +17,14 @@ use crate::engine::Engine;
 use crate::error::{Result, error, of_sql, syntax_error};
 use crate::explain::{self, ExplainOptions};
 use crate::lexer::{self, Cursor, Token, TokenKind};
-use crate::lookup::Lookup;
+use crate::literals::Parameterized;
 use crate::names::{self, Names};
 use crate::query;
 use crate::query_limit::QueryPermit;
+use crate::read_cache::{CachedRead, Read, ReadCache, ReadKey};
 use crate::settings::Settings;
 use crate::subscribe::{self, SubscribeOptions};
-use crate::tables::{Table, Tables};
+use crate::tables::Tables;
 use crate::template::{SessionValues, Template};
 
 /// Maximum number of tokens in a statement.
@@ -56,11 +57,12 @@ pub(crate) enum Action {
         template: Option<Template>,
         is_flush: bool,
     },
-    /// `SUBSCRIBE`, with its query, whose action is [`Action::Query`].
+    /// `SUBSCRIBE`, with its query, which runs as a job.
     Subscribe(SubscribeOptions, Arc<Statement>),
-    /// `EXPLAIN` with PostgreSQL's options, and its query, whose action is [`Action::Query`].
+    /// `EXPLAIN` with PostgreSQL's options, and its query, which runs as a job.
     Explain(ExplainOptions, Arc<Statement>),
-    Lookup(Lookup),
+    /// A query of one table, which runs without a job if it reads few rows.
+    Read(Template, Read),
     /// A query that reads only system catalogs, or no table.
     Catalog,
     /// A query that runs as a job. Without a template, the text is passed to the engine as Flink SQL.
@@ -87,10 +89,9 @@ pub(crate) struct Preparer<'a> {
     pub(crate) generation: u64,
     pub(crate) user: &'a str,
     pub(crate) database: &'a str,
-    /// Blocks until it acquires a permit to parse and plan. Commands and key lookups need no permit.
+    /// Blocks until it acquires a permit to parse and plan. Commands and cached reads need no permit.
     pub(crate) admit: &'a dyn Fn() -> Result<QueryPermit>,
-    /// Whether the query must run as a job, even if it is a key lookup.
-    pub(crate) needs_job: bool,
+    pub(crate) reads: &'a mut ReadCache,
 }
 
 /// Runs `work` on a thread whose stack is large enough for the syntax tree of a client's statement.
@@ -152,6 +153,7 @@ impl Statement {
             Action::Query(Some(template))
             | Action::Flink(Some(template), _)
             | Action::Write { template: Some(template), .. } => template.memory_bytes(),
+            Action::Read(template, read) => template.memory_bytes() + read.memory_bytes(),
             Action::Declare(_, query)
             | Action::Copy(_, query)
             | Action::Subscribe(_, query)
@@ -177,7 +179,7 @@ impl Statement {
             | Action::Copy(..)
             | Action::Subscribe(..)
             | Action::Explain(..)
-            | Action::Lookup(_)
+            | Action::Read(..)
             | Action::Catalog
             | Action::Query(_) => false,
         }
@@ -320,7 +322,6 @@ impl Preparer<'_> {
         text: &str,
         declared_types: &[Type],
     ) -> Result<Arc<Statement>> {
-        self.needs_job = true;
         let query = self.prepare_nested_query(text, declared_types, false)?;
         if matches!(query.action, Action::Catalog) {
             return Err(error(
@@ -418,7 +419,7 @@ impl Preparer<'_> {
                     .map_err(|cause| of_sql(&cause))
             });
         })?;
-        Ok(fields?.map(|fields| fields.iter().map(Column::from_field).collect()))
+        Ok(fields?.map(|fields| columns_of(&fields)))
     }
 
     /// Whether the name at the cursor is that of a plain table. `None` if the default catalog has no such object.
@@ -444,17 +445,6 @@ impl Preparer<'_> {
         Ok((Action::Subscribe(options, query.clone()), query.parameters.clone(), Some(columns)))
     }
 
-    /// Resolves a name to a cluster table, unless it means one of the session's own objects.
-    fn resolve_table(&mut self, database: Option<&str>, name: &str) -> Option<Arc<Table>> {
-        let names = self.names();
-        let parts: Vec<_> = database.into_iter().chain([name]).map(str::to_owned).collect();
-        let path = names
-            .path(&parts)
-            .filter(|path| path.catalog == DEFAULT_CATALOG && !names.session.is_temporary(path))?;
-        let mut tables = names.tables.by_name(name).into_iter();
-        tables.find(|table| table.name.database == path.database && table.name.name == name)
-    }
-
     fn with_session_values(&mut self, text: &str, tokens: &[Token<'_>]) -> String {
         let catalog = self.engine.session().catalog();
         let current = catalog.search_path().map_or(Some(&catalog.current().database), <[String]>::first);
@@ -469,16 +459,12 @@ impl Preparer<'_> {
         tokens: &[Token<'_>],
         declared_types: &[Type],
     ) -> Result<PreparedAction> {
-        let tables = self.tables.clone();
-        let columns = |fields: &[Field]| Some(fields.iter().map(Column::from_field).collect::<Vec<_>>());
-        if let Some(lookup) = Lookup::parse(Cursor(tokens), declared_types, &tables, |database, name| {
-            self.resolve_table(database, name)
-        }) && !self.needs_job
-        {
-            let parameters = lookup.parameters.clone();
-            let columns = columns(&lookup.columns);
-            return Ok((Action::Lookup(lookup), parameters, columns));
+        let parameterized = Parameterized::of(text, tokens, declared_types);
+        if let Some(cached) = self.reads.get(&parameterized.key) {
+            let key = cached.key.clone();
+            return self.prepare_cached_read(text, tokens, Read { key, literals: parameterized.literals });
         }
+
         let _permit = (self.admit)()?;
         let is_flink = has_flink_syntax(tokens)
             && !canonical_statement(text, &|_| None).is_ok_and(|text| text.starts_with("POSTGRES"));
@@ -491,22 +477,66 @@ impl Preparer<'_> {
             Ok(ParsedQuery::Postgres) => {
                 let mut template =
                     Template::for_query(self.with_session_values(text, tokens), declared_types)?;
-                let (fields, inferred) = query::describe(self.engine, &template.substitute_parameters(&[])?)?;
-                template.set_inferred_types(&inferred);
+                let described = query::describe(self.engine, &template.substitute_parameters(&[])?)?;
+                template.set_inferred_types(&described.parameter_types);
                 let parameters = template.parameters.clone();
-                Ok((Action::Query(Some(template)), parameters, columns(&fields)))
+                let columns = columns_of(&described.fields);
+
+                let read = if described.may_run_directly {
+                    self.cache_read(parameterized, &parameters, &columns)
+                } else {
+                    None
+                };
+                let action = match read {
+                    Some(read) => Action::Read(template, read),
+                    None => Action::Query(Some(template)),
+                };
+                Ok((action, parameters, Some(columns)))
             }
             // After a syntax error, retry as Flink SQL, whose grammar also has e.g. window table functions.
             classified @ (Ok(ParsedQuery::Flink) | Err(catalog::Error { code: "42601", .. })) => {
                 let described = query::describe(self.engine, text);
-                let (fields, _) = described.map_err(|cause| match classified {
+                let described = described.map_err(|cause| match classified {
                     Err(syntax_error) if cause.code == "42601" => syntax_error,
                     _ => cause,
                 })?;
-                Ok((Action::Query(None), declared_types.to_vec(), columns(&fields)))
+                Ok((Action::Query(None), declared_types.to_vec(), Some(columns_of(&described.fields))))
             }
             Err(cause) => Err(cause),
         }
+    }
+
+    /// Adds a valid query to the session's cache. Returns `None` if it is invalid with parameters in place of its
+    /// literals.
+    fn cache_read(&mut self, query: Parameterized, parameters: &[Type], columns: &[Column]) -> Option<Read> {
+        let Parameterized { key, literals } = query;
+        let ReadKey { text, declared_types } = &key;
+        let text = self.with_session_values(text, &lexer::tokens(text).collect::<Vec<_>>());
+
+        let mut template =
+            Template::for_query(text, if literals.is_empty() { parameters } else { declared_types }).ok()?;
+        if template.parameters.contains(&Type::UNKNOWN) {
+            let described = query::describe(self.engine, &template.substitute_parameters(&[]).ok()?).ok()?;
+            template.set_inferred_types(&described.parameter_types);
+        }
+
+        let key = Arc::new(key);
+        self.reads.insert(CachedRead::new(key.clone(), template, columns.to_vec())?);
+        Some(Read { key, literals })
+    }
+
+    /// Prepares a query that the session's cache describes.
+    fn prepare_cached_read(
+        &mut self,
+        text: &str,
+        tokens: &[Token<'_>],
+        read: Read,
+    ) -> Result<PreparedAction> {
+        let text = self.with_session_values(text, tokens);
+        let cached = self.reads.get(&read.key).ok_or_else(|| error("XX000", "the query is not cached"))?;
+        let parameters = if read.literals.is_empty() { &cached.template.parameters[..] } else { &[] };
+        let template = Template::for_query(text, parameters)?;
+        Ok((Action::Read(template, read), parameters.to_vec(), Some(cached.columns.clone())))
     }
 
     /// Builds the template of a statement that is not a query. Returns `None` if the statement is already
@@ -573,7 +603,10 @@ impl Preparer<'_> {
     }
 }
 
-#[expect(clippy::large_enum_variant, reason = "it is only returned, and never stored")]
+fn columns_of(fields: &[Field]) -> Vec<Column> {
+    fields.iter().map(Column::from_field).collect()
+}
+
 enum ParsedQuery {
     Catalog(PreparedAction),
     Postgres,

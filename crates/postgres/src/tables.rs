@@ -9,7 +9,6 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
 use streamkeeper_sql::session::Session;
-use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
 use streamkeeper_sql_parser::parser::postgres_source;
 use streamkeeper_sql_planner::catalog::{
@@ -27,12 +26,8 @@ pub(crate) const PUBLIC_SCHEMA: &str = "public";
 pub(crate) struct Table {
     pub(crate) name: TableName,
     pub(crate) columns: Vec<Field>,
-    /// The columns and key, if this is a materialized or plain table that supports point lookups.
-    pub(crate) shape: Option<Shape>,
     /// Whether this is a plain table: one without a connector, whose rows are written by DML statements.
     pub(crate) is_plain: bool,
-    /// The notice to send when a query reads this table, if it is a stale materialized table.
-    pub(crate) stale_notice: Option<String>,
 }
 
 /// How `pg_catalog` shows a table or view.
@@ -236,24 +231,18 @@ impl Tables {
     fn table(&self, path: ObjectPath) -> Option<Table> {
         let object = self.objects.object(&path)?;
         let schema = self.schema_for_database(&path.database).to_owned();
-        let (_, columns, shape) = to_relation(schema, path.object.clone(), object)?;
+        let (_, columns) = to_relation(schema, path.object.clone(), object)?;
 
         let name = TableName { database: path.database, name: path.object };
         Some(Table {
-            stale_notice: self.objects.stale_notice(&name),
             is_plain: matches!(object, CatalogObject::Table(table) if table.is_plain()),
             name,
             columns,
-            shape,
         })
     }
 }
 
-fn to_relation(
-    schema: String,
-    name: String,
-    object: &CatalogObject,
-) -> Option<(Relation, Vec<Field>, Option<Shape>)> {
+fn to_relation(schema: String, name: String, object: &CatalogObject) -> Option<(Relation, Vec<Field>)> {
     let column = |field: &Field, comment| Column {
         name: field.name.clone(),
         data_type: type_of(&field.data_type.kind),
@@ -275,12 +264,9 @@ fn to_relation(
             let key_columns = table.primary_key.iter().flat_map(|key| &key.columns);
             let primary_key =
                 key_columns.filter_map(|name| fields.iter().position(|field| field.name == *name)).collect();
-            // A table with computed columns has no point lookups, because only the engine can evaluate them.
-            let shape = table.shape().filter(|shape| shape.columns.len() == table.columns.len());
             (
                 Relation { schema, name, columns, primary_key, comment: table.comment.clone(), view: None },
                 fields,
-                shape,
             )
         }
         CatalogObject::View(view) => {
@@ -297,7 +283,6 @@ fn to_relation(
                     view: Some(hidden(postgres_source(&view.query).unwrap_or(&view.text)).into_owned()),
                 },
                 fields,
-                None,
             )
         }
     })

@@ -100,11 +100,31 @@ impl Template {
     /// Substitutes the parameter values, and returns the canonical text. A parameter of unknown type stays a
     /// placeholder, and a parameter without a value becomes NULL.
     pub(crate) fn substitute_parameters(&self, values: &[Option<String>]) -> Result<String> {
+        self.substitute_selected(values, |_| true)
+    }
+
+    /// The indexes of the parameters that are the count of a LIMIT, OFFSET or FETCH. A plan needs their values.
+    pub(crate) fn row_count_parameters(&self) -> Result<Vec<usize>> {
+        let tokens: Vec<_> = lexer::tokens(&self.text).filter(|token| !token.is("(")).collect();
+        let is_row_count = |[keyword, count]: &&[Token<'_>; 2]| {
+            count.kind == TokenKind::Parameter
+                && ["limit", "offset", "first", "next"].iter().any(|word| keyword.is(word))
+        };
+        tokens.array_windows().filter(is_row_count).map(|[_, count]| parameter_index(count)).collect()
+    }
+
+    /// Like [`Self::substitute_parameters`], for the parameters whose indexes satisfy `is_selected`.
+    pub(crate) fn substitute_selected(
+        &self,
+        values: &[Option<String>],
+        is_selected: impl Fn(usize) -> bool,
+    ) -> Result<String> {
         let mut text = String::with_capacity(self.text.len());
         let mut copied_up_to = 0;
         for token in lexer::tokens(&self.text).filter(|token| token.kind == TokenKind::Parameter) {
             let at = parameter_index(&token)?;
-            let Some(&declared) = self.parameters.get(at).filter(|declared| **declared != Type::UNKNOWN)
+            let Some(&declared) =
+                self.parameters.get(at).filter(|declared| **declared != Type::UNKNOWN && is_selected(at))
             else {
                 continue;
             };

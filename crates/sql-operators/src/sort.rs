@@ -17,12 +17,13 @@ use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
 use super::changelog_sort::ChangelogSort;
-use super::external_sort::{ExternalSort, event_times};
+use super::external_sort::{ExternalSort, encode_keys, event_times};
 use super::join::fingerprint;
 use super::keyed::{AppendedRows, BufferedState};
 
@@ -45,6 +46,28 @@ pub struct SortSpec {
     /// Whether the first sort key is the event time. If so, rows are emitted as the watermark reaches them,
     /// and late rows are dropped.
     pub by_time: bool,
+}
+
+/// Applies ORDER BY, OFFSET and FETCH to rows that fit in memory.
+///
+/// # Errors
+/// When a sort key has a type without an order.
+pub fn sort_batch(
+    rows: RecordBatch,
+    order: &[SortKey],
+    offset: u64,
+    fetch: Option<u64>,
+) -> OperatorResult<RecordBatch> {
+    let start = offset.min(rows.num_rows() as u64) as usize;
+    let count = fetch.unwrap_or(u64::MAX).min((rows.num_rows() - start) as u64) as usize;
+    let keys = if rows.num_rows() > 1 { encode_keys(std::slice::from_ref(&rows), order)? } else { None };
+    let Some(keys) = keys.filter(|keys| !keys.iter().is_sorted()) else {
+        return Ok(rows.slice(start, count));
+    };
+
+    let mut positions: Vec<u32> = (0..rows.num_rows() as u32).collect();
+    positions.sort_by_key(|row| keys.row(*row as usize));
+    Ok(RecordBatch::try_new(rows.schema(), take_rows(rows.columns(), &positions[start..start + count])?)?)
 }
 
 impl SortSpec {

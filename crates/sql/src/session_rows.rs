@@ -6,6 +6,7 @@ use std::sync::Arc;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::materialized_table::{Reader, Uncommitted};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::plan::Table;
 
 use crate::local_tables::{LocalTables, TableKey};
@@ -19,6 +20,15 @@ pub(crate) struct SessionRows {
 }
 
 impl SessionRows {
+    /// Whether a reader of `table` may need more than the committed rows in the cluster.
+    pub(crate) fn may_affect(&self, table: &Table) -> bool {
+        table.storage().is_some_and(|storage| {
+            storage != Storage::Cluster
+                || !self.uncommitted.is_empty()
+                || !self.local.staged().objects.is_empty()
+        })
+    }
+
     /// Connects a reader to the session's local and uncommitted rows, if `table` is a plain table.
     pub(crate) fn adapt(&self, reader: Reader, table: &Table, shape: &Shape) -> Result<Reader, SqlError> {
         let Some(storage) = table.storage() else { return Ok(reader) };

@@ -3,6 +3,7 @@
 //! - `transaction`: implicit transactions, blocks and savepoints
 //! - `commands`: settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
 //!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM; `write_plans`: their cached plans
+//! - `reads`: queries that run without a job
 //!
 //! Invariant: a transaction holds only writes to plain tables (those without a connector), and the DDL that
 //! the engine has [staged](crate::engine::StagedDdl). Each statement reads its own snapshot, and all other
@@ -10,6 +11,7 @@
 
 mod catalog;
 mod commands;
+mod reads;
 mod results;
 mod transaction;
 mod write_plans;
@@ -36,6 +38,7 @@ use crate::engine::{Engine, StatementOutput};
 use crate::error::{Result, error};
 use crate::lexer;
 use crate::query_limit::Admission;
+use crate::read_cache::ReadCache;
 use crate::rows::{Encoding, Failure, Formats, Rows, Wait};
 use crate::settings::Settings;
 use crate::statement::{Action, Preparer, Statement};
@@ -112,6 +115,7 @@ pub(crate) struct Session {
     /// The text and the parameter types that the client sent for the unnamed statement.
     unnamed_source: (String, Vec<Type>),
     write_plans: WritePlans,
+    reads: ReadCache,
     /// The notices of ended transactions that the client has not received yet.
     pub(crate) pending_notices: Vec<String>,
     portals: BTreeMap<String, Portal>,
@@ -154,6 +158,7 @@ impl Session {
             statement_bytes: 0,
             unnamed_source: Default::default(),
             write_plans: WritePlans::default(),
+            reads: ReadCache::default(),
             pending_notices: Vec::new(),
             portals: BTreeMap::new(),
         };
@@ -227,20 +232,11 @@ impl Session {
 
     /// Prepares a text that holds a single statement.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
-        self.prepare_statement(text, declared_types, false)
-    }
-
-    /// Prepares a statement. With `needs_job`, even a key lookup is prepared as a job.
-    fn prepare_statement(
-        &mut self,
-        text: &str,
-        declared_types: &[Type],
-        needs_job: bool,
-    ) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
         self.engine.session().set_client_database(&self.database);
         self.resolve_search_path(&tables);
         let generation = self.generation;
+        self.reads.clear_if_outdated(&tables, generation);
 
         let prepared = Preparer {
             engine: &mut *self.engine,
@@ -249,7 +245,7 @@ impl Session {
             user: &self.client.interrupt.user,
             database: &self.database,
             admit: &|| self.shared.admission.planners.acquire(&self.client.interrupt),
-            needs_job,
+            reads: &mut self.reads,
         }
         .prepare(text, declared_types);
 

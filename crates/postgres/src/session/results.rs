@@ -31,17 +31,10 @@ impl Session {
     pub(super) fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
         let has_uncommitted_changes = self.has_uncommitted_changes();
         match &statement.action {
-            // A key lookup does not see the transaction's uncommitted changes, so run the query as a job.
-            Action::Lookup(_) if has_uncommitted_changes => {
-                let query = self.prepare_statement(&statement.text, &statement.parameters, true)?;
-                self.start_with_role(|session| session.start_job(&query, parameters, None))
-            }
-            Action::Lookup(lookup) => {
-                let found = lookup.run(parameters, &self.client.interrupt)?;
-                let mut rows = Rows::from_batches(lookup.columns.clone(), found);
-                rows.notices.extend(lookup.stale_notice.clone());
-                Ok(rows)
-            }
+            Action::Read(_, read) => match self.read_without_job(statement, read, parameters)? {
+                Some(rows) => Ok(rows),
+                None => self.start_with_role(|session| session.start_job(statement, parameters, None)),
+            },
             Action::Catalog => self.run_catalog_query(statement, parameters),
             Action::Command(Command::Show(name)) => self.show(name),
             Action::Subscribe(..) if has_uncommitted_changes && !self.transaction.is_block => Err(error(
@@ -87,7 +80,9 @@ impl Session {
     /// The text of a query for the engine, with its parameter values filled in.
     fn engine_text(&self, query: &Statement, parameters: &[Option<String>]) -> Result<String> {
         match &query.action {
-            Action::Query(Some(template)) => template.substitute_parameters(parameters),
+            Action::Query(Some(template)) | Action::Read(template, _) => {
+                template.substitute_parameters(parameters)
+            }
             _ => Ok(query.text.clone()),
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
-use streamkeeper_sql::session::{PlannedWrite, PreparedWrite, WriteArguments};
+use streamkeeper_sql::session::{Arguments, PlannedWrite, PreparedWrite};
 
 use super::{Portal, Session};
 use crate::error::Result;
@@ -51,8 +51,7 @@ impl Session {
             return Ok(None);
         }
         let kinds: Option<Vec<_>> = statement.parameters.iter().copied().map(kind_of).collect();
-        let Some(arguments) = kinds.and_then(|kinds| WriteArguments::parse(&kinds, parameters, self.zone))
-        else {
+        let Some(arguments) = kinds.and_then(|kinds| Arguments::parse(&kinds, parameters, self.zone)) else {
             return Ok(None);
         };
 

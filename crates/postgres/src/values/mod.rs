@@ -65,8 +65,16 @@ pub(crate) fn type_modifier(kind: &TypeKind) -> i32 {
     }
 }
 
-/// The Flink type that represents a PostgreSQL type.
+/// The Flink type of a parameter's values.
 pub(crate) fn kind_of(data_type: Type) -> Option<TypeKind> {
+    match data_type {
+        Type::JSON => Some(TextType::Json.kind()),
+        Type::JSONB => Some(TextType::Jsonb.kind()),
+        other => element_kind_of(other),
+    }
+}
+
+fn element_kind_of(data_type: Type) -> Option<TypeKind> {
     use TypeKind as T;
     Some(match data_type {
         Type::TEXT
@@ -90,55 +98,8 @@ pub(crate) fn kind_of(data_type: Type) -> Option<TypeKind> {
         Type::TIMESTAMP => T::Timestamp(6),
         Type::TIMESTAMPTZ => T::TimestampLtz(6),
         Type::INTERVAL => T::IntervalDayTime,
-        other => T::Array(Box::new(kind_of(other.element()?)?.into())),
+        other => T::Array(Box::new(element_kind_of(other.element()?)?.into())),
     })
-}
-
-/// Parses the type name of a cast. Also returns the exact Flink type if the name has a length or precision.
-pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
-    let name = name.replace('`', "").to_lowercase();
-    if let Some(element) = name.strip_suffix("[]") {
-        return Some((type_named(element)?.0.array()?, None));
-    }
-
-    let parts: Vec<&str> = name.trim_start_matches("pg_catalog.").split(['(', ')']).collect();
-    let numbers = parts
-        .get(1)
-        .into_iter()
-        .flat_map(|numbers| numbers.split(','))
-        .map(|number| number.trim().parse().ok());
-    let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
-
-    let data_type = match &*[parts[0], parts.get(2).unwrap_or(&"")].concat() {
-        "text" | "string" | "name" => Type::TEXT,
-        "uuid" => Type::UUID,
-        "varchar" | "character varying" | "bpchar" => Type::VARCHAR,
-        "bool" | "boolean" => Type::BOOL,
-        "int2" | "smallint" => Type::INT2,
-        "int4" | "int" | "integer" => Type::INT4,
-        "int8" | "bigint" => Type::INT8,
-        "float4" | "real" => Type::FLOAT4,
-        "float8" | "float" | "double" | "double precision" => Type::FLOAT8,
-        "numeric" | "decimal" => Type::NUMERIC,
-        "bytea" => Type::BYTEA,
-        "date" => Type::DATE,
-        "time" | "time without time zone" => Type::TIME,
-        "timestamp" | "timestamp without time zone" => Type::TIMESTAMP,
-        "timestamptz" | "timestamp with time zone" => Type::TIMESTAMPTZ,
-        "interval" => Type::INTERVAL,
-        _ => return None,
-    };
-
-    let argument = |at: usize| u8::try_from(numbers.get(at).copied().unwrap_or(0)).ok();
-    let exact_kind = match data_type {
-        _ if numbers.is_empty() => None,
-        Type::VARCHAR => Some(TypeKind::Varchar(numbers[0])),
-        Type::NUMERIC => Some(TypeKind::Decimal { precision: argument(0)?, scale: argument(1)? }),
-        Type::TIMESTAMP => Some(TypeKind::Timestamp(argument(0)?)),
-        Type::TIMESTAMPTZ => Some(TypeKind::TimestampLtz(argument(0)?)),
-        _ => None,
-    };
-    Some((data_type, exact_kind))
 }
 
 /// Appends the output of `write` with a 4-byte length prefix, to which `extra_length` is added.
@@ -152,14 +113,6 @@ pub(crate) fn write_length_prefixed(
     write(out);
     let length = (out.len() - start - 4 + extra_length) as u32;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
-}
-
-/// Parses a 64-bit integer. `data_type` is the type that an error message names.
-pub(crate) fn parse_integer(text: &str, data_type: Type) -> Result<i64, Error> {
-    let name = data_type.name();
-    let invalid = |_| error("22P02", format!("invalid input syntax for type {name}: \"{text}\""));
-    let number = text.trim().parse::<i128>().map_err(invalid)?;
-    number.try_into().map_err(|_| error("22003", format!("value \"{text}\" is out of range for type {name}")))
 }
 
 pub(crate) fn invalid_utf8_error() -> Error {

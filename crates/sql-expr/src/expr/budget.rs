@@ -14,6 +14,7 @@
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -54,6 +55,8 @@ struct Budget {
     peak_bytes: usize,
     granted_bytes: usize,
     may_split: bool,
+    /// The time at which an evaluation that cannot be cancelled is abandoned.
+    deadline: Option<Instant>,
     reservation: Option<Reservation>,
     stop: Option<StopReason>,
 }
@@ -70,6 +73,7 @@ impl Budget {
             peak_bytes: 0,
             granted_bytes: SLICE_BYTES,
             may_split,
+            deadline: None,
             reservation: None,
             stop: None,
         }
@@ -106,6 +110,9 @@ impl Budget {
     }
 
     fn check_cancellation(&mut self) {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            self.stop = Some(StopReason::Failed(EvalError::new("the evaluation has timed out")));
+        }
         if let Err(error) = interrupt::check()
             && self.depth > 0
         {
@@ -214,6 +221,15 @@ pub(super) fn forbid_retry() {
 /// Whether the current evaluation has exceeded its budget or was cancelled.
 pub(crate) fn has_stopped() -> bool {
     BUDGET.with_borrow(|budget| budget.stop.is_some())
+}
+
+/// Runs evaluations outside of a task, where they cannot be cancelled. Returns `None` if they take longer than
+/// `timeout`, or need more memory than a slice.
+pub fn with_small_budget<T>(timeout: Duration, evaluate: impl FnOnce() -> T) -> Option<T> {
+    let budget = Budget { deadline: Some(Instant::now() + timeout), ..Budget::new(1, true) };
+    let outer_budget = BUDGET.replace(budget);
+    let result = evaluate();
+    BUDGET.replace(outer_budget).stop.is_none().then_some(result)
 }
 
 /// Evaluates expressions on slices of batches that fit the budget. It remembers the slice length, so that

@@ -9,7 +9,7 @@ use streamkeeper_types::schema::DataType;
 
 use super::functions::lookup;
 use super::types::is_approximate;
-use super::{ScalarExpr, infallible, postgres};
+use super::{ScalarExpr, infallible, parameter, postgres};
 
 impl ScalarExpr {
     /// The operands of this node that make it NULL if any of them is NULL, as far as `plan_version` relies on
@@ -55,6 +55,7 @@ pub(super) fn call_can_fail(function: &str, args: &[ScalarExpr], result_type: &D
     match function {
         "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN" | "IS NULL"
         | "IS NOT NULL" | "||" | "CASE" => false,
+        parameter::ARGUMENT | parameter::ARGUMENT_VALUE => false,
         // With an ESCAPE clause, a pattern can contain an invalid escape sequence.
         "LIKE" => args.len() > 2,
         "/" | "%" => {

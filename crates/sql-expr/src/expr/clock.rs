@@ -3,6 +3,8 @@
 
 use std::cell::Cell;
 
+use super::ScalarExpr;
+
 thread_local! {
     /// The frozen time, while this thread evaluates a batch.
     static FROZEN_MS: Cell<Option<i64>> = const { Cell::new(None) };
@@ -15,6 +17,22 @@ fn system_time_ms() -> i64 {
 /// The frozen time, or else the system time, in milliseconds since the epoch.
 pub(crate) fn now_ms() -> i64 {
     FROZEN_MS.get().unwrap_or_else(system_time_ms)
+}
+
+/// Whether an expression is a call that returns the current time or date.
+pub fn is_current_time(expr: &ScalarExpr) -> bool {
+    matches!(
+        expr,
+        ScalarExpr::Call {
+            function: "NOW"
+                | "CURRENT_TIMESTAMP"
+                | "CURRENT_DATE"
+                | "CURRENT_TIME"
+                | "LOCALTIMESTAMP"
+                | "LOCALTIME",
+            ..
+        }
+    )
 }
 
 /// A guard that keeps this thread's clock frozen. Dropping it restores the clock's previous state.

@@ -27,6 +27,7 @@ use super::conditional::{compile_and_or, compile_case, compile_in};
 use super::functions::{Kernel, kernel};
 use super::infallible::UNCHECKED_CAST;
 use super::infer::FunctionError;
+use super::parameter::{ARGUMENT_VALUE, ArgumentExpr};
 use super::tree::operands;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, error_values};
 use crate::batch_size::{self, array_bytes, is_variable, range_bytes};
@@ -98,7 +99,13 @@ impl EvalContext {
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
-        if self.streaming { clock::now_ms() } else { self.query_start_ms }
+        if self.streaming {
+            return clock::now_ms();
+        }
+        if let Some(parameters) = &self.parameters {
+            parameters.record_clock_use();
+        }
+        self.query_start_ms
     }
 }
 
@@ -266,6 +273,9 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
             }
             folded => compile(folded, ctx)?,
         },
+        ScalarExpr::Call { function: ARGUMENT_VALUE, args, data_type } => {
+            ArgumentExpr::compile(args, data_type)?
+        }
         ScalarExpr::User { function, args, data_type } => Arc::new(UserExpr {
             function: Arc::clone(function),
             args: args.iter().map(|arg| compile(arg, ctx)).collect::<Result<_, _>>()?,

@@ -15,7 +15,7 @@
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables; `plain`: tables without a connector
 //! - `ddl`: DDL with PostgreSQL's rules
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
-//! - `queries`: SELECT and EXPLAIN ANALYZE
+//! - `queries`: SELECT and EXPLAIN ANALYZE; `direct`: prepared queries that run without a job
 //! - `effects`: what a statement does to stored rows, which decides when a script may run it
 //! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect; `dialect_hint`: errors that point to it
@@ -34,6 +34,7 @@ mod dead_letters;
 pub(crate) mod definitions;
 mod dependents;
 mod dialect_hint;
+mod direct;
 mod dispatch;
 mod effects;
 mod explain;
@@ -95,6 +96,8 @@ use streamkeeper_types::zone::Zone;
 
 pub use self::dependents::{Lineage, materialized_inputs};
 pub use self::dialect_hint::DialectHint;
+pub use self::direct::arguments::Arguments;
+pub use self::direct::read::PreparedRead;
 pub use self::effects::{RowEffect, UsedTables, error_at};
 pub use self::fixtures::Fixtures;
 pub use self::functions::function_names;
@@ -104,9 +107,10 @@ pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 pub use self::plain::{
     CopyError, CreatedTable, DdlMode, PlannedWrite, PreparedWrite, RowsRequest, SessionObjects, TableRewrite,
-    Transaction, WriteArguments, WriteOutcome, write_summary,
+    Transaction, WriteOutcome, write_summary,
 };
 use self::plan_choice::PlanChoice;
+pub use self::queries::QueryDescription;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 pub use self::table_inputs::TableStatements;

@@ -18,12 +18,24 @@ use streamkeeper_sql_planner::plan::table::{Table, TableColumn};
 use streamkeeper_sql_planner::plan::{Node, Plan, fields};
 use streamkeeper_types::schema::{DataType, Field};
 
+use super::direct::query::reads_one_table;
 use super::statement_plan::StatementPlan;
 use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
 use crate::analysis::over::is_better_in_batch_mode;
 use crate::analysis::tables::{reads_only_files, reads_only_table_snapshots};
 use crate::config::{self, RUNTIME_MODE};
 use crate::optimizer::Purpose;
+
+/// The result of [`Session::describe_query`].
+#[derive(Debug, Default)]
+pub struct QueryDescription {
+    /// The result columns.
+    pub fields: Vec<Field>,
+    /// The inferred types of the parameters, by their index.
+    pub parameter_types: BTreeMap<usize, DataType>,
+    /// Whether [`Session::prepare_read`] may find a plan for the query.
+    pub may_run_directly: bool,
+}
 
 impl PlannedJob {
     /// The LIMIT of a query that only filters and projects a changelog source, such as a CDC table. At any
@@ -170,14 +182,18 @@ impl Session {
     ///
     /// # Errors
     /// When the query is invalid.
-    pub fn describe_query(&mut self, query: &Query) -> Result<(Vec<Field>, BTreeMap<usize, DataType>)> {
+    pub fn describe_query(&mut self, query: &Query) -> Result<QueryDescription> {
         bounded(|| {
             self.reset_statement_state();
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
             let plan =
                 self.with_client_types(query, Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
-            Ok((fields(&plan.schema), parameters.types()))
+            Ok(QueryDescription {
+                fields: fields(&plan.schema),
+                parameter_types: parameters.types(),
+                may_run_directly: reads_one_table(&plan),
+            })
         })?
     }
 

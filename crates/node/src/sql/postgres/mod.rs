@@ -37,9 +37,7 @@ use streamkeeper_postgres::{
     ServerConfig, StagedDdl, StatementOutput, Tables, of_coded, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
-use streamkeeper_sql::session::{
-    CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session, WriteArguments,
-};
+use streamkeeper_sql::session::{Arguments, CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session};
 use streamkeeper_sql_parser::parser::parse_statement;
 use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_types::schema::Field;
@@ -488,11 +486,7 @@ impl Engine for PostgresClient {
         Some(write)
     }
 
-    fn prepare_write(
-        &mut self,
-        text: &str,
-        arguments: &WriteArguments,
-    ) -> Result<Option<PreparedWrite>, Error> {
+    fn prepare_write(&mut self, text: &str, arguments: &Arguments) -> Result<Option<PreparedWrite>, Error> {
         let mut prepared = Ok(None);
         self.with_tables(&mut |session| {
             prepared = bounded(|| session.prepare_write(&parse_statement(text).ok()?.node, arguments));

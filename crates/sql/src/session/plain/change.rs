@@ -8,6 +8,7 @@ use arrow::compute::{concat_batches, filter_record_batch, is_not_null, not, take
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::parameter::set_arguments;
 use streamkeeper_sql_expr::expr::{ExprRef, clock};
 use streamkeeper_sql_operators::materialized_table::{KeySet, TableTransaction};
 use streamkeeper_types::schema::Field;
@@ -17,7 +18,7 @@ use super::constraints::{Constraints, Removal};
 use super::identity::Generator;
 use super::input::Rows;
 use super::open_tables::{OpenTables, Target};
-use super::projection::{Projection, evaluate, side_by_side, with_arguments};
+use crate::session::direct::projection::{Projection, evaluate, side_by_side};
 
 /// The action on a duplicate key: the executable form of
 /// [`ConflictAction`](streamkeeper_sql_planner::binder::write::ConflictAction).
@@ -101,7 +102,7 @@ impl Change {
     ) -> OperatorResult<WriteOutcome> {
         let transaction = self.begin(tables, host)?;
         let _statement_time = clock::hold();
-        let arguments = rows.arguments();
+        let _arguments = rows.arguments().map(set_arguments);
         let batches = rows.compute(transaction, host)?;
 
         let mut changed = ChangedRows::default();
@@ -130,9 +131,7 @@ impl Change {
                             &transaction.insertable_rows(&self.conflict_keys, &new)?.into(),
                         )?;
                     }
-                    (_, Some(seen)) => {
-                        new = self.upsert(new, seen, arguments.as_ref(), transaction, &mut changed)?
-                    }
+                    (_, Some(seen)) => new = self.upsert(new, seen, transaction, &mut changed)?,
                 }
                 if (checks_keys || self.returning.is_some())
                     && !self.conflict_keys.contains(&self.target().shape.key)
@@ -232,7 +231,6 @@ impl Change {
         &self,
         mut new: RecordBatch,
         seen: &mut KeySet,
-        arguments: Option<&RecordBatch>,
         transaction: &mut TableTransaction,
         changed: &mut ChangedRows,
     ) -> OperatorResult<RecordBatch> {
@@ -251,8 +249,7 @@ impl Change {
         }
 
         let old = filter_record_batch(&old, &has_conflict)?;
-        let (is_replaced, replacements) =
-            self.resolve(&old, filter_record_batch(&new, &has_conflict)?, arguments)?;
+        let (is_replaced, replacements) = self.resolve(&old, filter_record_batch(&new, &has_conflict)?)?;
         self.constraints.check_values(&replacements, transaction)?;
         let replaced = filter_record_batch(&old, &is_replaced)?;
         transaction.delete(&replaced)?;
@@ -265,19 +262,11 @@ impl Change {
 
     /// Applies the conflict action to existing rows and the inserted rows that conflict with them. Returns which
     /// rows to replace, and their replacements.
-    fn resolve(
-        &self,
-        old: &RecordBatch,
-        new: RecordBatch,
-        arguments: Option<&RecordBatch>,
-    ) -> OperatorResult<(BooleanArray, RecordBatch)> {
+    fn resolve(&self, old: &RecordBatch, new: RecordBatch) -> OperatorResult<(BooleanArray, RecordBatch)> {
         let all = BooleanArray::from(vec![true; old.num_rows()]);
         let Conflict::Update { columns, condition } = &self.on_conflict else { return Ok((all, new)) };
 
-        let mut pairs = side_by_side(old, &new)?;
-        if let Some(arguments) = arguments {
-            pairs = with_arguments(&pairs, arguments)?;
-        }
+        let pairs = side_by_side(old, &new)?;
         let is_updated = match condition {
             Some(condition) => evaluate(condition, &pairs)?.as_boolean().clone(),
             None => all,

@@ -14,7 +14,7 @@ use streamkeeper_sql_planner::binder::write::{Reference, UniqueColumns};
 
 use super::TableHost;
 use super::open_tables::{OpenTables, Target};
-use super::projection::evaluate;
+use crate::session::direct::projection::evaluate;
 
 /// The executable form of [`BoundConstraints`](streamkeeper_sql_planner::binder::write::BoundConstraints).
 pub(super) struct Constraints {

@@ -10,7 +10,7 @@ use streamkeeper_sql_operators::materialized_table::TableTransaction;
 use streamkeeper_sql_parser::parser::postgres::rules::Identity;
 
 use super::TableHost;
-use super::projection::evaluate;
+use crate::session::direct::projection::evaluate;
 
 /// The executable form of a [`GeneratedColumn`](streamkeeper_sql_planner::binder::write::GeneratedColumn).
 pub(super) struct Generator {

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -14,7 +14,8 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_operators::materialized_table::TableTransaction;
 
 use super::TableHost;
-use super::direct_query::DirectQuery;
+use crate::session::direct::keys::Keys;
+use crate::session::direct::query::{DirectQuery, Source, values};
 
 /// How often a write that waits for its query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -100,21 +101,34 @@ fn collect(
     Ok(collected)
 }
 
+/// Returns the rows of a prepared write's query, or `None` if it has none. A lookup requires the table's lock.
+fn run_direct(query: &DirectQuery, transaction: &TableTransaction) -> OperatorResult<Option<RecordBatch>> {
+    let rows = match &query.source {
+        Source::Values(rows) => values(rows)?,
+        Source::Table(read) => match read.keys()? {
+            Keys::None => return Ok(None),
+            Keys::Some(keys) => transaction.look_up(keys)?.project(&read.columns)?,
+            Keys::TooMany => return Err(OperatorError::fatal("a prepared write must read only one key")),
+        },
+    };
+    query.apply(rows)
+}
+
 /// The rows over which a statement's expressions are evaluated.
 pub(super) enum Rows {
     None,
     Literal(RecordBatch),
-    /// The query of a prepared write, with one row of parameter values.
+    /// The query of a prepared write, with its parameter values.
     Direct {
         query: Arc<DirectQuery>,
-        arguments: RecordBatch,
+        arguments: Arc<[ArrayRef]>,
     },
     Query(Box<Query>),
 }
 
 impl Rows {
     /// The parameter values of a prepared write.
-    pub(super) fn arguments(&self) -> Option<RecordBatch> {
+    pub(super) fn arguments(&self) -> Option<Arc<[ArrayRef]>> {
         if let Self::Direct { arguments, .. } = self { Some(arguments.clone()) } else { None }
     }
 
@@ -126,7 +140,7 @@ impl Rows {
         let rows = match self {
             Self::None => None,
             Self::Literal(rows) => Some(rows),
-            Self::Direct { query, arguments } => query.run(&arguments, transaction)?,
+            Self::Direct { query, .. } => run_direct(&query, transaction)?,
             Self::Query(query) => return query.run(transaction, host),
         };
         rows.iter().try_for_each(|rows| transaction.reserve(rows))?;

@@ -3,8 +3,7 @@
 //! - `scope`: where a table's rows are stored; `binding`: binds a write
 //! - `planning`: turns INSERT, UPDATE, DELETE, TRUNCATE and COPY into a [`PlannedWrite`]; `table_as`: CREATE TABLE
 //!   … AS; `created_table`: the table to drop if that fails
-//! - `prepared`: writes that are planned once for many executions; `direct_query`: their rows; `projection`:
-//!   their expressions
+//! - `prepared`: writes that are planned once for many executions
 //! - `write`: a planned write; `input`: its rows; `change`: applies them; `identity`: generated values;
 //!   `constraints`: checks, unique keys and foreign keys
 //! - `transaction`: one or more writes; `open_tables`: their commit
@@ -22,14 +21,12 @@ mod change;
 mod constraints;
 mod conversion;
 mod created_table;
-mod direct_query;
 mod files;
 mod identity;
 mod input;
 mod open_tables;
 mod planning;
 mod prepared;
-mod projection;
 mod rewrite;
 mod scope;
 mod staging;
@@ -57,7 +54,7 @@ use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogSnapshot, ObjectPa
 pub(super) use self::binding::bind_write;
 pub use self::change::{CopyError, WriteOutcome};
 pub use self::created_table::CreatedTable;
-pub use self::prepared::{PreparedWrite, WriteArguments};
+pub use self::prepared::PreparedWrite;
 use self::rewrite::PendingCopy;
 pub use self::rewrite::TableRewrite;
 pub(super) use self::scope::PlainScope;

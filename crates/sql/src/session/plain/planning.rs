@@ -10,6 +10,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::CollectSink;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_sql_expr::expr::parameter::compile_with_arguments;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::Statement;
@@ -29,13 +30,13 @@ use super::constraints::{CheckedTable, Constraints};
 use super::identity::Generator;
 use super::input::{BatchSender, Query, Rows};
 use super::open_tables::Target;
-use super::projection::{Projection, compile_over};
 use super::write::PlannedWrite;
 use super::{table_name, to_validation_error};
 use crate::analysis::table_keys::shape as table_shape;
 use crate::config;
 use crate::local_tables::configure_memory;
 use crate::optimizer::Purpose;
+use crate::session::direct::projection::Projection;
 use crate::session::queries::result_sink;
 use crate::session::{PlannedJob, Result, Session, StatementResult, tables};
 
@@ -179,9 +180,7 @@ impl Session {
             return Err(tables::permission_denied(&table.path[2], Span::empty()));
         }
 
-        // Only the conflict action reads arguments. Its input is the existing row and the inserted one.
-        let width = 2 * table.physical.len();
-        let project = |exprs: &Vec<ScalarExpr>| Projection::new(exprs, &table.physical, width, ctx);
+        let project = |exprs: &Vec<ScalarExpr>| Projection::new(exprs, &table.physical, ctx);
         let on_conflict = match &bound.on_conflict {
             ConflictAction::Fail => Conflict::Fail,
             ConflictAction::Skip => Conflict::Skip,
@@ -190,7 +189,7 @@ impl Session {
                 columns: project(columns)?,
                 condition: condition
                     .as_ref()
-                    .map(|condition| compile_over(condition, width, ctx))
+                    .map(|condition| compile_with_arguments(condition, ctx))
                     .transpose()?,
             },
         };
@@ -203,11 +202,11 @@ impl Session {
             Ok(Generator {
                 column: *column,
                 identity: *identity,
-                condition: compile_over(condition, width, ctx)?,
+                condition: compile_with_arguments(condition, ctx)?,
             })
         };
         let returning = |Returning { fields, values }: &Returning| {
-            Projection::new(values, fields, width, ctx).map(|projection| (fields.clone(), projection))
+            Projection::new(values, fields, ctx).map(|projection| (fields.clone(), projection))
         };
         let constraints = self.compile_constraints(bound, ctx)?;
         let reads_keys = !constraints.unique_keys.is_empty() || !constraints.incoming.is_empty();
@@ -234,7 +233,7 @@ impl Session {
             let checks = bound
                 .checks
                 .into_iter()
-                .map(|(name, condition)| Ok((name, compile_over(&condition, 0, ctx)?)));
+                .map(|(name, condition)| Ok((name, compile_with_arguments(&condition, ctx)?)));
             tables.push(CheckedTable {
                 target: self.write_target(&bound.table)?,
                 checks: checks.collect::<Result<_>>()?,
