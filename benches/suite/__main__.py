@@ -64,6 +64,8 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
         comparisons.append(row)
         if name == "live":
             figures = f"cores {live.cores(row.ours)} and {live.cores(row.theirs)}, ratio {markdown.ratio(row)} {row.ours.error}"
+        elif name == "prepared-reads":
+            figures = f"CPU µs {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}"
         elif row.ours.checkpoint_s:
             figures = f"checkpoint s {row.ours.checkpoint_s} and {row.theirs and row.theirs.checkpoint_s}"
         elif row.theirs and row.theirs.p99_latency_s:

@@ -28,6 +28,7 @@ from . import (
     network,
     nexmark,
     nexmark_parallel,
+    prepared_reads,
     production,
     production_lz4,
     tpch,
@@ -43,7 +44,7 @@ PARTS = {"live": live, "production": production, "production-lz4": production_lz
 PARTS |= {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
 PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
-PARTS |= {"large-state": large_state, "latency": latency, "idle-tables": idle_tables}
+PARTS |= {"large-state": large_state, "latency": latency, "idle-tables": idle_tables, "prepared-reads": prepared_reads}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "benches/README.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 MANUAL_PAGE = ROOT / "docs/reference/benchmark.md"
