@@ -8,6 +8,7 @@
 //! rolls back. Shards with the same [`Version`] form a consistent snapshot.
 
 pub mod index;
+pub(crate) mod standby;
 pub mod versions;
 pub mod writes;
 
@@ -355,13 +356,20 @@ pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegis
     ShardRegistration { lineage: lineage.to_owned(), subtask, shard }
 }
 
-/// Looks up a subtask's shard in this process.
+/// Looks up a subtask's shard in this process. While the job restarts, that is its standby shard.
 ///
 /// # Errors
 /// When this process does not serve the shard.
 pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardError> {
-    let found = lock(&SERVED_SHARDS).get(lineage).and_then(|shards| shards.get(&subtask).cloned());
-    found.ok_or_else(|| ShardError::Passing("its job is being started or restored".into()))
+    standby::find(lineage, subtask).or_else(|| task_shard(lineage, subtask)).ok_or_else(restoring_error)
+}
+
+fn task_shard(lineage: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
+    lock(&SERVED_SHARDS).get(lineage)?.get(&subtask).cloned()
+}
+
+fn restoring_error() -> ShardError {
+    ShardError::Passing("its job is being started or restored".into())
 }
 
 impl Drop for ShardRegistration {

@@ -22,6 +22,7 @@
 //! - `reassign`: matching paused tasks to new subtasks in a rescale
 //! - `hosted`: the record of a local task
 //! - `snapshots`: combining task snapshots into one object per checkpoint
+//! - `standby`: serving a materialized table's last checkpoint while its job restarts
 //! - `stall_reports`: reports of blocked tasks, for stall detection
 //! - `stepped`: the same executor and tasks without threads, for simulations
 
@@ -35,6 +36,7 @@ mod peer_histories;
 mod reassign;
 mod snapshots;
 mod stall_reports;
+mod standby;
 pub mod stepped;
 
 use std::collections::{BTreeMap, HashMap};
@@ -53,6 +55,7 @@ use self::hosted::{BarrierPause, CancellationOutcome, HostedTask};
 use self::order::{Inventory, Order, Report, TaskState, Worker};
 use self::snapshots::Snapshots;
 use self::stall_reports::StallReports;
+use self::standby::Standby;
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
 use crate::base::notice::{Notice, Notices};
@@ -256,6 +259,7 @@ struct ExecutorLoop {
     paused: bool,
     stall_reports: Option<StallReports>,
     activity: Activity,
+    standbys: Vec<Standby>,
     /// The deployed tasks that the scheduler of a [simulation](stepped) has not taken yet. `None` outside a
     /// simulation, where each task gets a thread.
     unscheduled_tasks: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
@@ -287,6 +291,7 @@ impl ExecutorLoop {
             paused: false,
             stall_reports: None,
             activity: Activity::default(),
+            standbys: Vec::new(),
             unscheduled_tasks: None,
         }
     }
@@ -305,6 +310,7 @@ impl ExecutorLoop {
             }
         }
 
+        self.standbys.clear();
         let tasks = self.tasks.drain().map(|(_, task)| task).chain(self.parked_tasks.drain(..)).collect();
         self.stop(tasks);
         for checkpoint in self.snapshots.join() {
@@ -374,6 +380,7 @@ impl ExecutorLoop {
                 }
             }
             Order::Completed(checkpoint) => {
+                self.drop_standbys_before(checkpoint);
                 self.check_idle(checkpoint);
                 self.move_fences(checkpoint);
                 // Notify only the tasks that took part in this checkpoint. A stale attempt that is still
@@ -396,6 +403,7 @@ impl ExecutorLoop {
                 tasks.for_each(HostedTask::resume);
             }
             Order::Exit => self.tasks.values().for_each(|task| task.send(Mail::Exit)),
+            Order::Standby(order) => self.serve_standby(&order),
         }
     }
 
@@ -447,6 +455,7 @@ impl ExecutorLoop {
     }
 
     fn replan(&mut self, plan: ExecutionPlan) {
+        self.standbys.clear();
         let mut tasks: Vec<_> = self.tasks.drain().map(|(_, task)| task).collect();
         tasks.sort_by_key(|task| task.id);
         let unreported = tasks.iter().filter(|task| !matches!(task.state, TaskState::Exited(_)));

@@ -50,6 +50,17 @@ pub struct Deployment {
     pub limits: Vec<(Subtask, Timestamp)>,
 }
 
+/// The checkpoint that the standby shards of a restarting materialized table serve.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StandbyOrder {
+    /// The latest completed checkpoint.
+    pub checkpoint: CheckpointId,
+    /// The attempt that starts from it next.
+    pub attempt: u32,
+    /// The worker of each slot.
+    pub slots: Vec<WorkerId>,
+}
+
 /// A command from the job master to a worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Order {
@@ -78,6 +89,8 @@ pub enum Order {
     PrepareCheckpoint,
     /// The job has finished: all tasks exit.
     Exit,
+    /// Serve the job's table from a checkpoint, until a later one completes.
+    Standby(StandbyOrder),
 }
 
 /// A report from a worker to the job master.

@@ -22,6 +22,7 @@ use crate::api::bad_rows::BadRowPolicy;
 use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
 use crate::api::node::{OperatorNode, SourceNode};
+use crate::api::operator::OperatorContext;
 use crate::api::results::Results;
 use crate::api::source::{ReplayFn, Source, SplitEnumerator, WatermarkAlignment, WatermarkStrategy};
 use crate::base::error::{Error, OperatorError, OperatorResult};
@@ -32,6 +33,7 @@ use crate::processing::output::{MakeSidePort, side_port};
 use crate::processing::pacing::PacingPlan;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
+use crate::queryable::Shard;
 use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
 use crate::snapshot::table_identity::KnownSinks;
@@ -320,6 +322,20 @@ impl Vertex {
     }
 }
 
+/// Restores one subtask's rows of a materialized table from its context, as a read-only shard.
+pub type OpenStandby = Arc<dyn Fn(&OperatorContext) -> OperatorResult<Arc<dyn Shard>> + Send + Sync>;
+
+/// The operator that holds the rows of a job's materialized table.
+#[derive(Clone)]
+pub struct ServedTable {
+    /// The operator's vertex.
+    pub vertex: VertexId,
+    /// The operator's uid.
+    pub uid: String,
+    /// Opens the shards that serve the last checkpoint while the job restarts.
+    pub open_standby: OpenStandby,
+}
+
 /// The graph of a job. Clones share its factories.
 #[derive(Clone)]
 pub struct JobGraph {
@@ -338,6 +354,8 @@ pub struct JobGraph {
     pub stays: bool,
     /// Whether the job's sources are paused.
     pub is_suspended: bool,
+    /// The materialized table that the job refreshes.
+    pub served_table: Option<ServedTable>,
 }
 
 impl JobGraph {
@@ -351,6 +369,7 @@ impl JobGraph {
             results: None,
             stays: false,
             is_suspended: false,
+            served_table: None,
         }
     }
 

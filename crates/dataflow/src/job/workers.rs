@@ -34,6 +34,19 @@ pub trait Workers: Send {
         attempts: &BTreeMap<VertexId, u32>,
     ) -> Result<Option<Vec<Worker>>, LeadershipLost>;
 
+    /// Like [`Workers::place`], for the standby shards of a table. No task starts, so it is not a restart.
+    ///
+    /// # Errors
+    /// When this process has lost leadership.
+    fn place_standby(
+        &mut self,
+        slots: usize,
+        current: &[Option<Worker>],
+        attempts: &BTreeMap<VertexId, u32>,
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
+        self.place(slots, current, attempts)
+    }
+
     /// Sends an order. An order to a lost worker is dropped, and the master is notified of the loss
     /// separately.
     fn send(&mut self, worker: &WorkerId, order: Order);

@@ -12,7 +12,8 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
-use streamkeeper_dataflow::queryable::{ShardRegistration, serve};
+use streamkeeper_dataflow::queryable::versions::{JobProgress, TableVersion};
+use streamkeeper_dataflow::queryable::{self, Request, ShardError, ShardRegistration, ShardResponse, serve};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -67,6 +68,8 @@ pub struct ShardWriter {
     waits_for_cuts: bool,
     /// Whether the current barrier is a consistent cut.
     is_at_cut: bool,
+    /// Whether the shard belongs to no task, and so is not registered as that of its subtask.
+    is_standby: bool,
     unmatched: UnmatchedRetractions,
 }
 
@@ -74,7 +77,26 @@ struct OpenShard {
     shard: Arc<Shard>,
     /// The memory account that the history charges.
     memory: MemoryShare,
-    _registration: ShardRegistration,
+    _registration: Option<ShardRegistration>,
+}
+
+/// A standby shard is read directly, and closes when its last reference is dropped.
+impl queryable::Shard for OpenShard {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
+        self.ask_at(request, None)
+    }
+
+    fn ask_at(
+        &self,
+        request: &Request<'_>,
+        version: Option<&TableVersion>,
+    ) -> Result<Box<dyn ShardResponse>, ShardError> {
+        ShardHandle(self.shard.clone()).ask_at(request, version)
+    }
+
+    fn on_progress(&self, progress: JobProgress) {
+        ShardHandle(self.shard.clone()).on_progress(progress);
+    }
 }
 
 impl Drop for OpenShard {
@@ -97,6 +119,7 @@ impl ShardWriter {
             has_ended: false,
             waits_for_cuts: false,
             is_at_cut: false,
+            is_standby: false,
             unmatched: UnmatchedRetractions::default(),
         }
     }
@@ -112,6 +135,17 @@ impl ShardWriter {
 
     pub(super) fn for_plain_table(shape: Shape, committer: Committer) -> Self {
         Self { committer: Some(committer), ..Self::new(shape, Arc::default()) }
+    }
+
+    /// Restores the rows as a read-only shard, which serves readers while the job restarts.
+    ///
+    /// # Errors
+    /// When the state cannot be restored.
+    pub fn open_standby(mut self, context: &OperatorContext) -> OperatorResult<Arc<dyn queryable::Shard>> {
+        self.is_standby = true;
+        self.open(context)?;
+        let open = self.open_shard.take().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
+        Ok(Arc::new(open))
     }
 
     fn with_state<T>(&self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
@@ -162,8 +196,9 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         }
         let rows = Arc::new(ShardHandle(shard.clone()));
         let served = match self.copy.clone() {
-            Some(copy) => serve(&context.lineage, copy.number, Arc::new(CopyShard { copy, rows })),
-            None => serve(&context.lineage, context.subtask, rows),
+            Some(copy) => Some(serve(&context.lineage, copy.number, Arc::new(CopyShard { copy, rows }))),
+            None if self.is_standby => None,
+            None => Some(serve(&context.lineage, context.subtask, rows)),
         };
         self.open_shard = Some(OpenShard { shard, memory, _registration: served });
         Ok(())

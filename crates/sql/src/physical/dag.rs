@@ -9,7 +9,7 @@ use std::sync::Arc;
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::api::shared_source::SharedSource;
-use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::graph::{JobGraph, OpenStandby};
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
 use streamkeeper_dataflow::snapshot::plan::{ChangelogConsumer, PlanInfo};
 use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
@@ -43,6 +43,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) results: Option<Results>,
     /// Whether the job keeps running after its input ends, to serve a table.
     pub(crate) serves_table: bool,
+    /// Opens the standby shards of the job's materialized table.
+    pub(crate) open_standby: Option<OpenStandby>,
     pub(crate) has_periodic_checkpoints: bool,
     /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::base::ids::VertexId;
 use streamkeeper_dataflow::graph::shared_source::ScanChain;
-use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port, ServedTable};
 use streamkeeper_dataflow::task::table_router::{SharedTable, TableRouter};
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_sql_expr::spec::JoinSide;
@@ -69,8 +69,14 @@ impl PhysicalPlan {
             ports.extend(task.nodes.iter().map(|id| (*id, port)));
             graph.vertices[port.vertex()].reads_in_order = task.reads_in_order;
             graph.vertices[port.vertex()].tolerated_delay = self.tolerated_delay(task);
-            graph.vertices[port.vertex()].serves_checkpoints =
-                task.nodes.iter().any(|id| self.nodes[*id].kind == OperatorKind::MaterializedTable);
+
+            let mut nodes = task.nodes.iter().map(|id| &self.nodes[*id]);
+            let table = nodes.find(|node| node.kind == OperatorKind::MaterializedTable);
+            graph.vertices[port.vertex()].serves_checkpoints = table.is_some();
+            if let Some((table, open_standby)) = table.zip(self.open_standby.clone()) {
+                graph.served_table =
+                    Some(ServedTable { vertex: port.vertex(), uid: table.uid.clone(), open_standby });
+            }
 
             let Some(join) = &self.nodes[task.nodes[0]].join else { continue };
             share_join_state(join, port.vertex(), graph);

@@ -90,6 +90,7 @@ impl JobWorkers {
             | Order::Resume(_)
             | Order::AdvanceFences
             | Order::PrepareCheckpoint
+            | Order::Standby(_)
             | Order::Exit => None,
         }
     }
@@ -125,14 +126,14 @@ impl JobWorkers {
             }
         }
     }
-}
 
-impl Workers for JobWorkers {
-    fn place(
+    /// Assigns the job's slots, and stores the assignment. `starts_tasks` is false if only standby shards use it.
+    fn assign_slots(
         &mut self,
         needed: usize,
         current: &[Option<Worker>],
         attempts: &BTreeMap<VertexId, u32>,
+        starts_tasks: bool,
     ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         if self.fence.is_closed() {
             return Err(LeadershipLost);
@@ -182,7 +183,7 @@ impl Workers for JobWorkers {
             .unwritten_spec
             .as_ref()
             .is_some_and(|(spec, upgrade)| spec.role().is_pipeline() && !upgrade.has_ended());
-        if is_in_place || follows_schema {
+        if is_in_place || follows_schema || !starts_tasks {
             // Neither an in-place move or rescale, nor a pipeline's next version counts as a restart.
             status.restarts = old_status.restarts;
         }
@@ -218,6 +219,26 @@ impl Workers for JobWorkers {
             self.fence.run_if_open(|| self.context.connections.send(&worker, Command::Close(self.job)));
         }
         Ok(Some(slots))
+    }
+}
+
+impl Workers for JobWorkers {
+    fn place(
+        &mut self,
+        needed: usize,
+        current: &[Option<Worker>],
+        attempts: &BTreeMap<VertexId, u32>,
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
+        self.assign_slots(needed, current, attempts, true)
+    }
+
+    fn place_standby(
+        &mut self,
+        needed: usize,
+        current: &[Option<Worker>],
+        attempts: &BTreeMap<VertexId, u32>,
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
+        self.assign_slots(needed, current, attempts, false)
     }
 
     fn restarts(&mut self, reason: &streamkeeper_dataflow::Error) {
@@ -297,7 +318,11 @@ impl Workers for JobWorkers {
 
     fn send(&mut self, worker: &WorkerId, order: Order) {
         self.fence.run_if_open(|| {
-            if matches!(order, Order::Deploy(_)) {
+            let needs_job = match &order {
+                Order::Standby(standby) => standby.slots.contains(worker),
+                other => matches!(other, Order::Deploy(_)),
+            };
+            if needs_job {
                 debug_assert!(
                     self.unwritten_spec.is_none(),
                     "deploying tasks of a version that is not stored in ZooKeeper"

@@ -305,6 +305,7 @@ impl TaskManager {
             | Order::Kept(_)
             | Order::AdvanceFences
             | Order::PrepareCheckpoint
+            | Order::Standby(_)
             | Order::Exit => {}
         }
     }

@@ -59,7 +59,7 @@ impl Master {
             }
         }
         if vertices.is_empty() {
-            return None;
+            return self.serve_until_restart();
         }
 
         vertices.sort_unstable();
@@ -111,8 +111,9 @@ impl Master {
         attempts.extend(starting.clone());
         let placed = self.workers.place(self.slots.len(), &self.slots, &attempts);
         let Some(slots) = placed.map_err(|_| DeployFailure::LeadershipLost)? else { return Ok(false) };
-        self.attempts = attempts;
         self.slots = slots.iter().cloned().map(Some).collect();
+        self.order_standby();
+        self.attempts = attempts;
 
         let latest = match self.latest {
             None => None,

@@ -20,6 +20,7 @@ mod rescue;
 mod sink_cleanup;
 mod stale_output;
 mod stalls;
+mod standby;
 pub mod stepped;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -54,12 +55,15 @@ use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
 use crate::checkpoint::undo_log::ArchiveRecorder;
 use crate::data::element::Barrier;
 use crate::data::live_config::ConfigSnapshot;
-use crate::executor::order::{Order, Report, Worker};
+use crate::executor::order::{Order, Report, StandbyOrder, Worker};
 use crate::graph::JobGraph;
 use crate::monitoring::metrics::JobMetrics;
 use crate::monitoring::stall::{BlockedTasks, StallDetector};
 use crate::snapshot::acknowledgement::{SnapshotStatus, WrittenState};
 use crate::snapshot::state::SnapshotFn;
+
+/// The restart delay of a suspended job whose restart strategy is exhausted.
+const SUSPENDED_RESTART_DELAY_MS: i64 = 10_000;
 
 /// An input of the job master's event loop.
 pub(super) enum MasterEvent {
@@ -164,6 +168,8 @@ pub(super) struct Master {
     idle_check_at: Option<Timestamp>,
     quiet_readers: QuietReaders,
     restarting: BTreeMap<VertexId, PendingRestart>,
+    /// The last order for standby shards.
+    standby: Option<StandbyOrder>,
     /// When pending restarts were last checked. Like all of the master's deadlines, it is monotonic time.
     restarts_checked_at: Timestamp,
     handover: Handover,
@@ -309,6 +315,7 @@ impl Master {
             restoring: BTreeSet::new(),
             restarts_checked_at: Timestamp::MIN,
             restarting: regions.iter().map(|region| (*region, PendingRestart { ..start })).collect(),
+            standby: None,
             slots: vec![None; slots],
             regions,
             graph,
@@ -621,7 +628,9 @@ impl Master {
 
     /// Counts a failure. Returns the restart delay, or `None` if the restart strategy fails the job.
     fn count_failure(&self) -> Option<i64> {
-        self.handover.on_failure(&self.config.restart, self.clock.steady_ms())
+        let delay_ms = self.handover.on_failure(&self.config.restart, self.clock.steady_ms());
+        // A suspended job never gives up, because no other job would serve its table's rows.
+        delay_ms.or(self.graph.is_suspended.then_some(SUSPENDED_RESTART_DELAY_MS))
     }
 
     fn vertices_of(&self, region: VertexId) -> Vec<VertexId> {

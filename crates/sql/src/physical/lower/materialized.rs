@@ -128,6 +128,9 @@ impl Lowering<'_> {
             writer
         };
 
+        let make_standby = make.clone();
+        self.plan.open_standby = Some(Arc::new(move |context: &_| make_standby().open_standby(context)));
+
         let node = self.table_state_node(OperatorKind::MaterializedTable, table, &shape, make);
         let audit = ServedResult { shape: shape.clone(), first_shard: 0, sink: None };
         self.plan.info.audits.0.insert(table.name(), Arc::new(audit));
