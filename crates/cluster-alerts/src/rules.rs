@@ -93,6 +93,19 @@ pub const JOB_FAILED: Rule = Rule {
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
+/// Materialized tables are stale.
+pub const TABLE_STALE: Rule = Rule {
+    name: "table-stale",
+    severity: Severity::Error,
+    when: "a materialized table is stale, because a job has failed or is down, a source is unreachable, or an \
+     input was dropped",
+    threshold: None,
+    time: RuleTiming::For(15 * SECOND),
+    means: "the table and its dependents serve old rows",
+    change: "fix the reported cause. If the table stays stale, run `ALTER MATERIALIZED TABLE … RESUME`",
+    follows: &["taskmanagers-die", "taskmanager-lost", "slots"],
+};
+
 /// A job restarts repeatedly.
 pub const JOB_RESTARTS: Rule = Rule {
     name: "job-restarts",
@@ -103,7 +116,7 @@ pub const JOB_RESTARTS: Rule = Rule {
     means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
     change: "check the causes: `streamkeeper events JOB`. To correct the job, such as its password: \
      `streamkeeper upgrade JOB -f FILE`",
-    follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
+    follows: &["taskmanagers-die", "taskmanager-lost", "deadlock", "table-stale"],
 };
 
 /// No checkpoint completes.
@@ -127,6 +140,7 @@ pub const NO_CHECKPOINT: Rule = Rule {
         "job-restarts",
         "skew",
         "back-pressure",
+        "table-stale",
         "slow-checkpoint",
     ],
 };
@@ -150,6 +164,7 @@ pub const SLOW_CHECKPOINT: Rule = Rule {
         "job-restarts",
         "skew",
         "back-pressure",
+        "table-stale",
     ],
 };
 
@@ -185,6 +200,7 @@ pub const EVENT_TIME: Rule = Rule {
         "job-restarts",
         "skew",
         "back-pressure",
+        "table-stale",
     ],
 };
 
@@ -529,6 +545,7 @@ pub const CERTIFICATE: Rule = Rule {
 /// All alert rules.
 pub const ALL_RULES: &[Rule] = &[
     JOB_FAILED,
+    TABLE_STALE,
     JOB_RESTARTS,
     NO_CHECKPOINT,
     SLOW_CHECKPOINT,

@@ -111,6 +111,7 @@ MUTATIONS = [
     ("a new leader retires the job of a pending statement", "jobmanager/table_supervisor/steps.rs", "details.jobs().next().and_then(submitted_ms) > submitted_ms(id)", "details.jobs().next().and_then(submitted_ms) != submitted_ms(id)"),
     ("an unreferenced refresh job has no grace period", "jobmanager/table_supervisor/steps.rs", "now_ms.saturating_sub_unsigned(spec.value.submitted_ms) > ORPHAN_GRACE_MS", "now_ms.saturating_sub_unsigned(spec.value.submitted_ms) > -ORPHAN_GRACE_MS"),
     ("an orphaned refresh job that has ended keeps its slots", "jobmanager/table_supervisor/steps.rs", "now_ms.saturating_sub_unsigned(result.value.ended_ms) < ENDED_ORPHAN_WINDOW_MS", "now_ms.saturating_sub_unsigned(result.value.ended_ms) < -ENDED_ORPHAN_WINDOW_MS"),
+    ("a restart attempt ends a table's outage", "jobmanager/table_outages.rs", "Health::Settling => stored.cloned()", "Health::Settling => None"),
     ("no job serves the rows of a failed one", "jobmanager/table_supervisor/steps.rs", "!marker.is_suspended", "marker.is_suspended"),
 ]
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{
     BACK_PRESSURE, BACKFILL_WAITS, DEAD_LETTERS, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS,
-    LOSSY_PLAN, MALFORMED_ROWS, MIRROR_PAUSED, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
+    LOSSY_PLAN, MALFORMED_ROWS, MIRROR_PAUSED, ROWS_LOST, Rule, SKEW, SLOTS, TABLE_STALE, TASK_HANGS,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
@@ -243,6 +243,19 @@ pub(super) fn detect_paused_mirrors(
         Some(AlertCondition::new(&MIRROR_PAUSED, &*job.id, text))
     };
     jobs.iter().filter(|job| !job.state.is_terminal()).filter_map(to_condition).collect()
+}
+
+/// Raises one condition for each job that makes tables stale. `causes` describes them by job id.
+pub(super) fn detect_stale_tables(
+    jobs: &[JobView],
+    causes: BTreeMap<String, String>,
+    now: i64,
+) -> Vec<AlertCondition> {
+    let to_condition = |(id, text): (String, String)| {
+        let has_lost = jobs.iter().any(|job| job.id == id && has_lost_task_manager(job, now));
+        AlertCondition { has_lost, ..AlertCondition::new(&TABLE_STALE, id, Some(text)) }
+    };
+    causes.into_iter().map(to_condition).collect()
 }
 
 /// Detects a job whose plan can lose rows. The condition is unknown until this leader has planned the job.

@@ -17,7 +17,7 @@ use streamkeeper_cluster_alerts::deliver::{DeliveryResult, deliver};
 use streamkeeper_cluster_alerts::delivery_retry::DeliveryRetry;
 use streamkeeper_cluster_alerts::group::in_order;
 use streamkeeper_cluster_alerts::rules::{
-    CERTIFICATE, NO_LEADER, NO_STANDBY, TASKMANAGER_LOST, ZOOKEEPER_LATENCY, ZOOKEEPER_LOST,
+    CERTIFICATE, JOB_FAILED, NO_LEADER, NO_STANDBY, TASKMANAGER_LOST, ZOOKEEPER_LATENCY, ZOOKEEPER_LOST,
     ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
@@ -36,7 +36,7 @@ use streamkeeper_zookeeper::{State as Session, block_on};
 
 use super::certificates::first_to_expire;
 use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected_peers};
-use super::observe::{JobObservations, detect_blocked_backfills, detect_paused_mirrors};
+use super::observe::{JobObservations, detect_blocked_backfills, detect_paused_mirrors, detect_stale_tables};
 use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
 use super::{AlertOptions, Alerts, DeliveryStatus, standby};
 use crate::jobmanager::JobManagerHandle;
@@ -401,6 +401,9 @@ impl AlertingThread {
     fn evaluate_cluster_rules(&mut self, view: &ClusterView, settings: &Settings, now: i64) {
         let Some(leading) = &mut self.leader_state else { return };
         let mut conditions = leading.job_observations.evaluate(view, settings, now);
+        // The failure of a table's job is reported as `table-stale`, until the table is repaired or dropped.
+        conditions.retain(|found| *found.rule != JOB_FAILED || !self.handle.is_refresh_job(&found.subject));
+        conditions.extend(detect_stale_tables(&view.jobs, self.handle.stale_causes(), now));
         conditions.extend(leading.task_manager_tracker.evaluate(view, settings, now));
         conditions.extend(detect_blocked_backfills(&view.jobs, self.handle.blocked_backfills().as_ref()));
         conditions.extend(detect_paused_mirrors(&view.jobs, &self.handle.problems_of_pipelines()));

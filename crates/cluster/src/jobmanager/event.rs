@@ -62,6 +62,8 @@ pub(crate) enum Event {
     View(Sender<ClusterView>),
     /// A request for the cached documents of all jobs, once they are loaded.
     JobDocuments(Sender<Option<Arc<JobsView>>>),
+    /// A request for the views of the live jobs that are not running undisturbed.
+    DisturbedJobs(Sender<Vec<JobView>>),
     /// A request for the view of one job.
     Job(JobId, Sender<Option<JobView>>),
     /// Break all TaskManager connections, for testing reconnection.

@@ -14,7 +14,7 @@ use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::handle::JobManagerHandle;
-use crate::tables::{TableDetails, plain, stale_tables};
+use crate::tables::{TableDetails, plain, stale_tables, table_graph};
 
 /// How long a derived table may take to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -25,7 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// tables without a job are omitted.
 fn dependents(catalog: &Catalog) -> BTreeMap<TableName, BTreeSet<TableName>> {
     let objects = || catalog.objects().map(|(database, name, object)| (database, name, &object.value));
-    let stale = stale_tables(objects());
+    // An outage may end at any time, so a table that is stale only for that reason is awaited.
+    let mut tables = table_graph(objects());
+    tables.values_mut().for_each(|details| details.outage = None);
+    let stale = stale_tables(&tables);
 
     let mut inputs = BTreeMap::new();
     let mut sources: BTreeMap<TableName, BTreeSet<TableName>> = BTreeMap::new();

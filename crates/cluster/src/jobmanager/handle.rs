@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
@@ -66,6 +66,8 @@ pub struct JobManagerHandle {
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
     pub(super) comparisons: Arc<Comparisons>,
     pub(super) pipelines: Arc<PipelineRegistry>,
+    /// The causes of stale tables, as the leader last observed them: a description by job id.
+    pub(super) stale_causes: Arc<Mutex<BTreeMap<String, String>>>,
     /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
     pub(super) statement_lock: Arc<RwLock<()>>,
 }
@@ -129,6 +131,7 @@ impl JobManagerHandle {
             intent_cache: Arc::default(),
             comparisons: Arc::default(),
             pipelines: Arc::default(),
+            stale_causes: Arc::default(),
             statement_lock: Arc::default(),
         }
     }
@@ -435,6 +438,11 @@ impl JobManagerHandle {
     /// [`Error::Stopped`].
     pub fn job(&self, job: JobId) -> Result<Option<JobView>> {
         self.query_main_thread(|reply| Event::Job(job, reply))
+    }
+
+    /// The views of the live jobs that are not running undisturbed. Empty on a standby.
+    pub(super) fn disturbed_jobs(&self) -> Result<Vec<JobView>> {
+        self.query_main_thread(Event::DisturbedJobs)
     }
 
     /// The scaling state of one job, or of all; `None` if this JobManager is not the leader.

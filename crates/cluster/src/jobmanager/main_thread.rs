@@ -154,6 +154,7 @@ impl MainThread {
                 | Event::Leadership(_)
                 | Event::View(_)
                 | Event::JobDocuments(_)
+                | Event::DisturbedJobs(_)
                 | Event::Job(..)
         );
         match event {
@@ -213,6 +214,7 @@ impl MainThread {
             }
             Event::View(reply) => drop(reply.send(self.overview().cluster())),
             Event::JobDocuments(reply) => drop(reply.send(self.jobs.clone())),
+            Event::DisturbedJobs(reply) => drop(reply.send(self.overview().disturbed_jobs())),
             Event::Job(job, reply) => drop(reply.send(self.overview().job(job))),
             Event::BreakConnections => {
                 if let Some(leader) = &self.leader {

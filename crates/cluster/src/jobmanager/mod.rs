@@ -13,6 +13,7 @@
 //! - [`embedded`]: what a process needs that runs one pipeline on a cluster of its own
 //! - `pipelines`: follows the sources of pipeline jobs; `pipeline_status`: what it observes of such a job
 //! - `backfill`: upgrades that read their input again
+//! - `table_outages`: marks the materialized tables whose jobs or sources are down
 //! - `table_supervisor`: swaps and restores the jobs of materialized tables; `table_status`, `table_notices`: reports
 //!   on them
 //! - `periodic_task`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
@@ -76,6 +77,7 @@ mod slot_manager;
 mod slot_releases;
 mod standby;
 mod table_notices;
+mod table_outages;
 mod table_sources;
 mod table_starts;
 mod table_status;
@@ -320,6 +322,12 @@ impl JobManager {
         periodic_tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
             readers.check(handle)
         })?;
+        let mut outages = table_outages::OutageMonitor::default();
+        periodic_tasks.start(
+            "cannot mark a table as stale",
+            table_outages::CHECK_INTERVAL,
+            move |handle| outages.check(handle),
+        )?;
         let mut supervisor = TableSupervisor::default();
         periodic_tasks.start(
             "cannot maintain a materialized table",

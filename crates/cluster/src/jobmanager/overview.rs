@@ -16,6 +16,9 @@ use super::view::{
     view_from_documents,
 };
 
+/// A job whose tasks have run for this long is no longer suspected of a restart loop.
+const SETTLE_TIME_MS: i64 = 5_000;
+
 /// The JobManager state from which a cluster view is built.
 pub(super) struct Overview<'a> {
     pub(super) leader: Option<&'a LeaderDocument>,
@@ -69,6 +72,20 @@ impl Overview<'_> {
                 Some(self.with_runtime_details(view_from_documents(&id, &Job::default())))
             }
         }
+    }
+
+    /// The views of the live jobs that are not running, have started a task within [`SETTLE_TIME_MS`], or have a source
+    /// without its server. Unlike the view of the cluster, it costs little while all jobs are well.
+    pub(super) fn disturbed_jobs(&self) -> Vec<JobView> {
+        let settled_ms = now_ms() - SETTLE_TIME_MS;
+        let is_disturbed = |job: &ManagedJob| {
+            let mut tasks = job.graph.executions.values();
+            job.state() != JobState::Running
+                || job.graph.executions.is_empty()
+                || tasks.any(|task| task.source.outage.is_some() || task.has_started_after(settled_ms))
+        };
+        let jobs = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.jobs());
+        jobs.filter(|(_, job)| is_disturbed(job)).filter_map(|(id, _)| self.job(*id)).collect()
     }
 
     /// Adds the job's runtime details, which only the leader has, to `view`.

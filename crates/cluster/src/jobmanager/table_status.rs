@@ -1,6 +1,6 @@
 //! Collects the status of materialized tables from the catalog, their jobs and their shards.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use streamkeeper_dataflow::queryable::{self, Directory, ShardError, ShardHeader,
 
 use super::handle::JobManagerHandle;
 use super::view::JobView;
-use crate::tables::{TableDetails, plain, stale_tables};
+use crate::tables::{TableDetails, plain, propagate_ages, stale_tables, table_graph};
 
 /// Total timeout for collecting the status of all tables.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,7 +31,7 @@ pub struct TableStatus {
     pub rows: Option<u64>,
     /// The size of the rows, in memory and on disk.
     pub bytes: Option<u64>,
-    /// How far the visible rows are behind the input that the job has read. It is 0 while the job is idle.
+    /// How far the visible rows are behind the sources, through all input tables. It is 0 while all are idle.
     pub age_ms: Option<u64>,
     /// How far event time is behind the clock.
     pub lag_ms: Option<i64>,
@@ -60,8 +60,9 @@ impl JobManagerHandle {
         let catalog = self.catalog()?;
         let started = Instant::now();
         let mut reports = Vec::new();
-        let mut stale =
-            stale_tables(catalog.objects().map(|(database, name, object)| (database, name, &object.value)));
+        let tables =
+            table_graph(catalog.objects().map(|(database, name, object)| (database, name, &object.value)));
+        let mut stale = stale_tables(&tables);
         for (database, name, object) in catalog.objects() {
             let Some(details) = TableDetails::from_object(&object.value) else { continue };
             let Ok(id) = details.job.parse() else { continue };
@@ -72,9 +73,16 @@ impl JobManagerHandle {
                     "its status was not requested, because other tables used up the timeout".into(),
                 )),
             };
-            let stale = stale.remove(&table);
+            let stale = stale.remove(&table).map(|stale| stale.reason);
             let is_plain = plain::is_plain(&object.value);
             reports.push(build_table_report(table, details, is_plain, stale, self.job(id)?, headers));
+        }
+
+        let own_age = |report: &TableReport| Some((report.status.table.clone(), report.status.age_ms?));
+        let mut ages_ms = BTreeMap::from_iter(reports.iter().filter_map(own_age));
+        propagate_ages(&tables, &mut ages_ms);
+        for TableReport { status, .. } in &mut reports {
+            status.age_ms = ages_ms.get(&status.table).copied();
         }
         Ok(reports)
     }
@@ -115,6 +123,9 @@ fn build_table_report(
     let is_complete = headers.as_ref().is_ok_and(|headers| headers.iter().all(|header| header.is_final));
     let state = match &job {
         None => "MISSING".to_owned(),
+        Some(job) if job.state == JobState::Restarting && stale.is_some() && headers.is_ok() => {
+            "STALE".to_owned()
+        }
         Some(job) if job.state != JobState::Running => job.state.to_string(),
         Some(_) if stale.is_some() => "STALE".to_owned(),
         Some(job) if job.table.as_ref().is_some_and(|marker| marker.is_suspended) => "SUSPENDED".to_owned(),
@@ -122,10 +133,15 @@ fn build_table_report(
         Some(_) => "RUNNING".to_owned(),
     };
 
-    let age_ms = match details.staleness().and_then(|stale| stale.frozen_ms) {
-        Some(since) => u64::try_from(now_ms()).ok().map(|now| now.saturating_sub(since)),
-        None if state == "RUNNING" => headers.iter().flatten().map(|header| header.age_ms).max(),
-        None => None,
+    // A backup restores a suspended table without the time of its suspension.
+    let suspended_job =
+        job.as_ref().filter(|job| job.table.as_ref().is_some_and(|marker| marker.is_suspended));
+    let ended_job = job.as_ref().filter(|job| job.state.is_terminal());
+    let stopped_ms = suspended_job.map(|job| job.submitted_ms).or(ended_job.map(|job| job.ended_ms));
+    let age_ms = match details.frozen_since_ms().or(stopped_ms) {
+        Some(since) => Some(now_ms().unsigned_abs().saturating_sub(since)),
+        None if is_complete => None,
+        None => headers.iter().flatten().map(|header| header.age_ms).max(),
     };
 
     let sum = |measure: fn(&ShardHeader) -> u64| {

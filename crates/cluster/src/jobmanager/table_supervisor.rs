@@ -12,7 +12,7 @@
 pub(super) mod steps;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, PoisonError, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::Result;
@@ -98,6 +98,33 @@ impl JobManagerHandle {
                 self.update_table(table, &TableDetails { inputs, ..table.details.clone() })
             }
         }
+    }
+
+    /// Changes why a table is stale. Does nothing if the table is no longer at `version`, or a statement is running.
+    pub(super) fn mark_table(
+        &self,
+        table: &TableName,
+        version: i32,
+        mark: impl FnOnce(&mut TableDetails),
+    ) -> Result<()> {
+        // A running statement would conflict with this write, so leave it to a later check.
+        let statement_guard = self.statement_lock.try_write();
+        if matches!(statement_guard, Err(TryLockError::WouldBlock)) {
+            return Ok(());
+        }
+
+        let current = self.current_object(table)?.filter(|(_, current)| *current == version);
+        let Some((object, _)) = current else { return Ok(()) };
+        let Some(mut details) = TableDetails::from_object(&object) else { return Ok(()) };
+
+        mark(&mut details);
+        details.maintained_since.get_or_insert(version);
+        self.write_catalog(&[Change::Object {
+            database: table.database.clone(),
+            object: table.name.clone(),
+            content: Some(details.attach(object)),
+            version: Some(version),
+        }])
     }
 
     fn update_table(&self, table: &TableEntry<'_>, details: &TableDetails) -> Result<()> {

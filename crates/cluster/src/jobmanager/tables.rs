@@ -331,7 +331,12 @@ impl JobManagerHandle {
         };
         Ok(match request.wish {
             RefreshAction::Keep => TableDetails { inputs, ..old },
-            _ => TableDetails { job: job.to_string(), inputs, next: old.next, ..TableDetails::default() },
+            wish => {
+                let suspended_ms = (wish == RefreshAction::Suspend)
+                    .then(|| old.frozen_since_ms().unwrap_or_else(|| now_ms().unsigned_abs()));
+                let job = job.to_string();
+                TableDetails { job, inputs, next: old.next, suspended_ms, ..TableDetails::default() }
+            }
         })
     }
 

@@ -129,6 +129,12 @@ pub(crate) struct TableDetails {
     /// Set while the table waits for a new snapshot of its shared reader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) repair: Option<Staleness>,
+    /// Set by the leader while the job, or one of its inputs, is down.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) outage: Option<Outage>,
+    /// Since when a statement has suspended the table, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) suspended_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<Replacement>,
     /// The object's version before the leader's latest writes, if these have left its definition unchanged. A
@@ -144,6 +150,16 @@ pub(crate) struct Staleness {
     /// Since when the rows have not been updated, in milliseconds since 1970; `None` while they are still
     /// updated.
     pub(crate) frozen_ms: Option<u64>,
+}
+
+/// An interruption of a table's updates, which the leader has observed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Outage {
+    /// The id of the job that is down: the table's own, or its shared reader.
+    pub(crate) job: String,
+    pub(crate) reason: String,
+    /// When it began, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
 }
 
 /// A job that recomputes a table in the background, and the definition that takes effect with it.
@@ -177,6 +193,12 @@ impl TableDetails {
     /// Why the table itself is stale. A reason for which its rows are frozen takes precedence.
     pub(crate) fn staleness(&self) -> Option<&Staleness> {
         self.stale.iter().chain(&self.repair).min_by_key(|staleness| staleness.frozen_ms.is_none())
+    }
+
+    /// Since when the table has not read its input, in milliseconds since 1970. `None` while it does.
+    pub(crate) fn frozen_since_ms(&self) -> Option<u64> {
+        let failed_ms = self.stale.iter().chain(&self.repair).filter_map(|staleness| staleness.frozen_ms);
+        failed_ms.chain(self.outage.as_ref().map(|outage| outage.since_ms)).chain(self.suspended_ms).min()
     }
 
     /// The tables that the replacement reads, or else the serving job.

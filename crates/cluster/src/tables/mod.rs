@@ -5,7 +5,7 @@
 //! - `generation`: identifies a table's job across restores
 //! - `plain`: the job specs of plain tables, whose rows are written by DML statements
 //! - `rebuilds`: which tables are rebuilt together, and in which order
-//! - `staleness`: which tables are stale
+//! - `staleness`: which tables are stale, and how old their rows are
 //! - `subscriptions`: what tables ask of shared readers; `reader_registry`: which reader serves them
 //! - `directory`: resolves a table's name to its shards
 //! - `remote`: the client for a shard in another process; `serve`: the server side; `wire`: their protocol,
@@ -26,8 +26,8 @@ pub mod subscriptions;
 mod wire;
 
 pub(crate) use self::documents::table_name;
+pub(crate) use self::documents::{Outage, Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of, table_path};
-pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::documents::{is_materialized, pending_definition};
 pub use self::staleness::stale_reason;
-pub(crate) use self::staleness::stale_tables;
+pub(crate) use self::staleness::{StaleTable, TableGraph, propagate_ages, stale_tables, table_graph};

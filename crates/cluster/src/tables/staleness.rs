@@ -1,47 +1,96 @@
 //! Determines from the catalog alone which materialized tables are stale. Performs no I/O.
 //!
-//! A table is stale if its own job or refresh has failed, or if an input is dropped or no longer updated.
-//! Staleness caused by an input is derived, not stored, so it ends once the input is repaired.
+//! A table is stale if its own job or refresh has failed, during an outage of its job or source, or if an input is
+//! dropped or no longer updated. Staleness caused by an input is derived, not stored, so it ends once the input is
+//! repaired.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject};
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableDetails, plain};
 
-/// Returns the stale tables among a catalog's objects, each with the reason. Each item of `objects` is a
-/// database name, an object name and the object.
-pub(crate) fn stale_tables<'a>(
+/// The materialized and plain tables of a catalog. Their details name their inputs.
+pub(crate) type TableGraph = BTreeMap<TableName, TableDetails>;
+
+/// Why a table is stale.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct StaleTable {
+    pub(crate) reason: String,
+    /// The table at which the problem starts: this one, or one of its direct or indirect inputs.
+    pub(crate) origin: TableName,
+    /// The id of the job that needs attention.
+    pub(crate) job: String,
+    /// Whether the rows are no longer updated. After a failed ALTER, they still are.
+    is_frozen: bool,
+}
+
+/// Collects the tables among a catalog's objects. Each item is a database name, an object name and the object.
+pub(crate) fn table_graph<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,
-) -> BTreeMap<TableName, String> {
+) -> TableGraph {
     let table_entry = |(database, name, object): (&str, &str, &CatalogObject)| {
         let details = TableDetails::from_object(object)
             .or_else(|| plain::is_plain(object).then(TableDetails::default))?;
         Some((TableName { database: database.to_owned(), name: name.to_owned() }, details))
     };
-    let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(table_entry).collect();
-    let mut stale = BTreeMap::new();
-    let mut frozen = BTreeSet::new();
-    for (name, staleness) in tables.iter().filter_map(|(name, details)| Some((name, details.staleness()?))) {
-        stale.insert(name.clone(), staleness.reason.clone());
-        frozen.extend(staleness.frozen_ms.map(|_| name));
+    objects.filter_map(table_entry).collect()
+}
+
+/// Why a table is stale regardless of its inputs' state. A reason for which its rows are frozen takes precedence.
+fn own_staleness(name: &TableName, details: &TableDetails, tables: &TableGraph) -> Option<StaleTable> {
+    let stale = |reason: String, job: &str, is_frozen| StaleTable {
+        reason,
+        origin: name.clone(),
+        job: job.to_owned(),
+        is_frozen,
+    };
+    let stored =
+        details.staleness().map(|own| stale(own.reason.clone(), &details.job, own.frozen_ms.is_some()));
+    let dropped = details.inputs.iter().flatten().find(|input| !tables.contains_key(input));
+    let dropped =
+        dropped.map(|input| stale(format!("its input `{input}` has been dropped"), &details.job, true));
+    let outage = details.outage.as_ref().map(|outage| stale(outage.reason.clone(), &outage.job, true));
+    [stored, dropped, outage].into_iter().flatten().min_by_key(|stale| !stale.is_frozen)
+}
+
+/// Returns the stale tables, each with its cause.
+pub(crate) fn stale_tables(tables: &TableGraph) -> BTreeMap<TableName, StaleTable> {
+    let mut stale: BTreeMap<TableName, StaleTable> = BTreeMap::new();
+    for (name, details) in tables {
+        stale.extend(own_staleness(name, details, tables).map(|cause| (name.clone(), cause)));
     }
 
-    loop {
-        let frozen_before = frozen.len();
-        for (name, details) in &tables {
-            let mut inputs = details.inputs.iter().flatten();
-            let broken_input = inputs.find(|input| frozen.contains(input) || !tables.contains_key(input));
-            if let Some(input) = broken_input
-                && frozen.insert(name)
-            {
-                let state = if tables.contains_key(input) { "is stale" } else { "has been dropped" };
-                stale.insert(name.clone(), format!("its input `{input}` {state}"));
+    let mut has_spread = true;
+    while std::mem::take(&mut has_spread) {
+        for (name, details) in tables {
+            let frozen = |table: &TableName| stale.get(table).filter(|cause| cause.is_frozen);
+            let frozen_input =
+                details.inputs.iter().flatten().find_map(|input| Some((input, frozen(input)?)));
+            if let (None, Some((input, cause))) = (frozen(name), frozen_input) {
+                let derived = StaleTable { reason: format!("its input `{input}` is stale"), ..cause.clone() };
+                stale.insert(name.clone(), derived);
+                has_spread = true;
             }
         }
-        if frozen.len() == frozen_before {
-            return stale;
+    }
+    stale
+}
+
+/// Raises each table's age to that of its oldest direct or indirect input.
+pub(crate) fn propagate_ages(tables: &TableGraph, ages_ms: &mut BTreeMap<TableName, u64>) {
+    let mut has_grown = true;
+    while std::mem::take(&mut has_grown) {
+        for (name, details) in tables {
+            let oldest =
+                details.inputs.iter().flatten().filter_map(|input| ages_ms.get(input)).max().copied();
+            if let Some((age, oldest)) = ages_ms.get_mut(name).zip(oldest)
+                && oldest > *age
+            {
+                *age = oldest;
+                has_grown = true;
+            }
         }
     }
 }
@@ -61,7 +110,8 @@ pub fn stale_reason(catalog: &Catalog, table: &TableName) -> Option<String> {
             );
         }
     }
-    stale_tables(objects.iter().map(|(name, object)| (&*name.database, &*name.name, *object))).remove(table)
+    let tables = table_graph(objects.iter().map(|(name, object)| (&*name.database, &*name.name, *object)));
+    stale_tables(&tables).remove(table).map(|stale| stale.reason)
 }
 
 #[cfg(test)]
@@ -86,8 +136,16 @@ mod tests {
             ("orphan", table(Some("gone"), json!(null))),
             ("running", table(None, json!({ "reason": "a failed ALTER" }))),
         ];
-        let stale = stale_tables(objects.iter().map(|(name, object)| ("d", *name, object)));
-        let stale: Vec<String> = stale.iter().map(|(table, why)| format!("{}: {why}", table.name)).collect();
+        let tables = table_graph(objects.iter().map(|(name, object)| ("d", *name, object)));
+        let stale = stale_tables(&tables);
+        assert!(stale.values().take(3).all(|cause| cause.origin.name == "c"));
+
+        let mut ages = BTreeMap::from_iter(tables.keys().cloned().zip([0, 20, 10, 0, 0, 7]));
+        propagate_ages(&tables, &mut ages);
+        assert_eq!(Vec::from_iter(ages.into_values()), [20, 20, 10, 7, 0, 7]);
+
+        let stale =
+            Vec::from_iter(stale.iter().map(|(table, why)| format!("{}: {}", table.name, why.reason)));
         let expected = [
             "a: its input `d.b` is stale",
             "b: its input `d.c` is stale",

@@ -216,7 +216,12 @@ impl HostedJob {
 
     /// Returns the tasks' progress if it has changed since the last report, and records it as reported.
     pub(super) fn changed_progress(&mut self) -> Option<Vec<TaskProgress>> {
-        if self.idle_metrics_sent.as_mut().is_some_and(|is_sent| std::mem::replace(is_sent, true)) {
+        let is_unchanged =
+            self.idle_metrics_sent.as_mut().is_some_and(|is_sent| std::mem::replace(is_sent, true));
+        // A source can lose its server, and find it again, while the job stays idle.
+        let has_outage = || self.metrics.iter().flatten().any(|task| task.has_source_outage());
+        let had_outage = self.reported_progress.iter().any(|task| task.source.outage.is_some());
+        if is_unchanged && !had_outage && !has_outage() {
             return None;
         }
         let progress: Vec<_> = self

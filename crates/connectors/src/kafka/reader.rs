@@ -32,6 +32,9 @@ use super::to_operator_error;
 /// Bounds the delay of a batch's first rows, if most records are invisible.
 const MAX_FETCHES_PER_BATCH: usize = 8;
 
+/// How often a reader with unavailable partitions checks whether they have returned.
+const OUTAGE_POLL_INTERVAL_MS: i64 = 500;
+
 /// A source that reads topics as a table.
 #[derive(Clone)]
 pub(super) struct KafkaSource {
@@ -76,6 +79,7 @@ impl Source<RecordBatch> for KafkaSource {
         Ok(Box::new(Reader {
             source,
             context: context.without_state(),
+            has_outage: context.metrics.has_source_outage(),
             rows: KafkaBatchBuilder::new(self.projection.clone(), context.bad_rows()),
             consumer: None,
             share: None,
@@ -198,6 +202,8 @@ impl KafkaSource {
 struct Reader {
     source: KafkaSource,
     context: OperatorContext,
+    /// Whether this reader or an earlier attempt has published that partitions are unavailable.
+    has_outage: bool,
     rows: KafkaBatchBuilder,
     /// The consumer, started on first use.
     consumer: Option<Consumer>,
@@ -336,9 +342,22 @@ impl Reader {
                 }
             }
             Event::Gone(topic_partition) => self.on_partition_deleted(&topic_partition)?,
-            Event::Waits(reason) => notice::warn(WarningKind::Retry, reason),
+            Event::Waits(reason) => {
+                self.context.metrics.set_source_outage(Some(reason.clone()));
+                self.has_outage = true;
+                self.check_outage();
+                notice::warn(WarningKind::Retry, reason);
+            }
         }
         Ok(())
+    }
+
+    /// Ends a published outage once all partitions can be fetched.
+    fn check_outage(&mut self) {
+        if self.has_outage && !self.consumer.as_ref().is_some_and(Consumer::has_unavailable_partitions) {
+            self.has_outage = false;
+            self.context.metrics.set_source_outage(None);
+        }
     }
 
     /// Ends the split of a deleted partition. Discovery finds the partition if it is created again.
@@ -520,6 +539,7 @@ impl SourceReader<RecordBatch> for Reader {
             return Ok(Poll::SplitEnd(id));
         }
 
+        self.check_outage();
         loop {
             if !self.discovered_splits.is_empty() {
                 return Ok(Poll::WaitUntil(now_ms));
@@ -537,6 +557,8 @@ impl SourceReader<RecordBatch> for Reader {
             match self.take_event() {
                 Some(event) => self.on_event(event)?,
                 None if self.partitions.is_empty() && !awaits_topics => return Ok(Poll::NeedSplit),
+                // No event announces that a quiet partition is available again.
+                None if self.has_outage => return Ok(Poll::WaitUntil(now_ms + OUTAGE_POLL_INTERVAL_MS)),
                 None => return Ok(Poll::WaitUntil(Timestamp::MAX)),
             }
         }

@@ -1,4 +1,4 @@
-//! The status of a CDC source and its tables, on which the control plane acts.
+//! The status of a source and its CDC tables, on which the control plane acts.
 //!
 //! Invariant: gauges repeat the status for monitoring, and nothing reads it back from them.
 
@@ -64,6 +64,8 @@ pub struct SourceStatus {
     pub blocks_checkpoints: bool,
     /// Whether the source has been deferring a barrier for some time.
     pub defers_checkpoint: bool,
+    /// Why the source cannot reach its server, while it retries.
+    pub outage: Option<String>,
 }
 
 impl SourceStatus {
@@ -74,6 +76,7 @@ impl SourceStatus {
             merged.tables.extend(status.tables);
             merged.blocks_checkpoints |= status.blocks_checkpoints;
             merged.defers_checkpoint |= status.defers_checkpoint;
+            merged.outage = merged.outage.or(status.outage);
         }
         merged
     }
@@ -94,6 +97,16 @@ impl TaskMetrics {
     pub fn block_checkpoints(&self) {
         lock(&self.source_status).blocks_checkpoints = true;
         self.own.status_level(CHECKPOINTS_BLOCKED.to_owned()).set(1.0);
+    }
+
+    /// Publishes why the task's source cannot reach its server, or `None` once it can.
+    pub fn set_source_outage(&self, cause: Option<String>) {
+        lock(&self.source_status).outage = cause;
+    }
+
+    /// Whether the task's source has published an outage, in this attempt or an earlier one.
+    pub fn has_source_outage(&self) -> bool {
+        lock(&self.source_status).outage.is_some()
     }
 
     /// Publishes whether the task's source defers a barrier.

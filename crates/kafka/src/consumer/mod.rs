@@ -290,6 +290,11 @@ impl Consumer {
         state.partitions.get(partition).is_some_and(has_unread)
     }
 
+    /// Whether any partition has not been fetched since it was assigned, or since its leader was lost.
+    pub fn has_unavailable_partitions(&self) -> bool {
+        self.shared.state().partitions.values().any(|position| position.unavailable_since.is_some())
+    }
+
     /// The partition's end offset, according to the last fetch.
     pub fn end(&self, partition: &TopicPartition) -> Option<i64> {
         self.shared.state().partitions.get(partition).and_then(|position| position.end)

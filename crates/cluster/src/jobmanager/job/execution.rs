@@ -90,6 +90,11 @@ impl Execution {
         self.state().is_terminal()
     }
 
+    /// Whether the task is not running yet, or began to run after this Unix time in milliseconds.
+    pub(crate) fn has_started_after(&self, time_ms: i64) -> bool {
+        !self.state().is_running_or_finished() || self.transitions.last().is_some_and(|(_, at)| *at > time_ms)
+    }
+
     /// Transitions to `state`, unless that is the current state.
     pub(crate) fn transition_to(&mut self, state: ExecutionState, now: i64) {
         if self.state() != state {

@@ -10,7 +10,7 @@ use crate::jobmanager::documents::{current_spec, retained_spec};
 use crate::tables::{Staleness, TableDetails, TableMarker, plain};
 
 /// Maximum length of a job's error in the catalog.
-const MAX_ERROR_CHARS: usize = 1_000;
+pub(crate) const MAX_ERROR_CHARS: usize = 1_000;
 
 /// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference it.
 const ORPHAN_GRACE_MS: i64 = 120_000;
@@ -131,9 +131,9 @@ pub(crate) fn frozen_details(details: &TableDetails, job: JobId, failed: &Job) -
                  TABLE … RESUME continues from there, and REFRESH recomputes them",
             describe_ending(failed)
         ),
-        frozen_ms: failed.result.as_ref().map(|result| result.value.ended_ms),
+        frozen_ms: details.frozen_since_ms().or(failed.result.as_ref().map(|result| result.value.ended_ms)),
     };
-    TableDetails { job: job.to_string(), stale: Some(stale), ..details.clone() }
+    TableDetails { job: job.to_string(), stale: Some(stale), outage: None, ..details.clone() }
 }
 
 /// Whether a job has failed and left a checkpoint. Suspended jobs are excluded, because a suspended

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -163,6 +164,7 @@ pub(crate) struct ChangeSender<P> {
     pub(crate) signals: Arc<ReaderSignals>,
     /// The task's state memory, which provides the spill directory.
     pub(crate) memory: Arc<StateMemory>,
+    pub(crate) metrics: Arc<TaskMetrics>,
     /// Whether this is the job's first attempt, so no earlier attempt can still be connected.
     pub(crate) is_first_attempt: bool,
     /// Whether a sink may hold rows from an attempt that left no checkpoint, and cannot revert them.
@@ -181,6 +183,11 @@ impl<P: Clone> ChangeSender<P> {
     /// Records the commit time of the latest decoded transaction, from which the lag is measured.
     pub(crate) fn set_commit_time(&self, epoch_ms: i64) {
         self.signals.commit_time.store(epoch_ms, Ordering::Relaxed);
+    }
+
+    /// Ends the source's outage, which begins with each connection attempt.
+    pub(crate) fn on_connected(&self) {
+        self.metrics.set_source_outage(None);
     }
 
     /// Stops reading a table for good. The attempt must then end, and a new reader continues with the others.
@@ -240,6 +247,10 @@ impl<P: Clone> ChangeSender<P> {
 /// Reads from `emitted` with retries, until an error is permanent or the reader is closed.
 pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender: ChangeSender<L::Progress>) {
     let mut attempts = 0;
+    // After a restart, the last error is still the best description.
+    if !sender.metrics.has_source_outage() {
+        sender.metrics.set_source_outage(Some("the database has not responded yet".into()));
+    }
     loop {
         let before = emitted.clone();
         let Err(error) = log.run_attempt(&mut emitted, &sender) else { break };
@@ -256,6 +267,7 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
             break;
         }
         attempts += 1;
+        sender.metrics.set_source_outage(Some(error.to_string()));
         warn!(Retry, "{error}; reconnecting");
         std::thread::sleep(Duration::from_millis(500) * attempts);
     }

@@ -293,6 +293,7 @@ impl<L: ChangeLogReader> Reader<L> {
                 waker: Arc::clone(&self.context.waker),
                 signals: Arc::clone(&signals),
                 memory: Arc::clone(&self.context.memory),
+                metrics: Arc::clone(&self.context.metrics),
                 is_first_attempt,
                 has_abandoned_rows,
                 parallelism: self.spec.snapshot_parallelism,

@@ -72,7 +72,8 @@ impl ChangeLogReader for BinlogReader {
         emitted: &mut ReaderProgress,
         sender: &ChangeSender<ReaderProgress>,
     ) -> OperatorResult<()> {
-        match Session::open(&self.outputs, emitted, sender).and_then(|mut session| session.run()) {
+        let opened = Session::open(&self.outputs, emitted, sender).inspect(|_| sender.on_connected());
+        match opened.and_then(|mut session| session.run()) {
             Ok(()) => Ok(()),
             Err(_) if sender.signals.is_closed() => Ok(()),
             Err(ReadFailure::Reader(error)) => Err(error),

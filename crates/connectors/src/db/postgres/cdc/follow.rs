@@ -41,6 +41,7 @@ impl Attempt<'_> {
             self.check_open()?;
             let mut connection = database.connect(&self.sender.signals)?;
             let server = database.check_server(&mut connection)?;
+            self.sender.on_connected();
             if database.start == PostgresStartupMode::Snapshot {
                 self.prepare_bounded(&mut connection, emitted)?;
                 if self.read_snapshots(connection, emitted)? {
