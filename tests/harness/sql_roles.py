@@ -100,7 +100,7 @@ SAMPLES = {
         "Write": ([], ["INSERT INTO plain VALUES (1)", "WITH w AS (SELECT 1) DELETE FROM plain"]),
         "Subscribe": (["DECLARE c CURSOR WITH HOLD FOR SUBSCRIBE kept; CLOSE c"], ["SUBSCRIBE source", "SUBSCRIBE (SELECT * FROM of_source)"]),
         "Explain": (["EXPLAIN (FORMAT JSON) SELECT * FROM kept"], ["EXPLAIN (FORMAT JSON) SELECT * FROM source"]),
-        "Lookup": (["SELECT n FROM kept WHERE n = 1"], ["SELECT n FROM source WHERE n = 1"]),
+        "Read": (["SELECT n FROM kept WHERE n = 1"], ["SELECT n FROM source WHERE n = 1"]),
         "Catalog": (["SELECT relname FROM pg_class"], []),
         "Query": (["SELECT * FROM `kept`"], ["SELECT * FROM `source`", "SELECT * FROM `kept`, 'nowhere.csv'"]),
         "Flink": ([], ['INSERT INTO "nowhere" SELECT 1::int']),

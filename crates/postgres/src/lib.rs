@@ -30,7 +30,7 @@ pub mod error;
 pub mod explain;
 mod interrupt;
 pub mod lexer;
-mod literals;
+pub mod literals;
 mod login;
 mod names;
 mod preview;

@@ -16,10 +16,10 @@ const MAX_LITERALS: usize = 1000;
 const MAX_DECIMAL_CHARS: usize = 20;
 
 /// A query without its literals.
-pub(crate) struct Parameterized {
-    pub(crate) key: ReadKey,
+pub struct Parameterized {
+    pub key: ReadKey,
     /// The values of the new parameters. Empty if the query has parameters of its own.
-    pub(crate) literals: Vec<Option<String>>,
+    pub literals: Vec<Option<String>>,
 }
 
 /// A string, or a number with its sign.
@@ -30,7 +30,7 @@ struct Literal {
 }
 
 impl Parameterized {
-    pub(crate) fn of(text: &str, tokens: &[Token<'_>], declared_types: &[Type]) -> Self {
+    pub fn of(text: &str, tokens: &[Token<'_>], declared_types: &[Type]) -> Self {
         let mut key =
             ReadKey { text: String::with_capacity(text.len()), declared_types: declared_types.to_vec() };
         let mut literals = Vec::new();
@@ -122,41 +122,4 @@ fn number_type(text: &str) -> Option<Type> {
     let is_decimal =
         text.len() <= MAX_DECIMAL_CHARS && !text.contains(char::is_alphabetic) && text.parse::<f64>().is_ok();
     is_decimal.then_some(Type::NUMERIC)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lexer;
-
-    fn parameterized(text: &str) -> String {
-        let query = Parameterized::of(text, &lexer::tokens(text).collect::<Vec<_>>(), &[]);
-        let literals: Vec<_> = query.literals.into_iter().flatten().collect();
-        format!("{} {literals:?}", query.key.text.split_whitespace().collect::<Vec<_>>().join(" "))
-    }
-
-    #[test]
-    fn compared_literals_become_parameters() {
-        assert_eq!(
-            parameterized("a=-5 AND b<'it''s'OR c>1.5"),
-            r#"a= $1 AND b< $2 OR c> $3 ["-5", "it's", "1.5"]"#
-        );
-        assert_eq!(parameterized("a IN (1, 2, b, 3)"), r#"a IN ( $1 , $2 , b, 3) ["1", "2"]"#);
-        assert_eq!(parameterized("a BETWEEN 1 AND 2 AND 3"), r#"a BETWEEN $1 AND $2 AND 3 ["1", "2"]"#);
-        assert_eq!(parameterized("ORDER BY a = 1, 2"), r#"ORDER BY a = $1 , 2 ["1"]"#);
-    }
-
-    #[test]
-    fn other_literals_remain() {
-        for text in [
-            "a = 1 + b",
-            "a = -1::text",
-            "a = 'x '",
-            "a = date '2024-01-01' LIMIT 1",
-            "a = 1e3",
-            "a = 1 OR b = $1",
-        ] {
-            assert_eq!(parameterized(text), format!("{text} []"));
-        }
-    }
 }

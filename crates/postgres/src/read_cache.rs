@@ -23,8 +23,8 @@ const MAX_PLANS_PER_QUERY: usize = 16;
 
 /// A query whose literals are [replaced by parameters](crate::literals).
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(crate) struct ReadKey {
-    pub(crate) text: String,
+pub struct ReadKey {
+    pub text: String,
     pub(crate) declared_types: Vec<Type>,
 }
 

@@ -3,3 +3,4 @@
 mod copy_decode;
 mod explain;
 mod lexer;
+mod literals;
