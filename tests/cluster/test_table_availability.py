@@ -133,7 +133,9 @@ class Bank(Cluster):
             CREATE MATERIALIZED TABLE shared AS SELECT * FROM accounts;
             CREATE MATERIALIZED TABLE total AS SELECT SUM(cents) AS cents, MAX(moves) AS moves FROM shared;
             SET 'materialized-table.shared-reader.enabled' = 'false';
-            CREATE MATERIALIZED TABLE own AS SELECT * FROM accounts""")
+            CREATE MATERIALIZED TABLE own AS SELECT * FROM accounts;
+            CREATE INDEX shared_by_cents ON shared (cents);
+            CREATE INDEX own_by_cents ON own (cents)""")
         self.catch_up()
 
     def transfer(self) -> None:
@@ -167,7 +169,9 @@ class Bank(Cluster):
         # A count that lacks rows is off by one, so a partial table has another sum.
         scans = [f"SELECT sum(cents) + count(*) - {ACCOUNTS + 1}, max(moves) FROM {table}" for table in ("shared", "own")]
         lookups = [f"SELECT cents, moves FROM {table} WHERE id = 0" for table in ("shared", "own")]
-        readers = [Reader(self.url, query) for query in (*scans, *lookups, "SELECT cents, moves FROM total")]
+        indexed = [f"{scan} WHERE cents > -1000000" for scan in scans]
+        assert all("index=" in str(self.read(f"EXPLAIN {query}")[0]) for query in indexed)
+        readers = [Reader(self.url, query) for query in (*scans, *indexed, *lookups, "SELECT cents, moves FROM total")]
         for reader in readers:
             reader.start()
         try:
