@@ -19,7 +19,8 @@ def compile_udfs(directory, package, jars):
     with open(f"{PROGRAMS}/Shop.java") as source, open(f"{directory}/{package}/Shop.java", "w") as copy:
         copy.write(source.read().replace("package com.acme;", f"package {package};"))
     classes, jar = f"{directory}/{package}/classes", f"{directory}/{package}.jar"
-    subprocess.run(["javac", "-proc:none", "-cp", f"{jars}/*", "-d", classes, copy.name], check=True, capture_output=True)
+    # Flink 1.20 cannot read the class files of a recent Java.
+    subprocess.run(["javac", "--release=11", "-proc:none", "-cp", f"{jars}/*", "-d", classes, copy.name], check=True, capture_output=True)
     shutil.move(shutil.make_archive(jar, "zip", classes), jar)
     using = [f"CREATE FUNCTION {name.lower()} AS '{package}.Shop${name}' USING JAR '{jar}'" for name in CLASSES[:2]]
     added = [f"CREATE TEMPORARY FUNCTION {name.lower()} AS '{package}.Shop${name}' LANGUAGE JAVA" for name in CLASSES[2:]]
