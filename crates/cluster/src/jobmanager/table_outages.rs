@@ -181,8 +181,9 @@ impl<'a> Observation<'a> {
             // The view of the jobs can lag behind the catalog, but not for the grace period.
             return down("its job does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes it".into());
         };
-        let Some(spec) = job.spec.as_ref().map(|spec| &spec.value).filter(|_| job.result.is_none()) else {
-            return down(format!("its job {}", describe_ending(job)));
+        let spec = match &job.spec {
+            Some(spec) if job.result.is_none() => &spec.value,
+            _ => return down(format!("its job {}", describe_ending(job))),
         };
         if TableMarker::of(spec).is_some_and(|marker| marker.is_suspended) {
             return Health::Healthy;

@@ -52,10 +52,10 @@ impl ExecutorLoop {
     pub(super) fn serve_standby(&mut self, order: &StandbyOrder) {
         self.standbys.clear();
         // A simulation has no threads.
-        let Some(table) = self.setup.graph.served_table.clone().filter(|_| self.unscheduled_tasks.is_none())
-        else {
+        if self.unscheduled_tasks.is_some() {
             return;
-        };
+        }
+        let Some(table) = self.setup.graph.served_table.clone() else { return };
 
         let graph = &self.setup.graph;
         let parallelism = graph.vertices[table.vertex].parallelism;

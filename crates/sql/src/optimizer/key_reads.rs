@@ -84,7 +84,10 @@ impl<'a> TableAccess<'a> {
     }
 
     fn lists_indexed_values(&self) -> bool {
-        let Some(filter) = self.filter.filter(|_| !self.table.indexes.is_empty()) else { return false };
+        if self.table.indexes.is_empty() {
+            return false;
+        }
+        let Some(filter) = self.filter else { return false };
         let is_indexed =
             |column| self.table.indexes.iter().any(|index| index.columns.first() == Some(&column));
         in_lists(filter, self.columns).iter().any(|list| is_indexed(list.column))

@@ -12,7 +12,10 @@ use crate::executor::order::{Order, StandbyOrder};
 impl Master {
     /// The checkpoint and the attempt for new standby shards. `None` if the job needs none, or has them.
     fn missing_standby(&self) -> Option<StandbyOrder> {
-        let table = self.graph.served_table.as_ref().filter(|_| !self.workers.is_in_process())?;
+        if self.workers.is_in_process() {
+            return None;
+        }
+        let table = self.graph.served_table.as_ref()?;
         self.restarting.get(&self.regions[table.vertex])?;
 
         let checkpoint = self.latest?;

@@ -117,8 +117,10 @@ impl Lowering<'_> {
         for branch in &branches {
             for (position, id) in branch.iter().enumerate() {
                 let of_branch = &mut self.plan.nodes[*id].pacing;
-                let queue = of_branch.queue.take().filter(|_| position == 0 && !of_branch.reads_config);
-                pacing.queue = pacing.queue.or(queue);
+                let queue = of_branch.queue.take();
+                if position == 0 && !of_branch.reads_config {
+                    pacing.queue = pacing.queue.or(queue);
+                }
                 pacing.may_be_slow |= of_branch.may_be_slow;
                 pacing.is_order_insensitive &= of_branch.is_order_insensitive;
             }
