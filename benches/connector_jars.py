@@ -20,9 +20,9 @@ sys.path += [str(ROOT), str(ROOT / "tests"), str(ROOT / "crates/keeper/tests/for
 
 from benches import measure
 
-from harness.connector_jars import FLINK, downloaded
 from harness.install import install
-from harness.kafka import Broker
+from harness.peers.connector_jars import FLINK, downloaded
+from harness.servers.kafka import Broker
 
 QUERIES = {
     "copy": "INSERT INTO copies SELECT * FROM orders",

@@ -17,7 +17,7 @@ def test_connector_selects_its_own_tests():
 
 
 def test_shared_or_unknown_file_selects_everything():
-    for path in "Cargo.lock", "crates/dataflow/src/lib.rs", "crates/kafka/Cargo.toml", "tests/harness/kafka.py", ".ci/run", "new.txt":
+    for path in "Cargo.lock", "crates/dataflow/src/lib.rs", "crates/kafka/Cargo.toml", "tests/harness/servers/kafka.py", ".ci/run", "new.txt":
         assert select(["README.md", path]) is None, path
 
 

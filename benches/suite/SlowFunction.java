@@ -2,7 +2,7 @@ import java.io.File;
 import org.apache.flink.table.functions.FunctionContext;
 import org.apache.flink.table.functions.ScalarFunction;
 
-/** Flink's version of the slow UDF in tests/harness/slow_jobs.py. */
+/** Flink's version of the slow UDF in tests/harness/jobs/slow_jobs.py. */
 public class SlowFunction extends ScalarFunction {
     private transient File fast;
     private transient File called;

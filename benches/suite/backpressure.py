@@ -15,7 +15,7 @@ from .results import DIFFERENT, SAME, Comparison, Part, Usage
 from .settings import HERE, Settings, require
 
 if TYPE_CHECKING:
-    from harness.slow_jobs import Workload
+    from harness.jobs.slow_jobs import Workload
 
 CHECKPOINTS = 9
 # Stands for a step that did not finish within the harness's timeout of a minute.
@@ -42,7 +42,7 @@ def timed(step: Callable[[], float]) -> float:
 
 
 def run_streamkeeper(settings: Settings, workload: Workload) -> tuple[Usage, str]:
-    from harness.slow_jobs import PARALLELISM, ROWS, run_on_cluster
+    from harness.jobs.slow_jobs import PARALLELISM, ROWS, run_on_cluster
 
     with run_on_cluster(str(settings.binary), workload) as job:
         usage = Usage(
@@ -54,7 +54,7 @@ def run_streamkeeper(settings: Settings, workload: Workload) -> tuple[Usage, str
 
 
 def run_flink(flink: Flink, workload: Workload) -> Usage:
-    from harness.slow_jobs import PARALLELISM, UDF_MS, RestJob, seconds_until
+    from harness.jobs.slow_jobs import PARALLELISM, UDF_MS, RestJob, seconds_until
     from server import free_port
 
     port = free_port()
@@ -85,9 +85,9 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     require("postgres")
     require("jdbc-jar")
     driver = max(require("pgjdbc").glob("postgres/postgresql-*.jar"))
-    from harness.connector_jars import downloaded
-    from harness.postgres import Postgres
-    from harness.slow_jobs import JOBS, ROWS, Workload
+    from harness.jobs.slow_jobs import JOBS, ROWS, Workload
+    from harness.peers.connector_jars import downloaded
+    from harness.servers.postgres import Postgres
 
     directory = settings.directory / "backpressure"
     home = settings.flink_home or require("flink") / "flink/pyflink"

@@ -14,7 +14,7 @@ from .inputs import EXTRA_BYTES, PROPORTIONS, Query, columns, events
 from .settings import Settings
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 TICK_S = 0.005
 # A fixed day, so that no run crosses midnight. It starts late in a window of q7, which therefore first fires during the warm-up.

@@ -23,8 +23,8 @@ from .results import DIFFERENT, SAME, Comparison, Part, Usage
 from .settings import Settings, require
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
-    from harness.postgres import Postgres
+    from harness.servers.kafka import Broker
+    from harness.servers.postgres import Postgres
 
 INTERVALS = ["10 s", "5 min"]
 SINKS = ["jdbc", "upsert-kafka"]
@@ -217,8 +217,8 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     for component in ["postgres", "jdbc-jar", "kafka-jar"]:
         require(component)
     driver = max(require("pgjdbc").glob("postgres/postgresql-*.jar"))
-    from harness.connector_jars import downloaded
-    from harness.postgres import Postgres
+    from harness.peers.connector_jars import downloaded
+    from harness.servers.postgres import Postgres
 
     with ExitStack() as stack:
         # PostgreSQL may run as another user, who cannot enter the suite's directory.

@@ -17,7 +17,7 @@ from .results import Comparison, Part, Usage
 from .settings import Settings, add_harness_to_path
 
 if TYPE_CHECKING:
-    from harness.postgres_cluster import PostgresCluster
+    from harness.clusters.postgres_cluster import PostgresCluster
 
 TABLES = 300
 CLIENTS = 4
@@ -45,7 +45,7 @@ def definition(number: int) -> str:
 
 def create_tables(cluster: PostgresCluster, count: int) -> None:
     from harness.checks import until
-    from harness.postgres_drivers import connect
+    from harness.peers.postgres_drivers import connect
 
     def create_share(client: int) -> None:
         with connect(cluster.url("jm0")) as connection:
@@ -83,7 +83,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     if not settings.selects(NAME):
         return ""
     add_harness_to_path()
-    from harness.postgres_cluster import PostgresCluster
+    from harness.clusters.postgres_cluster import PostgresCluster
 
     count = max(round(TABLES * settings.scale), 3)
     cluster = PostgresCluster(str(settings.binary), str(settings.directory / "idle-tables"), job_managers=1, task_managers=1, slots=4)

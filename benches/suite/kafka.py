@@ -20,7 +20,7 @@ from .results import Comparison, Part, Usage
 from .settings import Settings, require
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 BIDS = 3_000_000
 QUERIES = ["q0", "q5", "q20"]
@@ -33,7 +33,7 @@ SINK_OPTIONS = (
 @contextmanager
 def start_broker(settings: Settings) -> Iterator[Broker]:
     require("kafka")
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
     broker = Broker(tempfile.mkdtemp(dir=settings.directory))
     try:

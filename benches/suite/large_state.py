@@ -25,7 +25,7 @@ from .results import DIFFERENT, SAME, Comparison, Part, StateCosts, Usage
 from .settings import Settings, add_harness_to_path, require
 
 if TYPE_CHECKING:
-    from harness.large_state import RunningJob, Workload
+    from harness.jobs.large_state import RunningJob, Workload
 
 # The approximate stored size of a key.
 KEY_BYTES = 130
@@ -62,7 +62,7 @@ class Storage:
 @contextlib.contextmanager
 def object_store(directory: Path) -> Iterator[Storage]:
     """An S3 server with latency, which keeps large objects in temporary files."""
-    from harness import memory_store
+    from harness.servers import memory_store
 
     bucket = memory_store.Bucket()
 
@@ -125,7 +125,7 @@ class Experiment:
     @contextlib.contextmanager
     def start(self, parallelism: int) -> Iterator[RunningJob]:
         """Runs the job, from its latest checkpoint if it has one."""
-        from harness.large_state import run
+        from harness.jobs.large_state import run
 
         keys = {
             "parallelism.default": str(parallelism),
@@ -221,7 +221,7 @@ class Experiment:
 
 
 def run_experiment(settings: Settings, query: str, key_count: int, is_remote: bool, flink_home: Path | None = None) -> tuple[Usage, bool]:
-    from harness.large_state import Workload, file_sizes
+    from harness.jobs.large_state import Workload, file_sizes
 
     directory = settings.directory / "large-state"
     workload = Workload(directory, query)
@@ -238,7 +238,7 @@ def run_experiment(settings: Settings, query: str, key_count: int, is_remote: bo
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     add_harness_to_path()
-    from harness.large_state import QUERIES
+    from harness.jobs.large_state import QUERIES
 
     for query, (millions, storage) in itertools.product(QUERIES, VARIANTS):
         name = f"{query}/{millions}m/{storage}"

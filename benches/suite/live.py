@@ -24,7 +24,7 @@ from .settings import Settings
 if TYPE_CHECKING:
     from confluent_kafka import Message
 
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 QUERIES = ["q0", "q3", "q5", "q7", "q16", "q18", "q20"]
 WINDOW_QUERIES = {"q5", "q7"}

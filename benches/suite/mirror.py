@@ -24,7 +24,7 @@ from .results import DIFFERENT, SAME, Comparison, Part, Usage
 from .settings import Settings, require
 
 if TYPE_CHECKING:
-    from harness.postgres import Postgres
+    from harness.servers.postgres import Postgres
 
 ROWS = 2_000_000
 # Both engines decode all rows, and print one of this many, which shows their progress.
@@ -144,7 +144,7 @@ def median_run(settings: Settings, postgres: Postgres, launch: Launcher, rows: i
 def compare(settings: Settings, postgres: Postgres, report: Callable[[Comparison], None]) -> str:
     for component in ["old-pyflink", "postgres-cdc-jar"]:
         require(component)
-    from harness.connector_jars import OLD_FLINK, downloaded
+    from harness.peers.connector_jars import OLD_FLINK, downloaded
 
     rows = settings.scaled(ROWS) // SAMPLE_INTERVAL * SAMPLE_INTERVAL
     ours = median_run(settings, postgres, partial(run_streamkeeper, settings, "sql", "--quiet", "-e"), rows)
@@ -187,7 +187,7 @@ def mirror_small_tables(settings: Settings, postgres: Postgres) -> Comparison:
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     require("postgres")
-    from harness.postgres import Postgres
+    from harness.servers.postgres import Postgres
 
     with ExitStack() as stack:
         # PostgreSQL may run as another user, who cannot enter the suite's directory.

@@ -17,7 +17,7 @@ from .results import DIFFERENT, SAME, Comparison, Part, Usage
 from .settings import Settings, add_harness_to_path, require
 
 if TYPE_CHECKING:
-    from harness.delay_proxy import ResponseReader
+    from harness.proxies.delay_proxy import ResponseReader
 
 ROWS = 200_000
 ZNODES = 5_000
@@ -101,7 +101,7 @@ def kafka(settings: Settings) -> Iterator[System]:
         }
 
     with start_broker(settings) as broker:
-        from harness.kafka_proxy import response_reader
+        from harness.proxies.kafka_proxy import response_reader
 
         yield System(broker.port, measure, response_reader(broker.port))
 
@@ -130,7 +130,7 @@ def jdbc(route: Route, product: str, options: dict[str, object], execute: Callab
 @contextmanager
 def postgres(settings: Settings) -> Iterator[System]:
     require("postgres")
-    from harness.postgres import Postgres
+    from harness.servers.postgres import Postgres
 
     def measure(route: Route) -> dict[str, Measurement]:
         credentials: dict[str, object] = {"username": "postgres", "password": "unused"}
@@ -156,7 +156,7 @@ def postgres(settings: Settings) -> Iterator[System]:
 @contextmanager
 def mariadb(_: Settings) -> Iterator[System]:
     require("mariadb")
-    from harness.mariadb import MariaDb
+    from harness.servers.mariadb import MariaDb
 
     def measure(route: Route) -> dict[str, Measurement]:
         url = f"jdbc:mysql://127.0.0.1:{route.port}/shop?useSSL=false"
@@ -173,7 +173,7 @@ def mariadb(_: Settings) -> Iterator[System]:
 @contextmanager
 def opensearch(settings: Settings) -> Iterator[System]:
     home = require("opensearch") / "opensearch"
-    from harness.opensearch import OpenSearch
+    from harness.servers.opensearch import OpenSearch
 
     def measure(route: Route) -> dict[str, Measurement]:
         options: dict[str, object] = {"connector": "opensearch", "hosts": f"http://127.0.0.1:{route.port}", "index": next(NAMES)}
@@ -190,7 +190,7 @@ def opensearch(settings: Settings) -> Iterator[System]:
 @contextmanager
 def s3(settings: Settings) -> Iterator[System]:
     add_harness_to_path()
-    from harness.s3 import BUCKET, S3
+    from harness.servers.s3 import BUCKET, S3
 
     def measure(route: Route) -> dict[str, Measurement]:
         keys = server.settings() | {"s3.endpoint": f"http://127.0.0.1:{route.port}"}
@@ -244,7 +244,7 @@ def check(direct: Measurement, delayed: Measurement) -> str:
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     add_harness_to_path()
-    from harness.delay_proxy import delayed, read_available
+    from harness.proxies.delay_proxy import delayed, read_available
 
     for name, start in SYSTEMS.items():
         if not settings.selects(name):

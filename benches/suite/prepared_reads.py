@@ -97,8 +97,8 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     if not names:
         return "PostgreSQL"
     require("postgres")
-    from harness.postgres import Postgres
-    from harness.postgres_drivers import connect
+    from harness.peers.postgres_drivers import connect
+    from harness.servers.postgres import Postgres
 
     with ExitStack() as stack:
         # PostgreSQL may run as another user, who cannot enter the suite's directory.
@@ -120,7 +120,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
 @contextmanager
 def standalone(settings: Settings) -> Iterator[Server]:
     from harness.checks import until
-    from harness.postgres_drivers import connect
+    from harness.peers.postgres_drivers import connect
     from server import free_port
 
     port = free_port()

@@ -27,7 +27,7 @@ from .settings import Settings
 if TYPE_CHECKING:
     from confluent_kafka import Message
 
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 # The short run reads this many bids, and the long run `LONG_RUN_FACTOR` times as many. Their difference counts.
 BIDS = 1_000_000

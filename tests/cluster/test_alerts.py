@@ -15,9 +15,9 @@ import time
 import urllib.request
 
 from ensemble import Ensemble
-from harness import alert_receivers as receivers
 from harness.checks import fail
-from harness.faulty_keeper import FaultyKeeper
+from harness.servers import alert_receivers as receivers
+from harness.servers.faulty_keeper import FaultyKeeper
 from processes import Cluster
 
 SECOND = {"for": "1 s"}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.projects import Commit, ProjectCluster, Shop, changes, write_project
+from harness.clusters.projects import Commit, ProjectCluster, Shop, changes, write_project
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@ equals the applied commit, and a second apply changes nothing. `--param seeds=7.
 
 import pytest
 
-from harness.projects import Commit, ProjectCluster, Shop, changes, run_history
+from harness.clusters.projects import Commit, ProjectCluster, Shop, changes, run_history
 
 
 def start_cluster(binary, directory, cleanup):

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.iceberg_reader import read_table
-from harness.old_plans import restore_option
+from harness.clusters.shop import COPY, FILTERED, JOINED, NEGATED, TOTALS, open_shop, running_cluster
+from harness.jobs.old_plans import restore_option
+from harness.jobs.runner import with_clause
+from harness.peers.iceberg_reader import read_table
 from harness.releases import LATEST_PLAN_VERSION
-from harness.runner import with_clause
-from harness.shop import COPY, FILTERED, JOINED, NEGATED, TOTALS, open_shop, running_cluster
 
 pytestmark = pytest.mark.needs("postgres")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.repairs import Job, Standalone
+from harness.clusters.repairs import Job, Standalone
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.runner import with_clause
-from harness.shop import COPY, open_shop, running_cluster
+from harness.clusters.shop import COPY, open_shop, running_cluster
+from harness.jobs.runner import with_clause
 
 pytestmark = pytest.mark.needs("postgres")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.peers.postgres_drivers import connect, outcome
 
 PLANTED = "planted-secret"
 PYTHON = f"python.executable={sys.executable}"

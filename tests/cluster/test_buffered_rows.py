@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.large_state import text_of
+from harness.jobs.large_state import text_of
 from processes import Cluster
 
 pytestmark = pytest.mark.nightly

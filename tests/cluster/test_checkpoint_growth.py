@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.repairs import Job, Standalone
+from harness.clusters.repairs import Job, Standalone
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.checks import until
-from harness.local_sql import sql_rows
+from harness.clusters.repairs import Standalone
+from harness.jobs.local_sql import sql_rows
 from harness.paths import ROOT
-from harness.repairs import Standalone
+from harness.servers.binlog_server import BinlogServer
 
 psycopg = pytest.importorskip("psycopg")
 

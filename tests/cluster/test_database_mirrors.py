@@ -10,12 +10,12 @@ import threading
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.job_histories.rounds import configure
 from harness.mirrors.replication import configure_mysql
 from harness.mirrors.rounds import PARAMETERS, Round
 from harness.paths import FOREIGN
-from harness.postgres import Postgres
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.postgres import Postgres
 
 pytestmark = pytest.mark.needs("postgres", "mariadb", "kafka")
 
@@ -52,7 +52,7 @@ def broker(module_directory):
 
     @functools.cache
     def start():
-        from harness.kafka import Broker
+        from harness.servers.kafka import Broker
 
         # With these defaults, a topic loses its records within seconds, as it would after a week.
         started = Broker(module_directory, ["log.retention.ms=3000", "log.retention.check.interval.ms=1000", "log.initial.task.delay.ms=0"])

@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 
 from harness.checks import until
+from harness.clusters.postgres_cluster import PostgresCluster
 from harness.paths import ROOT
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect
+from harness.peers.postgres_drivers import connect
 
 sys.path.append(str(ROOT))
 

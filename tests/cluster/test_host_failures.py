@@ -19,8 +19,8 @@ from types import SimpleNamespace
 import pytest
 
 import hosts
-from harness import flights
 from harness.checks import fail
+from harness.jobs import flights
 
 ENDED = ("FINISHED", "FAILED", "CANCELED")
 

@@ -13,12 +13,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from harness import index_queries
 from harness.checks import until
+from harness.clusters.postgres_cluster import PostgresCluster
 from harness.cpu_time import cpu_seconds
-from harness.index_queries import DEFINITION, INDEXES, SLOT_COUNT, check_queries
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
+from harness.generators import index_queries
+from harness.generators.index_queries import DEFINITION, INDEXES, SLOT_COUNT, check_queries
+from harness.peers.postgres_drivers import connect, outcome
 
 # A plain table, a materialized table with its key, and one without a key whose rows repeat.
 TABLES = ["plain", "keyed", "repeated"]

@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.java_udfs import FLINK_HOME, compile_udfs
-from harness.local_sql import sql_error, sql_rows
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.peers.java_udfs import FLINK_HOME, compile_udfs
 from processes import Cluster
 
 FUNCTION = "CREATE TEMPORARY FUNCTION scale AS 'shop.scale' LANGUAGE PYTHON;"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.postgres_cluster import PostgresCluster
+from harness.clusters.postgres_cluster import PostgresCluster
 
 
 @pytest.fixture(scope="module")

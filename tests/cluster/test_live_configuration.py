@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.runner import SqlRunner
+from harness.jobs.runner import SqlRunner
 from server import free_port
 
 

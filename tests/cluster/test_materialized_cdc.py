@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.checks import expect, expect_that, until
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.peers.postgres_drivers import connect, outcome
+from harness.servers.binlog_server import BinlogServer
 
 # More than a batch, so that a barrier could fall inside the snapshot and inside each transaction.
 ACCOUNTS = 10_000

@@ -16,9 +16,9 @@ import time
 import pytest
 
 from harness.checks import expect, until
-from harness.postgres_cluster import PostgresCluster, has
-from harness.postgres_drivers import connect, outcome
-from harness.secured_cluster import PASSWORD
+from harness.clusters.postgres_cluster import PostgresCluster, has
+from harness.clusters.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import connect, outcome
 
 BALANCES = """MATERIALIZED TABLE balances (PRIMARY KEY (account) NOT ENFORCED) FRESHNESS = INTERVAL '1' SECOND AS
     SELECT account, SUM(amount) AS balance, COUNT(*) AS entries

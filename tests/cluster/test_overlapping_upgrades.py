@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.shop import open_shop, running_cluster
+from harness.clusters.shop import open_shop, running_cluster
 
 pytestmark = pytest.mark.needs("postgres")
 

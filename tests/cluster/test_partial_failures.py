@@ -17,9 +17,19 @@ import pytest
 
 import hosts
 from harness.checks import until
-from harness.mariadb import MariaDb
-from harness.network_faults import CLIENT_PORT, DATA_PORT, ELECTION_PORT, FAULTS, QUORUM_PORT, Connection, NetworkedCluster, add_rules, client_ports
-from harness.postgres import Postgres
+from harness.clusters.network_faults import (
+    CLIENT_PORT,
+    DATA_PORT,
+    ELECTION_PORT,
+    FAULTS,
+    QUORUM_PORT,
+    Connection,
+    NetworkedCluster,
+    add_rules,
+    client_ports,
+)
+from harness.servers.mariadb import MariaDb
+from harness.servers.postgres import Postgres
 
 pytestmark = [pytest.mark.netns, pytest.mark.needs("nft")]
 
@@ -239,7 +249,7 @@ def mariadb_sink(directory, cleanup):
 
 
 def kafka_sink(directory, cleanup):
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
     broker = Broker(directory)
     cleanup.callback(broker.stop)
@@ -253,7 +263,7 @@ def kafka_sink(directory, cleanup):
 
 
 def s3_sink(directory, cleanup):
-    from harness.s3 import BUCKET, S3
+    from harness.servers.s3 import BUCKET, S3
 
     s3 = S3(directory)
     cleanup.callback(s3.stop)

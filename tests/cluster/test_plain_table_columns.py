@@ -14,8 +14,8 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from harness.checks import until
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.peers.postgres_drivers import connect, outcome
 
 pytestmark = pytest.mark.nightly
 

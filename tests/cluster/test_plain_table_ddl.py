@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from harness.checks import until
-from harness.ddl_histories import SCHEMAS, DdlGenerator, relations_of
-from harness.postgres import Postgres
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
-from harness.postgres_statements import SUPPORTED, UNSUPPORTED
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.generators.ddl_histories import SCHEMAS, DdlGenerator, relations_of
+from harness.generators.postgres_statements import SUPPORTED, UNSUPPORTED
+from harness.peers.postgres_drivers import connect, outcome
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 

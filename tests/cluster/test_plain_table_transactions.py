@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from harness.checks import until
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, engine_of, outcome
-from harness.secured_cluster import PASSWORD
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import connect, engine_of, outcome
 
 psycopg = pytest.importorskip("psycopg")
 

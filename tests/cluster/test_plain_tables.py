@@ -16,15 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from harness import sqllogictest
 from harness.checks import until
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import PASSWORD
+from harness.generators.write_generator import TABLES, WriteGenerator
 from harness.install import PGJDBC_VERSION
-from harness.large_state import file_sizes
+from harness.jobs import sqllogictest
+from harness.jobs.large_state import file_sizes
 from harness.paths import FOREIGN, PROGRAMS, ROOT
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, engine_of, outcome
-from harness.secured_cluster import PASSWORD
-from harness.write_generator import TABLES, WriteGenerator
+from harness.peers.postgres_drivers import connect, engine_of, outcome
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from harness.postgres import Postgres
-from harness.postgres_cluster import PostgresCluster, numbers
-from harness.postgres_drivers import connect, outcome
-from harness.postgres_sessions import SCHEMAS, Relation, SessionGenerator
+from harness.clusters.postgres_cluster import PostgresCluster, numbers
+from harness.generators.postgres_sessions import SCHEMAS, Relation, SessionGenerator
+from harness.peers.postgres_drivers import connect, outcome
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from harness import read_generator as reads
 from harness.checks import until
-from harness.postgres import Postgres
-from harness.postgres_cluster import SLOW, PostgresCluster, numbers
-from harness.postgres_drivers import connect, outcome
+from harness.clusters.postgres_cluster import SLOW, PostgresCluster, numbers
+from harness.generators import read_generator as reads
+from harness.peers.postgres_drivers import connect, outcome
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 

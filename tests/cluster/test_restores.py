@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.iceberg_reader import read_table
-from harness.local_sql import run_sql
-from harness.repairs import Job, Standalone
+from harness.clusters.repairs import Job, Standalone
+from harness.jobs.local_sql import run_sql
+from harness.peers.iceberg_reader import read_table
 
 psycopg = pytest.importorskip("psycopg")
 

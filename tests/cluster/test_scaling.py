@@ -20,7 +20,7 @@ from harness.checks import until
 from processes import Cluster
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 KEYS = 97
 ADAPTIVE = "jobmanager.adaptive-scheduler"

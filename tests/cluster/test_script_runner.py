@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect
-from harness.secured_cluster import PASSWORD
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import connect
 
 pytest.importorskip("psycopg")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.checkpoints import Files, Objects
 from harness.checks import until
-from harness.hdfs import Hdfs
+from harness.jobs.checkpoints import Files, Objects
+from harness.servers.hdfs import Hdfs
 from processes import Cluster
 
 KEYS = 3_000

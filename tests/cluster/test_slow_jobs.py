@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.slow_jobs import JOBS, PARALLELISM, ROWS, Workload, run_on_cluster
+from harness.jobs.slow_jobs import JOBS, PARALLELISM, ROWS, Workload, run_on_cluster
 
 # One batch. A barrier that waited for whole batches would commit at least this many rows.
 MAX_ROWS_PER_CHECKPOINT = 8192

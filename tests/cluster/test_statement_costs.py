@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from harness.clusters.postgres_cluster import PostgresCluster
 from harness.paths import ROOT
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect, outcome
+from harness.peers.postgres_drivers import connect, outcome
 
 sys.path.append(str(ROOT))
 

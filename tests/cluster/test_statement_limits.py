@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from harness.checks import until
-from harness.repairs import Standalone
-from harness.workbooks import ods_cell, ods_row, write_ods, write_xls, write_xlsx
+from harness.clusters.repairs import Standalone
+from harness.generators.workbooks import ods_cell, ods_row, write_ods, write_xls, write_xlsx
 from server import free_port
 
 ADDRESS_SPACE = (3 << 30, 3 << 30)

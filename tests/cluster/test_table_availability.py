@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from harness.checks import until
-from harness.postgres import Postgres
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.peers.postgres_drivers import connect
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = pytest.mark.nightly

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from harness.checks import until
-from harness.iceberg_reader import read_table
-from harness.mariadb import MariaDb
-from harness.postgres import Postgres
-from harness.runner import with_clause
-from harness.shop import COPY, FILTERED, open_shop, running_cluster
+from harness.clusters.shop import COPY, FILTERED, open_shop, running_cluster
+from harness.jobs.runner import with_clause
+from harness.peers.iceberg_reader import read_table
+from harness.servers.mariadb import MariaDb
+from harness.servers.postgres import Postgres
 
 pytestmark = pytest.mark.needs("postgres")
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.metered_proxy import MeteredProxy
-from harness.shop import COPY, FILTERED, NEGATED, TOTALS, open_shop, running_cluster
+from harness.clusters.shop import COPY, FILTERED, NEGATED, TOTALS, open_shop, running_cluster
+from harness.proxies.metered_proxy import MeteredProxy
 
 pytestmark = pytest.mark.needs("postgres")
 

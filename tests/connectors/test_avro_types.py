@@ -11,7 +11,7 @@ from fractions import Fraction
 
 import pytest
 
-from harness.local_sql import run_sql, sql_error
+from harness.jobs.local_sql import run_sql, sql_error
 
 pytest.importorskip("avro")
 pytest.importorskip("pyarrow")

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from harness.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, letter_ids, net_rows, policy
-from harness.connector_jars import compile_ledger, downloaded, settings
-from harness.java_udfs import FLINK_HOME, compile_udfs
-from harness.local_sql import sql_error, sql_rows
-from harness.runner import with_clause
+from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, letter_ids, net_rows, policy
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.jobs.runner import with_clause
+from harness.peers.connector_jars import compile_ledger, downloaded, settings
+from harness.peers.java_udfs import FLINK_HOME, compile_udfs
 
 REMEDY = "set 'table.exec.dead-letter-table'"
 NO_RESTARTS = "SET 'restart-strategy.type' = 'none';"

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from harness.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, letter_ids, net_rows, policy
-from harness.binlog_server import BinlogServer
 from harness.checks import until
-from harness.iceberg_reader import read_table
-from harness.java_udfs import FLINK_HOME, compile_udfs
-from harness.job import KEYS, Job, wait_for
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.old_plans import restore_statement
-from harness.runner import with_clause
+from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, letter_ids, net_rows, policy
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.old_plans import restore_statement
+from harness.jobs.runner import with_clause
+from harness.peers.iceberg_reader import read_table
+from harness.peers.java_udfs import FLINK_HOME, compile_udfs
+from harness.servers.binlog_server import BinlogServer
 from processes import Cluster
 from server import Server
 

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from harness.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, letter_ids, policy
-from harness.connector_jars import FLINK, compile_jar, downloaded, settings
-from harness.local_sql import sql_error, sql_rows
+from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, letter_ids, policy
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.jobs.runner import with_clause
 from harness.paths import PROGRAMS
-from harness.runner import with_clause
+from harness.peers.connector_jars import FLINK, compile_jar, downloaded, settings
 
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "java-modules")]
 NO_RESTARTS = "SET 'restart-strategy.type' = 'none';"

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from harness.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, net_rows, policy
-from harness.connector_jars import await_checkpoints
-from harness.job import KEYS, Job, wait_for
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.old_plans import restore_statement
+from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, SHORT_TIMEOUT, committed, events, files, net_rows, policy
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.old_plans import restore_statement
+from harness.peers.connector_jars import await_checkpoints
 
 FUNCTIONS = """
 from pyflink.table.udf import AggregateFunction, udaf, udf

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.connector_jars import FLINK, OLD_FLINK, compile_shelf, downloaded, is_alive, jvms, settings
 from harness.install import PGJDBC_VERSION
-from harness.job import KEYS, Job, wait_for
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.runner import SqlRunner, with_clause
 from harness.paths import FOREIGN, PROGRAMS
-from harness.postgres import Postgres
-from harness.runner import SqlRunner, with_clause
+from harness.peers.connector_jars import FLINK, OLD_FLINK, compile_shelf, downloaded, is_alive, jvms, settings
+from harness.servers.postgres import Postgres
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("flink", "java-modules")

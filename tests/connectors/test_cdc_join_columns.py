@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.job import KEYS, Job, wait_for
-from harness.runner import with_clause
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.runner import with_clause
 
 TABLES = "abc"
 SCHEMAS = (f"joined{n}" for n in itertools.count())

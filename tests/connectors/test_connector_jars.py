@@ -20,7 +20,11 @@ import psutil
 import pytest
 
 from harness.checks import until
-from harness.connector_jars import (
+from harness.install import PGJDBC_VERSION
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.paths import FOREIGN
+from harness.peers.connector_jars import (
     FLINK,
     OLD_FLINK,
     await_checkpoints,
@@ -31,17 +35,13 @@ from harness.connector_jars import (
     kill_and_rescale,
     settings,
 )
-from harness.install import PGJDBC_VERSION
-from harness.job import KEYS, Job, wait_for
-from harness.paimon import needs_paimon
-from harness.paths import FOREIGN
-from harness.postgres import Postgres
-from harness.runner import SqlRunner, with_clause
+from harness.peers.paimon import needs_paimon
+from harness.servers.postgres import Postgres
 from processes import Cluster
 from server import free_port
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
 pytestmark = pytest.mark.needs("flink", "java-modules")
 Parameters = Callable[..., SimpleNamespace]
@@ -244,7 +244,7 @@ def kafka_table(broker: Broker, name: str, columns: str, connector: str = "kafka
 @pytest.mark.timeout(3600)
 @pytest.mark.needs("kafka-jar")
 def test_kafka_is_exactly_once(binary: str, directory: str, kafka: Broker, parameters: Parameters, cleanup: contextlib.ExitStack) -> None:
-    from harness.kafka import produce_numbers
+    from harness.servers.kafka import produce_numbers
 
     given = parameters(faults=50, rate=300)
     kafka.create("numbers", "copies")

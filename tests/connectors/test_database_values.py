@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import APPEND, MYSQL, BinlogServer
-from harness.job import KEYS, Job, wait_for
-from harness.old_plans import restore_statement
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.old_plans import restore_statement
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.servers.binlog_server import APPEND, MYSQL, BinlogServer
 from harness.values.databases import HOST_ZONE, MySqlValues, PostgresArrays, PostgresValues, Zones
 from harness.values.keys import MARIADB_KEYS, MYSQL_KEYS, POSTGRES_KEYS, spellings
 from harness.values.oracle import EQUAL, ROUNDED, WRONG, compare

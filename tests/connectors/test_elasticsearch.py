@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from harness.checks import check
-from harness.job import KEYS, Job, wait_for
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.runner import SqlRunner
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import OpenSearchSink
-from harness.runner import SqlRunner
 from server import free_port
 
 KEYED = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"

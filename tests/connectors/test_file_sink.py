@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.job import KEYS, Job, wait_for
-from harness.local_sql import sql_error, sql_rows
-from harness.runner import with_clause
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.jobs.runner import with_clause
 
 fastavro = pytest.importorskip("fastavro")
 pa = pytest.importorskip("pyarrow")

@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from harness.checks import check, until
-from harness.hdfs import Hdfs
-from harness.runner import SqlRunner
+from harness.jobs.runner import SqlRunner
+from harness.servers.hdfs import Hdfs
 
 pytestmark = pytest.mark.nightly
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.hdfs import Hdfs
-from harness.runner import BackgroundScript, SqlRunner
+from harness.jobs.runner import BackgroundScript, SqlRunner
+from harness.servers.hdfs import Hdfs
 
 pytestmark = pytest.mark.nightly
 

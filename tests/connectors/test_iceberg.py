@@ -19,8 +19,8 @@ import uuid
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg_java import Java
-from harness.s3 import BUCKET
+from harness.peers.iceberg_java import Java
+from harness.servers.s3 import BUCKET
 from processes import Cluster
 from server import free_port
 

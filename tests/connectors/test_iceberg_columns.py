@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.iceberg import Lake
-from harness.iceberg_reader import metadata_file
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.iceberg_reader import metadata_file
+from harness.servers.iceberg import Lake
 
 pytest.importorskip("pyiceberg")
 

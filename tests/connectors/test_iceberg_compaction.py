@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import FOLLOW, Lake, serve, stop
-from harness.iceberg_java import Java
-from harness.iceberg_reader import metadata_file, read_table, summaries
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.iceberg_java import Java
+from harness.peers.iceberg_reader import metadata_file, read_table, summaries
+from harness.servers.iceberg import FOLLOW, Lake, serve, stop
 
 pytest.importorskip("pyiceberg")
 

@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import FOLLOW, Lake, stop
+from harness.servers.iceberg import FOLLOW, Lake, stop
 
 pytest.importorskip("pyiceberg")
 

@@ -7,7 +7,7 @@ import urllib.parse
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import FOLLOW, Lake, serve
+from harness.servers.iceberg import FOLLOW, Lake, serve
 
 pytest.importorskip("botocore")
 

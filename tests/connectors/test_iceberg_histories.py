@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.iceberg import stop
-from harness.iceberg_history import History, SnapshotChecker
-from harness.iceberg_java import Java
+from harness.generators.iceberg_history import History, SnapshotChecker
 from harness.job_histories.rounds import parse_seeds
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.iceberg_java import Java
+from harness.servers.iceberg import stop
 
 
 @pytest.fixture

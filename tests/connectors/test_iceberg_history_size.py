@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.iceberg import Lake, serve
+from harness.servers.iceberg import Lake, serve
 
 pytest.importorskip("pyiceberg")
 

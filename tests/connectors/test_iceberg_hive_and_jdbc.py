@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.faulty_proxy import FaultyProxy
-from harness.hive import JAVA, Metastore, hive_home
-from harness.kerberos import REALM, Kdc
-from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.runner import with_clause
 from harness.paths import FOREIGN, PROGRAMS
-from harness.runner import with_clause
+from harness.proxies.faulty_proxy import FaultyProxy
+from harness.servers.hive import JAVA, Metastore, hive_home
+from harness.servers.kerberos import REALM, Kdc
 from server import free_port
 
 pytest.importorskip("pyiceberg")

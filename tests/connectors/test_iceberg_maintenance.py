@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check
-from harness.iceberg import Lake
-from harness.local_sql import sql_error
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.local_sql import sql_error
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.servers.iceberg import Lake
 
 pytest.importorskip("pyiceberg")
 

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.iceberg import Lake, serve
-from harness.local_sql import sql_error, sql_rows
-from harness.nessie import TOKEN, Nessie
-from harness.runner import with_clause
-from harness.s3 import BUCKET
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.jobs.runner import with_clause
+from harness.servers.iceberg import Lake, serve
+from harness.servers.nessie import TOKEN, Nessie
+from harness.servers.s3 import BUCKET
 
 pytest.importorskip("pyiceberg")
 

@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import FOLLOW, stop
-from harness.iceberg_reader import metadata_file, summaries
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.iceberg_reader import metadata_file, summaries
+from harness.servers.iceberg import FOLLOW, stop
 
 pytest.importorskip("pyiceberg")
 

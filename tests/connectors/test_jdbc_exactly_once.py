@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.bad_rows import committed, files, policy
 from harness.checks import until
-from harness.jdbc import JdbcRunner, changes
-from harness.job import KEYS, Job, wait_for
-from harness.mariadb import MariaDb
+from harness.jobs.bad_rows import committed, files, policy
+from harness.jobs.jdbc import JdbcRunner, changes
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.servers.mariadb import MariaDb
 from processes import Cluster
 
 NAMES = (f"t{n}" for n in itertools.count())

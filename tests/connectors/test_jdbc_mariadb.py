@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from harness.jdbc import ROWS, TYPES, JdbcRunner, changes, lookup_script, survives_read_only, survives_restarts
+from harness.jobs.jdbc import ROWS, TYPES, JdbcRunner, changes, lookup_script, survives_read_only, survives_restarts
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from harness.checks import check, is_listening, until
-from harness.jdbc import ROWS, TYPES, JdbcRunner, changes, counted, lookup_script, survives_read_only, survives_restarts
+from harness.jobs.jdbc import ROWS, TYPES, JdbcRunner, changes, counted, lookup_script, survives_read_only, survives_restarts
 from server import free_port
 
 

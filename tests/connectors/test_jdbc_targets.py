@@ -11,18 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.bad_rows import committed, letter_ids, policy
-from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
-from harness.constrained_mirror import ConstrainedMirror, jdbc_options
-from harness.job import Job, wait_for
-from harness.lagging_tables import LaggingTables
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.metered_proxy import MeteredProxy
-from harness.old_plans import restore_statement
+from harness.generators.constrained_mirror import ConstrainedMirror, jdbc_options
+from harness.generators.lagging_tables import LaggingTables
+from harness.jobs.bad_rows import committed, letter_ids, policy
+from harness.jobs.job import Job, wait_for
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.old_plans import restore_statement
+from harness.jobs.runner import with_clause
 from harness.pipelines.rounds import Round
 from harness.pipelines.targets import ConstrainedSink
-from harness.runner import with_clause
+from harness.proxies.metered_proxy import MeteredProxy
+from harness.servers.binlog_server import MYSQL, BinlogServer
 from processes import Cluster
 
 NAMES = (f"t{n}" for n in itertools.count())

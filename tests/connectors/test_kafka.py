@@ -24,15 +24,15 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, fail, until
-from harness.delay_proxy import delayed
-from harness.job import KEYS, Job
-from harness.kafka import COLUMNS, OAUTH, KafkaRunner
-from harness.kafka_proxy import limited_versions, response_reader
-from harness.old_plans import restore_statement
+from harness.jobs.job import KEYS, Job
+from harness.jobs.old_plans import restore_statement
+from harness.jobs.runner import BackgroundScript
 from harness.paths import example
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import KafkaSink
-from harness.runner import BackgroundScript
+from harness.proxies.delay_proxy import delayed
+from harness.proxies.kafka_proxy import limited_versions, response_reader
+from harness.servers.kafka import COLUMNS, OAUTH, KafkaRunner
 
 pytest.importorskip("fastavro")
 

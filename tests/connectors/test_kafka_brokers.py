@@ -10,9 +10,9 @@ import time
 import pytest
 
 from harness.checks import until
-from harness.kafka import JAVA, cluster_nodes
+from harness.jobs.runner import BackgroundScript, SqlRunner, with_clause
 from harness.paths import PROGRAMS
-from harness.runner import BackgroundScript, SqlRunner, with_clause
+from harness.servers.kafka import JAVA, cluster_nodes
 
 kafka = pytest.importorskip("confluent_kafka")
 kafka_admin = pytest.importorskip("confluent_kafka.admin")

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.kafka import Broker, produce_numbers
-from harness.repairs import Standalone
+from harness.clusters.repairs import Standalone
+from harness.servers.kafka import Broker, produce_numbers
 
 KILLS = 50
 TOPICS = ["numbers", "first", "second"]

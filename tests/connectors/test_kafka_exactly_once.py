@@ -16,7 +16,7 @@ import time
 import pytest
 
 from harness.checks import fail
-from harness.kafka import Broker, produce_numbers
+from harness.servers.kafka import Broker, produce_numbers
 from processes import Cluster
 
 SQL = """

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from harness.checks import check
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 pytest.importorskip("botocore")
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check
-from harness.kafka import KafkaRunner
+from harness.servers.kafka import KafkaRunner
 
 SCALARS = {"int32": "INT", "sint32": "INT", "sfixed32": "INT", "uint32": "BIGINT", "fixed32": "BIGINT", "int64": "BIGINT", "sint64": "BIGINT", "sfixed64": "BIGINT",
            "uint64": "DECIMAL(20, 0)", "fixed64": "DECIMAL(20, 0)", "float": "FLOAT", "double": "DOUBLE", "bool": "BOOLEAN", "string": "STRING", "bytes": "BYTES", "State": "STRING"}

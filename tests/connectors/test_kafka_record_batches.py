@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from harness.kafka import KafkaRunner
+from harness.servers.kafka import KafkaRunner
 
 RECORD_COUNT = 3000
 COLUMNS = "k BIGINT, id BIGINT, name STRING"

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from harness.checks import until
-from harness.repairs import Standalone
-from harness.runner import with_clause
+from harness.clusters.repairs import Standalone
+from harness.jobs.runner import with_clause
 
 pytestmark = [pytest.mark.needs("kafka"), pytest.mark.nightly]
 

@@ -15,16 +15,16 @@ from pathlib import Path
 import psutil
 import pytest
 
-from harness import flink_cdc_cases
-from harness.binlog_server import BinlogServer
 from harness.checks import expect, until
-from harness.delay_proxy import Stall, delayed
-from harness.job import KEYS, Job, wait_for
-from harness.local_sql import run_sql
-from harness.paimon import needs_paimon, paimon_settings, snapshots
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.local_sql import run_sql
+from harness.jobs.runner import with_clause
 from harness.paths import FOREIGN, ROOT
+from harness.peers import flink_cdc_cases
+from harness.peers.paimon import needs_paimon, paimon_settings, snapshots
+from harness.proxies.delay_proxy import Stall, delayed
 from harness.releases import PREVIOUS, needs_previous_release
-from harness.runner import with_clause
+from harness.servers.binlog_server import BinlogServer
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres", "mariadb")
@@ -875,7 +875,7 @@ def test_replacement_of_a_target_outlasts_the_checkpoint_timeout(create, mirror)
 @nightly
 @pytest.mark.parametrize(("place", "ddl"), [("local", "ALTER TABLE t ADD w int DEFAULT 7"), ("cluster", "TRUNCATE t")])
 def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, place, ddl):
-    from harness.iceberg_reader import summaries
+    from harness.peers.iceberg_reader import summaries
 
     source = create("postgres")
     target = create("iceberg")
@@ -895,7 +895,7 @@ def test_transaction_with_ddl_is_not_committed_in_part(request, create, mirror, 
 
 def committed_counts(target, names):
     """The row counts of Iceberg tables without deletes, after each checkpoint that has changed any."""
-    from harness.iceberg_reader import summaries
+    from harness.peers.iceberg_reader import summaries
 
     changes = collections.defaultdict(dict)
     for name in names:

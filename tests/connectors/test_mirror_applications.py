@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.checks import until
 from harness.mirrors.applications import APPLICATIONS, Address
 from harness.mirrors.databases import DatabaseError, create_database
 from harness.mirrors.replication import configure_mysql
+from harness.servers.binlog_server import BinlogServer
 
 pytestmark = pytest.mark.nightly
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.local_sql import run_sql
-from harness.paimon import needs_paimon, paimon_settings
+from harness.jobs.local_sql import run_sql
 from harness.paths import ROOT
+from harness.peers.paimon import needs_paimon, paimon_settings
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = pytest.mark.needs("postgres")
@@ -80,7 +80,7 @@ def source(binary, directory, postgres, cleanup):
 @pytest.fixture(scope="module")
 def kafka(module_directory):
     """A broker with Kafka's default retention."""
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
     broker = Broker(module_directory, ["log.retention.ms=604800000"])
     try:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
+from harness.jobs.runner import with_clause
 from harness.mirrors.databases import DatabaseError, IcebergDatabase, create_database
-from harness.runner import with_clause
+from harness.servers.binlog_server import MYSQL, BinlogServer
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres", "mariadb")

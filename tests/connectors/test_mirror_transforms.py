@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.flink_cdc_transforms import CASES, COLUMNS, NULL, ROWS, Rule, run_flink_cdc
 from harness.paths import FOREIGN
+from harness.peers.flink_cdc_transforms import CASES, COLUMNS, NULL, ROWS, Rule, run_flink_cdc
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = pytest.mark.needs("postgres")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import MYSQL, BinlogServer
 from harness.checks import until
+from harness.servers.binlog_server import MYSQL, BinlogServer
 from harness.values import types
 
 NAMES = (f"d{n}" for n in itertools.count())

@@ -22,11 +22,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_proxy import BinlogProxy
-from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from harness.checks import check
-from harness.jdbc import JdbcRunner
-from harness.job import KEYS, Job, wait_for
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.proxies.binlog_proxy import BinlogProxy
+from harness.servers.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from processes import Cluster
 
 

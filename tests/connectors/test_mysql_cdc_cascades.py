@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from harness.checks import until
-from harness.job import KEYS, Job
-from harness.runner import with_clause
+from harness.jobs.job import KEYS, Job
+from harness.jobs.runner import with_clause
+from harness.servers.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from processes import Cluster
 
 COLUMNS = "id STRING, a STRING, b STRING"

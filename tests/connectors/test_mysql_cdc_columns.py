@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import SERVERS, BinlogServer
 from harness.checks import until
-from harness.jdbc import JdbcRunner
-from harness.job import KEYS, Job, wait_for
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.servers.binlog_server import SERVERS, BinlogServer
 
 # The steps before the job resumes with the column, and whether the copy can then be equal.
 ORDERS = {

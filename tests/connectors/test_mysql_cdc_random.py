@@ -16,9 +16,9 @@ import time
 
 import pytest
 
-from harness.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 from harness.checks import check, until
-from harness.job import KEYS, Job
+from harness.jobs.job import KEYS, Job
+from harness.servers.binlog_server import APPEND, KIND, SERVERS, BinlogServer
 
 COLUMNS = "id int PRIMARY KEY, a int, b int, s varchar(40), e enum('x', 'y', 'é')"
 VERSION = "CONCAT_WS(',', id, a, b, HEX(CONVERT(s USING utf8mb4)), HEX(CONVERT(e USING utf8mb4)))"

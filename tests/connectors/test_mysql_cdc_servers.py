@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.binlog_server import APPEND, SERVERS, BinlogServer
 from harness.checks import until
-from harness.jdbc import JdbcRunner
-from harness.job import KEYS, Job, wait_for
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.servers.binlog_server import APPEND, SERVERS, BinlogServer
 
 TABLE = "CREATE TABLE t (id int PRIMARY KEY, at timestamp NULL); INSERT INTO t VALUES (1, '2026-01-15 12:00')"
 nightly = pytest.mark.nightly

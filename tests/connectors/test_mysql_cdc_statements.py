@@ -12,9 +12,9 @@ import subprocess
 
 import pytest
 
-from harness.binlog_server import APPEND, SERVERS, BinlogServer
 from harness.checks import expect_that
-from harness.jdbc import JdbcRunner
+from harness.jobs.jdbc import JdbcRunner
+from harness.servers.binlog_server import APPEND, SERVERS, BinlogServer
 
 TABLES = (f"t{n}" for n in itertools.count())
 

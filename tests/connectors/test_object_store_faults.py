@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import pytest
 
 from harness.checks import expect_that
-from harness.memory_store import Bucket, Response, error, serve
+from harness.servers.memory_store import Bucket, Response, error, serve
 
 ROWS = 6
 # The client's attempts of one request. A fault outlasts them, so that the job sees it.

@@ -15,10 +15,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.connector_jars import await_checkpoints, downloaded, kill_and_rescale, latest_checkpoint, settings
-from harness.job import KEYS, Job, wait_for
-from harness.paimon import PaimonReader, needs_paimon, paimon_options, paimon_settings, snapshots
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.connector_jars import await_checkpoints, downloaded, kill_and_rescale, latest_checkpoint, settings
+from harness.peers.paimon import PaimonReader, needs_paimon, paimon_options, paimon_settings, snapshots
 from processes import Cluster
 
 pytestmark = [needs_paimon, pytest.mark.timeout(3600)]

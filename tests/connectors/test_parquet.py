@@ -10,7 +10,7 @@ import time
 import pytest
 
 from harness.checks import check
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 pytest.importorskip("pyarrow")
 

@@ -18,9 +18,9 @@ import time
 import pytest
 
 from harness.checks import fail
-from harness.kafka import Broker, produce_numbers
 from harness.paths import PROGRAMS
-from harness.postgres import Postgres
+from harness.servers.kafka import Broker, produce_numbers
+from harness.servers.postgres import Postgres
 from processes import Cluster
 
 SQL = """

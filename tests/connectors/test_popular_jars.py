@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from harness.checks import is_listening, until
-from harness.connector_jars import OLD_FLINK, downloaded, settings
-from harness.mariadb import MariaDb
+from harness.jobs.runner import SqlRunner, with_clause
 from harness.paths import FOREIGN
-from harness.runner import SqlRunner, with_clause
+from harness.peers.connector_jars import OLD_FLINK, downloaded, settings
+from harness.servers.mariadb import MariaDb
 from server import Server, free_port
 
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("java-modules", "old-pyflink"), pytest.mark.timeout(1200)]

@@ -17,9 +17,9 @@ import time
 import pytest
 
 from harness.checks import check, fail
-from harness.jdbc import JdbcRunner
-from harness.job import KEYS, Job, wait_for
-from harness.postgres import Postgres
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.servers.postgres import Postgres
 from server import free_port
 
 TABLES = """

@@ -10,12 +10,12 @@ import pytest
 
 from harness.checks import until
 from harness.fixtures import scratch_directory
-from harness.job import KEYS, Job
+from harness.generators.postgres_mirror import Mirror
+from harness.jobs.job import KEYS, Job
+from harness.jobs.runner import with_clause
 from harness.paths import FOREIGN
-from harness.postgres import Postgres
-from harness.postgres_drivers import connect
-from harness.postgres_mirror import Mirror
-from harness.runner import with_clause
+from harness.peers.postgres_drivers import connect
+from harness.servers.postgres import Postgres
 
 PLAIN = "CREATE TABLE t (id int PRIMARY KEY, v text);"
 FULL = "ALTER TABLE t REPLICA IDENTITY FULL;"

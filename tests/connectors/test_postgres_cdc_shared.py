@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.delay_proxy import Stall, delayed
-from harness.job import KEYS, Job
-from harness.postgres_drivers import connect
-from harness.repairs import Standalone
-from harness.runner import with_clause
+from harness.clusters.repairs import Standalone
+from harness.jobs.job import KEYS, Job
+from harness.jobs.runner import with_clause
+from harness.peers.postgres_drivers import connect
+from harness.proxies.delay_proxy import Stall, delayed
 
 COLUMNS = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
 SUSPEND = {"scan.divergence.mode": "suspend"}

@@ -14,10 +14,10 @@ import subprocess
 
 import pytest
 
-from harness.iceberg import Lake
-from harness.jdbc import JdbcRunner
-from harness.predicate_generator import CLUSTER_ROWS, COLUMNS, PredicateGenerator, quoted, rows
-from harness.runner import SqlRunner, with_clause
+from harness.generators.predicate_generator import CLUSTER_ROWS, COLUMNS, PredicateGenerator, quoted, rows
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.servers.iceberg import Lake
 
 pytest.importorskip("pyiceberg")
 

@@ -15,14 +15,14 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.checks import until
-from harness.iceberg_reader import read_table
-from harness.job import KEYS, Job, wait_for
-from harness.local_sql import sql_error, sql_rows
-from harness.memory_store import Bucket, serve
-from harness.runner import with_clause
-from harness.shop import running_cluster
+from harness.clusters.shop import running_cluster
+from harness.jobs.job import KEYS, Job, wait_for
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.jobs.runner import with_clause
+from harness.peers.iceberg_reader import read_table
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.memory_store import Bucket, serve
 from processes import Cluster
 from server import Server
 

@@ -22,7 +22,7 @@ import zipfile
 import pytest
 
 from harness.checks import check
-from harness.s3 import BUCKET, S3
+from harness.servers.s3 import BUCKET, S3
 from processes import Cluster
 from server import free_port
 

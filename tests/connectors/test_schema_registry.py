@@ -14,8 +14,8 @@ import urllib.request
 import pytest
 
 from harness.checks import check
-from harness.kafka import KafkaRunner
 from harness.paths import FOREIGN
+from harness.servers.kafka import KafkaRunner
 from server import free_port
 
 pytest.importorskip("fastavro")

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.job import KEYS, Job
-from harness.runner import with_clause
+from harness.jobs.job import KEYS, Job
+from harness.jobs.runner import with_clause
 from processes import Cluster
 
 pytestmark = pytest.mark.needs("postgres")
@@ -355,7 +355,7 @@ def test_watermark_alignment_pauses_the_whole_reader_between_transactions(db):
 
 @pytest.mark.nightly
 def test_each_iceberg_snapshot_has_whole_transactions(db):
-    from harness.iceberg_reader import read_table, summaries
+    from harness.peers.iceberg_reader import read_table, summaries
 
     for name in "debits", "credits":
         db.source(name, "SELECT 1, 0 WHERE false", options={"scan.transaction.max-checkpoint-delay": "1 h"})
@@ -383,7 +383,7 @@ def test_each_iceberg_snapshot_has_whole_transactions(db):
 @pytest.mark.nightly
 @pytest.mark.needs("kafka")
 def test_kafka_topics_get_no_row_of_a_torn_transaction(db, cleanup):
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
     topics = {
         "upserts": {"connector": "upsert-kafka", "key.format": "json", "value.format": "json"},

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.runner import with_clause
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.runner import with_clause
 from server import free_port
 
 

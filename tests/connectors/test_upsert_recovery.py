@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.jdbc import JdbcRunner
-from harness.job import Job
+from harness.jobs.jdbc import JdbcRunner
+from harness.jobs.job import Job
 from server import free_port
 
 

@@ -15,15 +15,15 @@ import pytest
 
 from harness.checks import check
 from harness.install import java17_home
-from harness.mariadb import MariaDb
-from harness.opensearch import OpenSearch
 from harness.paths import BINARY, FOREIGN, ROOT
-from harness.postgres import Postgres
+from harness.servers.mariadb import MariaDb
+from harness.servers.opensearch import OpenSearch
+from harness.servers.postgres import Postgres
 
 if TYPE_CHECKING:
-    from harness.kafka import Broker
-    from harness.paimon import PaimonReader
-    from harness.s3 import S3
+    from harness.peers.paimon import PaimonReader
+    from harness.servers.kafka import Broker
+    from harness.servers.s3 import S3
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -116,7 +116,7 @@ def postgres(request: pytest.FixtureRequest, postgres_template: Postgres) -> Ite
 
 @pytest.fixture(scope="module")
 def paimon() -> Iterator[PaimonReader]:
-    from harness.paimon import PaimonReader
+    from harness.peers.paimon import PaimonReader
 
     with contextlib.closing(PaimonReader()) as reader:
         yield reader
@@ -144,7 +144,7 @@ def opensearch(request: pytest.FixtureRequest) -> Iterator[OpenSearch]:
 @pytest.fixture(scope="module")
 def kafka(request: pytest.FixtureRequest) -> Iterator[Broker]:
     # Imported here, because the import skips the test if the client library is missing.
-    from harness.kafka import Broker
+    from harness.servers.kafka import Broker
 
     with scratch_directory(request) as path, contextlib.ExitStack() as stack:
         broker = Broker(path)
@@ -156,7 +156,7 @@ def kafka(request: pytest.FixtureRequest) -> Iterator[Broker]:
 
 @pytest.fixture(scope="module")
 def s3(request: pytest.FixtureRequest) -> Iterator[S3]:
-    from harness.s3 import S3
+    from harness.servers.s3 import S3
 
     with scratch_directory(request) as path, contextlib.ExitStack() as stack:
         server = S3(path)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import PASSWORD
 from harness.paths import FOREIGN
-from harness.postgres import Postgres
-from harness.postgres_cluster import PostgresCluster
-from harness.postgres_drivers import connect
-from harness.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import connect
+from harness.servers.postgres import Postgres
 
 pytest.importorskip("psycopg")
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("dbt-postgres", "postgres")]

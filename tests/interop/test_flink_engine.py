@@ -18,9 +18,9 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.retry import KazooRetry
 
 from harness.checks import until
-from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, environment
 from harness.install import FLINK_VERSION
 from harness.paths import PROGRAMS, ROOT
+from harness.peers.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, environment
 from server import Server, free_port
 
 LIBRARY = ROOT / "java/flink/target/streamkeeper-flink.jar"

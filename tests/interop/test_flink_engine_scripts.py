@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.flink import HOMES
 from harness.install import FLINK_VERSION
 from harness.paths import PROGRAMS
+from harness.peers.flink import HOMES
 
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "java-modules"), pytest.mark.usefixtures("java17")]
 

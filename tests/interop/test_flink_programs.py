@@ -22,9 +22,9 @@ import psutil
 import pytest
 
 from harness.checks import until
-from harness.flink import HOMES, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 from harness.install import FLINK_VERSION
 from harness.paths import FOREIGN, PROGRAMS
+from harness.peers.flink import HOMES, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 from processes import Cluster
 
 SOURCES = PROGRAMS / "table_api"

@@ -15,10 +15,10 @@ import pytest
 
 from harness.checks import check, until
 from harness.install import CONNECTOR_JARS, OLD_FLINK_VERSION
-from harness.kafka import Broker, KafkaRunner
+from harness.jobs.runner import SqlRunner, with_clause
 from harness.paths import FOREIGN, PROGRAMS, ROOT
-from harness.runner import SqlRunner, with_clause
-from harness.s3 import BUCKET, S3
+from harness.servers.kafka import Broker, KafkaRunner
+from harness.servers.s3 import BUCKET, S3
 from processes import Cluster
 
 FIXTURES = ROOT / "crates/flink-savepoint/fixtures"

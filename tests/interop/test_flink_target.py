@@ -17,8 +17,8 @@ import urllib.request
 import pytest
 
 from harness.checks import check, fail
-from harness.java_udfs import compile_udfs
 from harness.paths import FOREIGN, PROGRAMS, ROOT
+from harness.peers.java_udfs import compile_udfs
 from server import Server, free_port
 
 FLINK = FOREIGN / "flink"

@@ -22,12 +22,12 @@ from decimal import Decimal
 import pytest
 
 from harness.checks import expect
+from harness.clusters.postgres_cluster import KINDS, SALES, SLOW, PostgresCluster, has, numbers
+from harness.clusters.secured_cluster import PASSWORD
 from harness.install import PGJDBC_VERSION
 from harness.paths import FOREIGN, PROGRAMS
-from harness.postgres_cluster import KINDS, SALES, SLOW, PostgresCluster, has, numbers
-from harness.postgres_drivers import asyncpg_reads, connect, engine_of, outcome, psycopg_reads, sqlalchemy_reads
-from harness.postgres_wire import Refused, Wire, frame, startup
-from harness.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import asyncpg_reads, connect, engine_of, outcome, psycopg_reads, sqlalchemy_reads
+from harness.peers.postgres_wire import Refused, Wire, frame, startup
 
 JAR = f"{FOREIGN}/postgres/postgresql-{PGJDBC_VERSION}.jar"
 ENVIRONMENT = {**os.environ, "NODE_PATH": f"{FOREIGN}/postgres/node_modules", "TZ": "UTC"}

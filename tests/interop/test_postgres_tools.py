@@ -20,9 +20,9 @@ from decimal import Decimal
 import pytest
 
 from harness.checks import expect, expect_that, until
+from harness.clusters.postgres_cluster import KINDS, PostgresCluster, has, numbers
 from harness.paths import FOREIGN, PROGRAMS
-from harness.postgres_cluster import KINDS, PostgresCluster, has, numbers
-from harness.postgres_drivers import connect, outcome
+from harness.peers.postgres_drivers import connect, outcome
 
 MAX_CONNECTIONS, MAX_QUERIES = 12, 3
 EVENTS = "SELECT id, country, amount, t FROM events ORDER BY id"

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
 from harness.paths import ROOT
+from harness.peers.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 
 TIMEOUT_S = 800
 

@@ -15,8 +15,8 @@ import time
 import pytest
 
 from harness.checks import expect, fail
+from harness.clusters.secured_cluster import PASSWORD, SecuredCluster
 from harness.paths import FOREIGN, PROGRAMS
-from harness.secured_cluster import PASSWORD, SecuredCluster
 
 FLINK, DBT = f"{FOREIGN}/flink", f"{FOREIGN}/dbt-venv"
 SMALL_JVM = ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]

@@ -13,7 +13,7 @@ from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.orm import Mapped, mapped_column, relationship
 
-from harness.postgres_cluster import PostgresCluster
+from harness.clusters.postgres_cluster import PostgresCluster
 
 TOKEN = uuid.UUID("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11")
 

@@ -10,7 +10,7 @@ import pytest
 
 from browser import Browser
 from harness.checks import until
-from harness.shop import COPY, NEGATED, TOTALS, open_shop, running_cluster
+from harness.clusters.shop import COPY, NEGATED, TOTALS, open_shop, running_cluster
 
 pytestmark = [pytest.mark.needs("chromium"), pytest.mark.nightly]
 

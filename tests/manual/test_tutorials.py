@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.job import Job, wait_for
+from harness.jobs.job import Job, wait_for
+from harness.jobs.runner import SqlRunner
 from harness.manual import BLOCK, LOOPBACK_UP, OUTPUT_TIMEOUT_S, follow
 from harness.paths import ROOT
-from harness.postgres import Postgres
-from harness.runner import SqlRunner
+from harness.servers.postgres import Postgres
 from server import free_port
 
 

@@ -16,10 +16,10 @@ import subprocess
 import pytest
 
 from harness.checks import expect_that, fail
+from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import ROLES
+from harness.clusters.sql_roles import SqlRoles
 from harness.paths import ROOT
-from harness.postgres_cluster import PostgresCluster
-from harness.secured_cluster import ROLES
-from harness.sql_roles import SqlRoles
 
 SOURCE, MANUAL = f"{ROOT}/crates/cluster/src/rest/routes.rs", f"{ROOT}/docs/reference/rest.md"
 METHODS = ["GET", "POST", "PATCH", "PUT", "DELETE"]

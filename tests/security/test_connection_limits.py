@@ -14,8 +14,8 @@ import time
 import pytest
 
 from harness.checks import fail
+from harness.clusters.secured_cluster import SecuredCluster
 from harness.sampling import sampled
-from harness.secured_cluster import SecuredCluster
 
 # What people notice is a second, what a load balancer does not forgive a few. Test machines are busy.
 BOUND_S = 8

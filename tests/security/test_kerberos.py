@@ -16,12 +16,12 @@ import pytest
 import yaml
 
 from harness.checks import check, until
-from harness.connector_jars import FLINK, downloaded
-from harness.flink import JVM_OPTIONS
-from harness.hdfs import JAVA, Hdfs
-from harness.kafka import Broker
-from harness.kerberos import REALM, Kdc, jaas_section, login_module
 from harness.paths import FOREIGN, PROGRAMS, ROOT
+from harness.peers.connector_jars import FLINK, downloaded
+from harness.peers.flink import JVM_OPTIONS
+from harness.servers.hdfs import JAVA, Hdfs
+from harness.servers.kafka import Broker
+from harness.servers.kerberos import REALM, Kdc, jaas_section, login_module
 from server import free_port
 
 pytestmark = pytest.mark.nightly

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from harness.binlog_server import BinlogServer
 from harness.checks import until
-from harness.connector_jars import compile_ledger, settings
 from harness.paths import ROOT
+from harness.peers.connector_jars import compile_ledger, settings
+from harness.servers.binlog_server import BinlogServer
 from server import free_port
 
 MARKER = "planted"

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from harness.local_sql import run_sql
+from harness.jobs.local_sql import run_sql
 from harness.paths import ROOT
 
 DATA = "city,x,y,s,ts\nOslo,1,0.5,a,2025-01-05 10:00:00\nOslo,2,1.5,b,2025-01-05 10:01:00\n"

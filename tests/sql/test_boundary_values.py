@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
 
 INTEGERS = {"TINYINT": 8, "SMALLINT": 16, "INT": 32, "BIGINT": 64}
 DECIMALS = {"DECIMAL(5, 2)": (5, 2), "DECIMAL(19, 0)": (19, 0), "DECIMAL(38, 0)": (38, 0), "DECIMAL(38, 10)": (38, 10)}

@@ -23,9 +23,9 @@ from collections.abc import Callable
 
 import pytest
 
-from harness.checkpoints import Files, latest, log_of
 from harness.checks import until
-from harness.postgres_drivers import connect, outcome
+from harness.jobs.checkpoints import Files, latest, log_of
+from harness.peers.postgres_drivers import connect, outcome
 from server import free_port
 
 MIB = 1 << 20

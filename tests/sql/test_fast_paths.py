@@ -9,7 +9,7 @@ import random
 import duckdb
 import pytest
 
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 BATCH = "SET 'execution.runtime-mode' = 'batch';"
 POSTGRES = "SET 'table.sql-dialect' = 'postgres';"

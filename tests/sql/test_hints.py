@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.java_udfs import FLINK_HOME
-from harness.local_sql import sql_error, sql_rows
-from harness.repairs import Standalone
+from harness.clusters.repairs import Standalone
+from harness.jobs.local_sql import sql_error, sql_rows
+from harness.peers.java_udfs import FLINK_HOME
 
 TABLE = "CREATE TABLE t (a INT, s STRING, ts TIMESTAMP(3));"
 TYPOS = {

@@ -16,8 +16,8 @@ import pytest
 
 from harness.checks import check
 from harness.install import OLD_FLINK_VERSION
-from harness.java_udfs import FLINK_HOME, compile_udfs
 from harness.paths import FOREIGN, PROGRAMS
+from harness.peers.java_udfs import FLINK_HOME, compile_udfs
 from processes import Cluster
 
 SALES = """a,1,2,to be or,2024-01-01 00:00:01

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 BATCH = "SET 'execution.runtime-mode' = 'batch';"
 STREAMING = "SET 'table.exec.mini-batch.enabled' = 'false';"

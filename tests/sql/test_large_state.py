@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from harness import memory_store
-from harness.large_state import QUERIES, TEXT_BYTES, Workload, file_sizes, run, text_of
+from harness.jobs.large_state import QUERIES, TEXT_BYTES, Workload, file_sizes, run, text_of
+from harness.servers import memory_store
 
 
 def start(binary, workload, parallelism, *options, memory="2m"):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
 
 NUMBERS = "CREATE TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '{}', " \
           "'rows-per-second' = '100000000');"

@@ -9,8 +9,8 @@ import threading
 
 import pytest
 
-from harness.bad_rows import committed, files, letter_ids, policy
 from harness.checks import check, until
+from harness.jobs.bad_rows import committed, files, letter_ids, policy
 from harness.paths import BINARY
 from processes import Cluster
 from server import free_port

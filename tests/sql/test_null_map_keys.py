@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 # For each key type, a value and the placeholder that stands in for a NULL key.
 KEYS = {

@@ -5,8 +5,8 @@ A failure prints its script and the command that repeats it. `--param operators=
 
 import pytest
 
-from harness.old_plans import RECOVERY_PATH, empty_savepoint
-from harness.paimon import needs_paimon
+from harness.jobs.old_plans import RECOVERY_PATH, empty_savepoint
+from harness.peers.paimon import needs_paimon
 from harness.pipelines import sinks
 from harness.pipelines.pipeline import MAX_OPERATORS
 from harness.pipelines.rounds import Round

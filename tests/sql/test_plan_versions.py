@@ -10,10 +10,10 @@ import pytest
 from kazoo.client import KazooClient
 
 from harness.checks import until
-from harness.old_plans import restore_option, restore_statement
+from harness.jobs.old_plans import restore_option, restore_statement
+from harness.jobs.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 from harness.releases import LATEST_PLAN_VERSION as LATEST
 from harness.releases import PREVIOUS_PLAN_VERSION
-from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 from processes import Cluster
 
 JOIN = "SELECT o.id, v, w FROM o JOIN c ON cid = c.id"

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from harness.postgres import Postgres
-from harness.postgres_generator import AGGREGATES, SCALARS, WINDOWS, Generator
+from harness.generators.postgres_generator import AGGREGATES, SCALARS, WINDOWS, Generator
 from harness.sampling import sampled
+from harness.servers.postgres import Postgres
 from server import free_port
 
 ZONES = ["Europe/Berlin", "America/New_York", "UTC"]

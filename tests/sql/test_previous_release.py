@@ -12,8 +12,8 @@ import time
 
 import pytest
 
-from harness import query_generator
 from harness.checks import expect_that
+from harness.generators import query_generator
 from harness.releases import PREVIOUS, needs_previous_release
 
 pytestmark = [pytest.mark.nightly, needs_previous_release]

@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from harness.flink import HOMES, PYFLINK_PYTHON, VERSIONS, environment
 from harness.paths import PROGRAMS, ROOT
+from harness.peers.flink import HOMES, PYFLINK_PYTHON, VERSIONS, environment
 
 pytestmark = [pytest.mark.nightly, pytest.mark.needs("flink", "pyflink-dependencies")]
 

@@ -15,8 +15,8 @@ from types import SimpleNamespace
 import duckdb
 import pytest
 
-from harness.join_generator import COLUMNS, TABLES, JoinGenerator, write_tables
-from harness.runner import SqlRunner, with_clause
+from harness.generators.join_generator import COLUMNS, TABLES, JoinGenerator, write_tables
+from harness.jobs.runner import SqlRunner, with_clause
 
 SMALL_ROWS = 200
 LARGE_ROWS = 10 * SMALL_ROWS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.runner import SqlRunner
+from harness.jobs.runner import SqlRunner
 
 TABLES = """
 SET 'execution.runtime-mode' = 'batch';

@@ -14,10 +14,10 @@ import tempfile
 
 import pytest
 
-from harness import query_generator
 from harness.checks import fail
-from harness.java_udfs import FLINK_HOME
+from harness.generators import query_generator
 from harness.paths import PROGRAMS
+from harness.peers.java_udfs import FLINK_HOME
 
 MODES = {
     "one task": [],

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, expect_that
+from harness.jobs.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 from harness.paths import ROOT
 from harness.releases import LATEST_PLAN_VERSION
-from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 
 RELEASED = ROOT / "crates/streamkeeper/tests/released"
 TTL = "SET 'table.exec.state.ttl' = '9000 d';"

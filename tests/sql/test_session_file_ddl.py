@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.ddl_histories import SCHEMAS, DdlGenerator, relations_of
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.postgres_drivers import connect
+from harness.generators.ddl_histories import SCHEMAS, DdlGenerator, relations_of
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.peers.postgres_drivers import connect
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from harness.old_plans import RECOVERY_PATH, empty_savepoint
-from harness.runner import SqlRunner
+from harness.jobs.old_plans import RECOVERY_PATH, empty_savepoint
+from harness.jobs.runner import SqlRunner
 
 QUERY = "SELECT FROM_UNIXTIME(0, 'HH');"
 WARNING = "depends on the session time zone"

@@ -13,8 +13,8 @@ import time
 
 import pytest
 
-from harness.checkpoints import Files, Objects, latest, log_of
 from harness.checks import fail
+from harness.jobs.checkpoints import Files, Objects, latest, log_of
 
 SQL = """
 SET 'execution.checkpointing.interval' = '{interval}';

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.job import Job
-from harness.local_sql import run_sql, sql_rows
+from harness.jobs.job import Job
+from harness.jobs.local_sql import run_sql, sql_rows
 
 
 def table(directory, name, columns, rows):

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from harness.large_state import Workload, file_sizes, run
+from harness.jobs.large_state import Workload, file_sizes, run
 
 QUERIES = {
     "aggregation": "SELECT COUNT(*) - 1 AS turn, MAX(id) AS id FROM keyed GROUP BY k",

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.subquery_generator import TABLES, Row, SubqueryGenerator, rows
+from harness.generators.subquery_generator import TABLES, Row, SubqueryGenerator, rows
 
 BATCH = ["--set", "execution.runtime-mode=batch"]
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.runner import with_clause
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.runner import with_clause
 
 CSV = "id,name\n1,ann\n2,bob\n"
 FILES = [

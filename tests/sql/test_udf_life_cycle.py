@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, until
-from harness.java_udfs import FLINK_HOME
+from harness.jobs.runner import SqlRunner
 from harness.paths import PROGRAMS
-from harness.runner import SqlRunner
+from harness.peers.java_udfs import FLINK_HOME
 
 NUMBERS = """
 SET 'parallelism.default' = '1';

@@ -9,9 +9,9 @@ import subprocess
 
 import pytest
 
-from harness.java_udfs import FLINK_HOME
-from harness.local_sql import run_sql
+from harness.jobs.local_sql import run_sql
 from harness.paths import PROGRAMS
+from harness.peers.java_udfs import FLINK_HOME
 
 COLUMNS = "k INT, v INT, ts TIMESTAMP(3), pt AS PROCTIME(), WATERMARK FOR ts AS ts"
 SETUP = [

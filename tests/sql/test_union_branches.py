@@ -7,12 +7,12 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from harness.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, net_rows, policy
 from harness.checks import check
-from harness.local_sql import run_sql, sql_error, sql_rows
-from harness.old_plans import restore_option
+from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, net_rows, policy
+from harness.jobs.local_sql import run_sql, sql_error, sql_rows
+from harness.jobs.old_plans import restore_option
+from harness.jobs.resumable_jobs import COLUMNS, PRINT_SINK, ResumableJob, source_tables, write_input
 from harness.releases import LATEST_PLAN_VERSION, PREVIOUS_PLAN_VERSION
-from harness.resumable_jobs import COLUMNS, PRINT_SINK, ResumableJob, source_tables, write_input
 
 INPUTS = [
     "SELECT id, cid, v, s FROM o",

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 VIEWS = [
     "SELECT k, SUM(n) AS n FROM facts GROUP BY k",

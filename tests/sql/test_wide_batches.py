@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.local_sql import sql_rows
+from harness.jobs.local_sql import sql_rows
 
 pytestmark = pytest.mark.nightly
 

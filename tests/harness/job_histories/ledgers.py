@@ -14,11 +14,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+from harness.jobs.runner import with_clause
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
 from harness.pipelines.oracle import Row
 from harness.pipelines.pipeline import Pipeline
 from harness.pipelines.sinks import JdbcSink
-from harness.runner import with_clause
 
 LEDGER = "ledger"
 # Edits of the sources' declarations that cannot alter a row.

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from harness.delay_proxy import ResponseReader, forward_requests, read_available, shut_down
 from harness.job_histories.history import Hazard
 from harness.job_histories.versions import CHECKED_COLUMN, MIN_BAD_VALUE
-from harness.kafka_proxy import response_reader
+from harness.jobs.runner import with_clause
 from harness.pipelines import sinks
 from harness.pipelines.sinks import Sink
-from harness.runner import with_clause
+from harness.proxies.delay_proxy import ResponseReader, forward_requests, read_available, shut_down
+from harness.proxies.kafka_proxy import response_reader
 
 
 class OutageProxy(socketserver.ThreadingTCPServer):

@@ -28,7 +28,7 @@ from harness.job_histories.versions import CHANGE_WEIGHTS, UNBOUNDED
 from harness.job_histories.workload import Workload
 from harness.pipelines.context import Context
 from harness.pipelines.pipeline import Pipeline
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -18,11 +18,11 @@ from harness.job_histories.ledgers import LEDGER, LEDGER_TYPES, LONG_WAL_RETENTI
 from harness.job_histories.oracle import Expectation, expectation, is_letter_of_bad_row
 from harness.job_histories.outputs import OutageProxy, Output, foreign_row
 from harness.job_histories.versions import CHECKED_COLUMN, CHECKED_TABLE, Version
+from harness.jobs.runner import with_clause
 from harness.pipelines.context import Context
 from harness.pipelines.oracle import MAX_REPORTED_ROWS, Row
 from harness.pipelines.pipeline import Pipeline, Table
 from harness.pipelines.sinks import Sink
-from harness.runner import with_clause
 
 # A sink is wrong once it has differed at this many checkpoints, with growing delays that add up to over 30 s.
 CONVERGENCE_CHECKPOINTS = 12

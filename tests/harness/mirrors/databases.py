@@ -8,10 +8,10 @@ from typing import Protocol
 
 import pytest
 
-from harness.binlog_server import BinlogServer
-from harness.local_sql import run_sql
+from harness.jobs.local_sql import run_sql
 from harness.mirrors.values import UTF8, Encoding
-from harness.postgres import Postgres
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 
@@ -186,7 +186,7 @@ class IcebergDatabase:
 
     def rows(self, table: str) -> list[dict]:
         # Imported here, because the other targets do not need PyArrow.
-        from harness.iceberg_reader import metadata_file, read_table
+        from harness.peers.iceberg_reader import metadata_file, read_table
 
         if not any((self.directory / table).glob("metadata/v*.metadata.json")):
             raise DatabaseError(f"table {table} does not exist")

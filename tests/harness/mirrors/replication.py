@@ -5,9 +5,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from harness.binlog_server import BinlogServer
 from harness.checks import until
-from harness.postgres import Postgres
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.postgres import Postgres
 from server import GIVEN_OUT
 
 FIRST_VERSION_WITH_FAILOVER_SLOTS = 17

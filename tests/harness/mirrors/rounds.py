@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from harness.binlog_server import BinlogServer
 from harness.checks import check
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.history import HistoryError
@@ -25,7 +24,8 @@ from harness.mirrors.circumstances import Circumstances, draw_circumstances
 from harness.mirrors.databases import IcebergDatabase, Target, create_database
 from harness.mirrors.replication import can_fail_over, start_pair
 from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
-from harness.postgres import Postgres
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.postgres import Postgres
 
 PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "targets": "kafka,iceberg,other,same,same", "foreign_keys": 0.4, "kills": 0.3, "burst": 0,
               "circumstances": ",".join(circumstances.NAMES), "share": 0.3, "concurrency": 4, "timeout": 180}

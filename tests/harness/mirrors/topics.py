@@ -6,8 +6,8 @@ import random
 from decimal import Decimal
 
 from harness.job_histories.history import HistoryError
-from harness.kafka import Broker, Consumer, TopicPartition
 from harness.mirrors.databases import DatabaseError, Key
+from harness.servers.kafka import Broker, Consumer, TopicPartition
 
 REQUEST_TIMEOUT_S = 60
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.pipelines.pipeline import Pipeline
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 
 POSTGRES_CREDENTIALS = {"username": "postgres", "password": "unused"}
 

@@ -20,7 +20,7 @@ from harness.pipelines.oracle import Row, difference, expected_rows, normalized
 from harness.pipelines.pipeline import MAX_OPERATORS, Pipeline, draw_pipeline
 from harness.pipelines.sinks import KafkaSink, Sink
 from harness.pipelines.sources import Source, create_source
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from harness.paimon import paimon_options, paimon_settings
+from harness.jobs.runner import with_clause
+from harness.peers.paimon import paimon_options, paimon_settings
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
 from harness.pipelines.jobs import ClusterJob, Job, LocalJob
-from harness.runner import with_clause
 
 # No query returns this, so a document that lacks a column is a wrong row.
 MISSING_FIELD = -2
@@ -87,7 +87,7 @@ class IcebergSink(Sink):
 
     def rows(self) -> Iterable[Sequence]:
         # Imported here, because the other sinks do not need PyArrow.
-        from harness.iceberg_reader import read_table
+        from harness.peers.iceberg_reader import read_table
 
         return self.rows_of(read_table(self.context.directory / "lake/db" / self.table))
 

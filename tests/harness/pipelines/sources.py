@@ -6,10 +6,10 @@ import random
 from pathlib import Path
 
 from harness.checks import until
+from harness.jobs.runner import with_clause
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
 from harness.pipelines.histories import EVENT_PREFIX, Change, SourceRow
 from harness.pipelines.pipeline import SourceKind, Table
-from harness.runner import with_clause
 
 # How often a rate-limited file source emits a batch.
 BATCHES_PER_SECOND = 20

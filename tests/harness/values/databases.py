@@ -7,9 +7,9 @@ from datetime import UTC, datetime, tzinfo
 from fractions import Fraction
 from zoneinfo import ZoneInfo
 
-from harness.binlog_server import BinlogServer
 from harness.checks import check
-from harness.postgres import Postgres
+from harness.servers.binlog_server import BinlogServer
+from harness.servers.postgres import Postgres
 from harness.values.oracle import as_float32
 from harness.values.types import MARIADB, MYSQL, POSTGRES, TEMPORAL, Type
 

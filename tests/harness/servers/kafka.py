@@ -10,8 +10,8 @@ import time
 import pytest
 
 from harness.checks import fail
+from harness.jobs.runner import SqlRunner, with_clause
 from harness.paths import FOREIGN
-from harness.runner import SqlRunner, with_clause
 from server import free_port
 
 pytest.importorskip("confluent_kafka")

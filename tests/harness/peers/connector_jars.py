@@ -11,7 +11,7 @@ import psutil
 
 from harness.checks import until
 from harness.install import CONNECTOR_JARS, OLD_FLINK_VERSION
-from harness.job import Job, wait_for
+from harness.jobs.job import Job, wait_for
 from harness.paths import FOREIGN, PROGRAMS
 
 FLINK = FOREIGN / "flink/pyflink"

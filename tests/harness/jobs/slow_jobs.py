@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 from processes import Cluster
 
 ROWS = 100_000

@@ -6,7 +6,7 @@ import threading
 import urllib.parse
 import uuid
 
-from harness.iceberg import Handler, Response, serve
+from harness.servers.iceberg import Handler, Response, serve
 
 TOKEN = "nessie-token"
 Contents = dict[tuple[str, ...], dict]

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.runner import with_clause
+from harness.jobs.runner import with_clause
 
 KEY = "PRIMARY KEY (id) NOT ENFORCED"
 SHORT_TIMEOUT = "SET 'table.exec.deferred-errors.timeout' = '200 ms';"

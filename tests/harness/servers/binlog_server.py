@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from harness.checks import check
-from harness.job import wait_for
+from harness.jobs.job import wait_for
 from harness.paths import FOREIGN
 from server import free_port
 

@@ -11,10 +11,10 @@ import re
 import subprocess
 
 from harness.checks import expect, expect_that, until
+from harness.clusters.postgres_cluster import has, numbers
+from harness.clusters.secured_cluster import PASSWORD
 from harness.paths import ROOT
-from harness.postgres_cluster import has, numbers
-from harness.postgres_drivers import connect, outcome
-from harness.secured_cluster import PASSWORD
+from harness.peers.postgres_drivers import connect, outcome
 
 DENIED = "42501"
 NO_JOB = "0123456789abcdef0123456789abcdef"

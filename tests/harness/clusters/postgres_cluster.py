@@ -5,7 +5,7 @@ import os
 import re
 import subprocess
 
-from harness.secured_cluster import PASSWORD, SecuredCluster
+from harness.clusters.secured_cluster import PASSWORD, SecuredCluster
 from server import free_port
 
 ORDERS = [

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from harness.checks import until
-from harness.runner import with_clause
+from harness.jobs.runner import with_clause
 from processes import Cluster
 
 SCHEMAS = (f"shop{n}" for n in itertools.count())

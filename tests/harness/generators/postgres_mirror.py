@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from harness.checks import until
-from harness.job import KEYS, Job
-from harness.runner import with_clause
+from harness.jobs.job import KEYS, Job
+from harness.jobs.runner import with_clause
 
 TIMEOUT_SECONDS = 90
 KEY_SHAPES = ["PRIMARY KEY ({})", "PRIMARY KEY ({}) INCLUDE (n)", "PRIMARY KEY ({}) DEFERRABLE", "CHECK (({}) IS NOT NULL)"]

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from harness.postgres_cluster import SALES
+from harness.clusters.postgres_cluster import SALES
 
 
 def connect(url, **options):

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from harness.checks import check
-from harness.connector_jars import OLD_FLINK, downloaded
 from harness.paths import PROGRAMS
+from harness.peers.connector_jars import OLD_FLINK, downloaded
 
 needs_paimon = pytest.mark.needs("java-modules", "paimon-jar", "old-pyflink")
 JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

@@ -4,8 +4,8 @@ import random
 import uuid
 from typing import Any
 
-from harness.postgres import Postgres
-from harness.runner import with_clause
+from harness.jobs.runner import with_clause
+from harness.servers.postgres import Postgres
 
 TABLES = ["users", "orders", "items"]
 ROWS = 14

@@ -4,7 +4,7 @@ import subprocess
 import time
 
 from harness.checks import check
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
 
 TYPES = "id BIGINT, name STRING, ok BOOLEAN, d DATE, t TIME(3), ts TIMESTAMP(3), tz TIMESTAMP_LTZ(3), n DECIMAL(10, 2), f DOUBLE, b BYTES"
 ROWS = """(1, 'a,"b"', TRUE, DATE '2024-02-29', TIME '10:00:00', TIMESTAMP '2024-02-29 10:00:00.123', TO_TIMESTAMP_LTZ(0, 3), 12.34, 0.1, x'00ff'),

@@ -9,7 +9,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 
-from harness.delay_proxy import ResponseReader
+from harness.proxies.delay_proxy import ResponseReader
 
 API_VERSIONS = 18
 

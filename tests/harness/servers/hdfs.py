@@ -5,8 +5,8 @@ import time
 from pathlib import Path
 
 from harness.checks import check, until
-from harness.kerberos import REALM, Kdc
 from harness.paths import FOREIGN, ROOT
+from harness.servers.kerberos import REALM, Kdc
 from server import free_port
 
 JAVA = ["java", "-Xmx768m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.checks import until
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 from processes import Cluster
 from server import free_port
 

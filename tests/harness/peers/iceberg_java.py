@@ -5,7 +5,7 @@ import threading
 
 from harness.checks import check
 from harness.paths import FOREIGN, PROGRAMS
-from harness.s3 import BUCKET
+from harness.servers.s3 import BUCKET
 from server import free_port
 
 

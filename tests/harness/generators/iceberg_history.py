@@ -17,10 +17,10 @@ from typing import NamedTuple
 import pytest
 
 from harness.checks import check, until
-from harness.iceberg import stop
-from harness.iceberg_java import Java
-from harness.iceberg_reader import metadata_file
-from harness.runner import SqlRunner, with_clause
+from harness.jobs.runner import SqlRunner, with_clause
+from harness.peers.iceberg_java import Java
+from harness.peers.iceberg_reader import metadata_file
+from harness.servers.iceberg import stop
 
 pytest.importorskip("pyiceberg")
 

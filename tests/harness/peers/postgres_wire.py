@@ -7,7 +7,7 @@ import hmac
 import socket
 import struct
 
-from harness.secured_cluster import PASSWORD
+from harness.clusters.secured_cluster import PASSWORD
 
 
 class Refused(Exception):

@@ -6,7 +6,7 @@ from pathlib import Path
 from harness.checks import check, is_listening, until
 from harness.install import HIVE_VERSIONS
 from harness.paths import FOREIGN, PROGRAMS
-from harness.postgres import Postgres
+from harness.servers.postgres import Postgres
 from server import free_port
 
 JAVA = ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

@@ -14,9 +14,9 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from harness.constrained_mirror import jdbc_options
-from harness.postgres import Postgres
-from harness.runner import with_clause
+from harness.generators.constrained_mirror import jdbc_options
+from harness.jobs.runner import with_clause
+from harness.servers.postgres import Postgres
 
 TABLES = range(3)
 KEY_COUNTS = [6, 15, 40]

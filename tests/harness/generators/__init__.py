@@ -1,0 +1,1 @@
+"""Generators of test input: queries, rows, statements, files and histories. The random ones draw from a seed."""

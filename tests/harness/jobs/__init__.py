@@ -1,0 +1,1 @@
+"""Runners for SQL scripts and jobs, and the workloads that several tests share."""

@@ -1,0 +1,1 @@
+"""Other implementations that tests run beside the binary: Flink, its JARs, table readers and PostgreSQL clients."""
