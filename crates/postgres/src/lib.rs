@@ -11,6 +11,7 @@
 //! - `session`: statement execution, transactions, settings and cursors; `statement`: prepared statements
 //! - `rows`: sending results; `subscribe`: changelogs; `preview`: samples of unbounded sources
 //! - `read_cache`: the plans of reads that need no job; `query`: queries that run as jobs
+//! - `position`: the positions from which subscriptions resume (no I/O)
 //! - `template`: the values of parameters; `literals`: turns literals into parameters (no I/O)
 //! - `clients`: the connection limit and cancellation; `query_limit`: admission control; `interrupt`: ending a
 //!   statement early
@@ -33,6 +34,7 @@ pub mod lexer;
 pub mod literals;
 mod login;
 mod names;
+mod position;
 mod preview;
 mod query;
 mod query_limit;

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::config::RUNTIME_MODE;
 use streamkeeper_sql::session::{PlannedJob, QueryDescription, Session, StatementResult};
+use streamkeeper_sql_operators::materialized_table::ResumableSubscriber;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Statement, parse_query};
 use streamkeeper_sql_parser::planning::bounded;
@@ -22,6 +24,7 @@ use crate::engine::Engine;
 use crate::error::{Result, error, of_coded, of_sql};
 use crate::interrupt::Interrupt;
 use crate::lock;
+use crate::position::{cannot_resume, version_lost_error};
 use crate::query_limit::{Admission, QueryLimiter, QueryPermit};
 
 /// How long a client may stop reading rows before its query is cancelled.
@@ -69,10 +72,26 @@ pub(crate) fn describe(engine: &mut dyn Engine, text: &str) -> Result<QueryDescr
     })
 }
 
-/// The state that a job shares with its connection: the next batch and the final status.
+/// How a query reads its tables.
+#[derive(Debug, Clone)]
+pub(crate) enum QueryMode {
+    Snapshot,
+    Subscription,
+    /// A subscription that reports its table's versions. It starts at the given one, or else at the latest.
+    ResumableSubscription(Option<TableVersion>),
+}
+
+/// An item of a job's output.
+pub(crate) enum Output {
+    Rows(RecordBatch),
+    /// The rows of a resumable subscription so far reflect this version of its table.
+    Version(TableVersion),
+}
+
+/// The state that a job shares with its connection: the next output and the final status.
 #[derive(Default)]
 struct ResultChannelState {
-    batch: Option<RecordBatch>,
+    output: Option<Output>,
     /// The final status. Only the first reported status is stored.
     final_status: Option<Result<()>>,
 }
@@ -84,21 +103,20 @@ struct ResultChannel {
 }
 
 impl ResultChannel {
-    /// Records the final status unless one is already set, and drops the pending batch if the status is an
+    /// Records the final status unless one is already set, and drops the pending output if the status is an
     /// error.
     fn finish(&self, status: Result<()>) {
         let mut state = lock(&self.state);
         if state.final_status.get_or_insert(status).is_err() {
-            state.batch = None;
+            state.output = None;
         }
         self.changed.notify_all();
     }
-}
 
-impl RowConsumer for ResultChannel {
-    fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
+    /// Passes output to the connection, as soon as it has taken the previous output.
+    fn send(&self, output: Output) -> OperatorResult<()> {
         let (started_at, mut state) = (Instant::now(), lock(&self.state));
-        while state.final_status.is_none() && state.batch.is_some() {
+        while state.final_status.is_none() && state.output.is_some() {
             let waited = started_at.elapsed();
             if waited > STALL_TIMEOUT || waited > CONTENDED_STALL_TIMEOUT && self.limiter.has_waiters() {
                 let detail = if waited > STALL_TIMEOUT {
@@ -111,7 +129,7 @@ impl RowConsumer for ResultChannel {
                     waited.as_secs()
                 );
                 *state =
-                    ResultChannelState { batch: None, final_status: Some(Err(error("57014", &message))) };
+                    ResultChannelState { output: None, final_status: Some(Err(error("57014", &message))) };
                 return Err(OperatorError::fatal(message));
             }
             state = self
@@ -121,10 +139,55 @@ impl RowConsumer for ResultChannel {
                 .0;
         }
         if state.final_status.is_none() {
-            state.batch = Some(batch);
+            state.output = Some(output);
             self.changed.notify_all();
         }
         Ok(())
+    }
+}
+
+impl RowConsumer for ResultChannel {
+    fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
+        self.send(Output::Rows(batch))
+    }
+}
+
+/// Passes the versions of a resumable subscription through the channel of its rows, which keeps them in order.
+struct VersionSender {
+    channel: Arc<ResultChannel>,
+    start_version: Option<TableVersion>,
+}
+
+impl ResumableSubscriber for VersionSender {
+    fn start_version(&self) -> Option<TableVersion> {
+        self.start_version.clone()
+    }
+
+    fn on_start_version_lost(&self) {
+        self.channel.finish(Err(version_lost_error()));
+    }
+
+    fn on_version(&self, version: TableVersion) -> OperatorResult<()> {
+        self.channel.send(Output::Version(version))
+    }
+}
+
+impl VersionSender {
+    fn attach_to(self, job: &mut PlannedJob) -> Result<()> {
+        let is_resuming = self.start_version.is_some();
+        if job.make_resumable(Arc::new(self)) {
+            return Ok(());
+        }
+
+        let reason = "a RESUMABLE subscription can only filter and project one plain or materialized table, \
+             without UDFs or CONFIG";
+        if is_resuming {
+            return Err(cannot_resume(reason));
+        }
+        Err(error(
+            "0A000",
+            format!("{reason}: create a materialized view of the query, and subscribe to that"),
+        ))
     }
 }
 
@@ -137,8 +200,8 @@ pub(crate) struct RunningQuery {
 }
 
 /// The outcome of polling a running query.
-pub(crate) enum Poll {
-    Batch(RecordBatch),
+pub(crate) enum Poll<T = RecordBatch> {
+    Batch(T),
     Pending,
     /// The result is complete. The client gets the notice, if there is one.
     End(Option<String>),
@@ -193,10 +256,11 @@ fn plan(
 pub(crate) fn start(
     engine: &mut dyn Engine,
     text: &str,
-    is_subscription: bool,
+    mode: QueryMode,
     admission: &Admission,
     interrupt: &Interrupt,
 ) -> Result<StartedQuery> {
+    let is_subscription = !matches!(mode, QueryMode::Snapshot);
     let limiter = if is_subscription { &admission.subscriptions } else { &admission.queries };
     let permit = limiter.acquire(interrupt)?;
     let channel = Arc::new(ResultChannel {
@@ -210,9 +274,12 @@ pub(crate) fn start(
         plan(session, query, channel.clone(), is_subscription)
     })?;
     drop(planner_permit);
-    let (rows, job, warnings) = planned
+    let (rows, mut job, warnings) = planned
         .and_then(|(mut job, warnings)| Some((job.query.take()?, job, warnings)))
         .ok_or_else(|| error("XX000", "the statement is not a query"))?;
+    if let QueryMode::ResumableSubscription(start_version) = mode {
+        VersionSender { channel: channel.clone(), start_version }.attach_to(&mut job)?;
+    }
 
     let is_unbounded = job.graph.vertices.iter().any(|vertex| vertex.unbounded);
     let kind = match job.changelog_sample() {
@@ -263,18 +330,29 @@ impl RunningQuery {
 
     /// Waits at most `wait` for the next batch.
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Poll> {
+        Ok(match self.poll_output(wait)? {
+            Poll::Batch(Output::Rows(batch)) => Poll::Batch(batch),
+            Poll::Batch(Output::Version(_)) | Poll::Pending => Poll::Pending,
+            Poll::End(notice) => Poll::End(notice),
+        })
+    }
+
+    /// Waits at most `wait` for the next batch or version.
+    pub(crate) fn poll_output(&mut self, wait: Duration) -> Result<Poll<Output>> {
         if self.remaining_rows == Some(0) {
             return Ok(Poll::End(None));
         }
 
-        let is_empty = |state: &mut ResultChannelState| state.batch.is_none() && state.final_status.is_none();
+        let is_empty =
+            |state: &mut ResultChannelState| state.output.is_none() && state.final_status.is_none();
         let waited = self.channel.changed.wait_timeout_while(lock(&self.channel.state), wait, is_empty);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        if let Some(batch) = state.batch.take() {
+        if let Some(output) = state.output.take() {
             self.channel.changed.notify_all();
+            let Output::Rows(batch) = output else { return Ok(Poll::Batch(output)) };
             let count = self.remaining_rows.unwrap_or(u64::MAX).min(batch.num_rows() as u64);
             self.remaining_rows = self.remaining_rows.map(|remaining_rows| remaining_rows - count);
-            return Ok(Poll::Batch(batch.slice(0, count as usize)));
+            return Ok(Poll::Batch(Output::Rows(batch.slice(0, count as usize))));
         }
         state.final_status.clone().map_or(Ok(Poll::Pending), |end| end.map(|()| Poll::End(None)))
     }

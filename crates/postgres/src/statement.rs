@@ -442,7 +442,8 @@ impl Preparer<'_> {
         let query = self.prepare_job_query("SUBSCRIBE", &query, declared_types)?;
         let mut columns: Vec<Column> = options.leading_fields().iter().map(Column::from_field).collect();
         columns.extend(query.columns.iter().flatten().cloned());
-        Ok((Action::Subscribe(options, query.clone()), query.parameters.clone(), Some(columns)))
+        let parameters = options.parameter_types(&query.parameters, declared_types);
+        Ok((Action::Subscribe(options, query), parameters, Some(columns)))
     }
 
     fn with_session_values(&mut self, text: &str, tokens: &[Token<'_>]) -> String {

@@ -36,7 +36,7 @@ pub(crate) struct SessionValues<'a> {
 }
 
 /// The zero-based index of a parameter token such as `$1`.
-fn parameter_index(token: &Token<'_>) -> Result<usize> {
+pub(crate) fn parameter_index(token: &Token<'_>) -> Result<usize> {
     let index = token.text[1..].parse::<u16>().ok().and_then(|number| number.checked_sub(1));
     index.map(usize::from).ok_or_else(|| error("42P02", format!("there is no parameter {}", token.text)))
 }

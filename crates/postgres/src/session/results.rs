@@ -10,8 +10,9 @@ use crate::command::Command;
 use crate::copy::CopyEncoder;
 use crate::error::{Result, error};
 use crate::explain::ExplainOptions;
+use crate::position::PositionTracker;
 use crate::preview::{ChangelogSample, Preview};
-use crate::query::{self, ResultKind, StartedQuery};
+use crate::query::{self, QueryMode, ResultKind, StartedQuery};
 use crate::rows::{BatchProducer, Encoding, Failure, Formats, Rows, SendContext, Wait};
 use crate::statement::{Action, Statement};
 use crate::subscribe::{SubscribeOptions, Subscription};
@@ -42,7 +43,7 @@ impl Session {
                 "SUBSCRIBE never ends, so the earlier statements would never commit: COMMIT first",
             )),
             Action::Subscribe(options, query) => {
-                self.start_with_role(|session| session.start_job(query, parameters, Some(*options)))
+                self.start_with_role(|session| session.start_job(query, parameters, Some(options)))
             }
             Action::Explain(options, query) => {
                 self.start_with_role(|session| session.explain(*options, query, parameters))
@@ -108,13 +109,23 @@ impl Session {
         &mut self,
         statement: &Statement,
         parameters: &[Option<String>],
-        subscription: Option<SubscribeOptions>,
+        subscription: Option<&SubscribeOptions>,
     ) -> Result<Rows> {
         let text = self.engine_text(statement, parameters)?;
+        let positions = match subscription {
+            Some(options) => options.position_tracker(&text, parameters)?,
+            None => None,
+        };
+        let mode = match (subscription, positions.as_ref().map(PositionTracker::start_version)) {
+            (None, _) => QueryMode::Snapshot,
+            (Some(_), None) => QueryMode::Subscription,
+            (Some(_), Some(start_version)) => QueryMode::ResumableSubscription(start_version),
+        };
+
         let admission = &self.shared.admission;
         let interrupt = &self.client.interrupt;
         let StartedQuery { mut fields, kind, warnings, running } =
-            query::start(&mut *self.engine, &text, subscription.is_some(), admission, interrupt)?;
+            query::start(&mut *self.engine, &text, mode, admission, interrupt)?;
 
         if !fields
             .iter()
@@ -133,8 +144,9 @@ impl Session {
                 BatchProducer::Preview(Box::new(Preview::new(running, timeout, Some(sample))))
             }
             ResultKind::Subscription => {
-                let options = subscription.unwrap_or_default();
-                BatchProducer::Subscription(Box::new(Subscription::new(running, options, &mut fields)))
+                let options = subscription.cloned().unwrap_or_default();
+                let subscription = Subscription::new(running, &options, positions, &mut fields);
+                BatchProducer::Subscription(Box::new(subscription))
             }
         };
 

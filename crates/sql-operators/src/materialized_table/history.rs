@@ -5,7 +5,8 @@
 //! key costs one row per epoch.
 //!
 //! Earlier checkpoints are retained for a while, so that a query can read the version that a derived table
-//! reflects, and so that a subscriber receives each version in turn.
+//! reflects, and so that a subscriber receives each version in turn. A table with
+//! [resumable subscribers](super::resumable) retains them for longer, together with their changed keys.
 //!
 //! When memory is short, the earlier checkpoints are dropped, and then the replaced rows
 //! [spill](super::spilled_version).
@@ -36,6 +37,9 @@ const MAX_PENDING_BARRIERS: usize = 4;
 
 /// How long a superseded version is retained. It must outlast the checkpoint intervals of derived tables.
 const VERSION_RETENTION: Duration = Duration::from_secs(30);
+
+/// How long a superseded version is retained for resumable followers, and how long they may stay away.
+const RESUME_RETENTION: Duration = Duration::from_secs(300);
 
 /// How long a reader may take to request a version after it has listed the versions.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,6 +84,13 @@ pub(super) enum FollowerStep {
     Changes(Barrier, Vec<RecordBatch>),
     /// The changed keys have been evicted, so the follower must reread the table.
     ChangesEvicted,
+}
+
+struct Follower {
+    /// The last epoch that the follower has received.
+    position: Epoch,
+    /// Whether the follower may return after a disconnect, and ask for a version that it has received.
+    is_resumable: bool,
 }
 
 /// Batches with the epoch in which they arrived, oldest first.
@@ -142,10 +153,12 @@ pub(super) struct History {
     changed_keys: EpochLog,
     /// Maximum size of `changed_keys`. A subscriber that misses evicted keys rereads all rows.
     key_log_bytes: usize,
-    /// The last epoch whose changed keys have been evicted.
+    /// The last epoch whose changed keys have been evicted or dropped.
     evicted_through: Epoch,
-    /// The last epoch that each follower has received, by follower id.
-    followers: BTreeMap<u64, Epoch>,
+    /// The followers, by id.
+    followers: BTreeMap<u64, Follower>,
+    /// When a resumable follower last disconnected.
+    resumable_left_at: Option<Instant>,
 }
 
 impl History {
@@ -168,6 +181,7 @@ impl History {
             key_log_bytes: key_log_bytes.clamp(KEY_LOG_BYTES_BOUNDS.0, KEY_LOG_BYTES_BOUNDS.1),
             evicted_through: 0,
             followers: BTreeMap::new(),
+            resumable_left_at: None,
         }
     }
 
@@ -195,13 +209,22 @@ impl History {
         self.listed_at = Some(Instant::now());
     }
 
+    /// Whether a resumable follower is connected, or may still return.
+    fn may_be_resumed(&self) -> bool {
+        self.followers.values().any(|follower| follower.is_resumable)
+            || self.resumable_left_at.is_some_and(|at| at.elapsed() < RESUME_RETENTION)
+    }
+
     /// Drops the earlier versions that no reader can ask for, or that exceed a limit.
     fn trim(&mut self) {
-        let may_be_requested = !self.followers.is_empty()
+        let may_be_resumed = self.may_be_resumed();
+        let retention = if may_be_resumed { RESUME_RETENTION } else { VERSION_RETENTION };
+        let may_be_requested = may_be_resumed
+            || !self.followers.is_empty()
             || self.latest_version().is_some_and(|latest| !latest.inputs.is_empty())
             || self.listed_at.is_some_and(|at| at.elapsed() < LISTING_TIMEOUT);
         while let Some(next) = self.completed.get(1) {
-            let is_within_limits = next.received_at.elapsed() < VERSION_RETENTION
+            let is_within_limits = next.received_at.elapsed() < retention
                 && self.completed.len() <= MAX_VERSIONS
                 && self.replaced_rows.bytes <= self.retention_bytes;
             if may_be_requested && is_within_limits {
@@ -330,9 +353,21 @@ impl History {
             self.index.drop_through(epoch);
         }
         self.trim();
-        self.changed_keys.drop_through(self.followers.values().copied().fold(epoch, Epoch::min));
+        self.drop_unneeded_keys(epoch);
         self.charge_memory();
         true
+    }
+
+    /// Drops the changed keys that no present or returning follower needs.
+    fn drop_unneeded_keys(&mut self, latest: Epoch) {
+        let oldest_start =
+            self.completed.front().filter(|_| self.may_be_resumed()).map(|oldest| oldest.epoch);
+        let positions = self.followers.values().map(|follower| follower.position);
+        let unneeded_through = positions.chain(oldest_start).fold(latest, Epoch::min);
+
+        self.changed_keys.drop_through(unneeded_through);
+        // A follower can still start at an earlier version, and must then not take the missing keys as unchanged.
+        self.evicted_through = self.evicted_through.max(unneeded_through);
     }
 
     /// A snapshot of the rows that were replaced after the retained `epoch`. Includes rows that were also
@@ -372,17 +407,19 @@ impl History {
         self.index.find(epoch, keys, count)
     }
 
-    /// Registers a follower at the latest completed version, and returns its id.
-    pub(super) fn add_follower(&mut self) -> u64 {
+    /// Registers a follower at the retained epoch `position`, and returns its id.
+    pub(super) fn add_follower(&mut self, position: Epoch, is_resumable: bool) -> u64 {
         let id = self.followers.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.followers.insert(id, self.latest_version().map_or(0, |latest| latest.epoch));
+        self.followers.insert(id, Follower { position, is_resumable });
         id
     }
 
     /// Advances a follower to the next version. If the follower's version is no longer retained, it advances
     /// to the latest version.
     pub(super) fn advance(&mut self, follower: u64) -> FollowerStep {
-        let Some(position) = self.followers.get_mut(&follower) else { return FollowerStep::ChangesEvicted };
+        let Some(Follower { position, .. }) = self.followers.get_mut(&follower) else {
+            return FollowerStep::ChangesEvicted;
+        };
         let from = *position;
         let next = match self.completed.iter().position(|barrier| barrier.epoch == from) {
             Some(at) => self.completed.get(at + 1),
@@ -393,12 +430,14 @@ impl History {
             return FollowerStep::ChangesEvicted;
         }
         *position = next.epoch;
-        let changed =
-            self.changed_keys.batches.iter().filter(|(epoch, _)| (from + 1..=next.epoch).contains(epoch));
+        let keys = &self.changed_keys;
+        let changed = keys.batches.range(keys.end_of_epoch(from)..keys.end_of_epoch(next.epoch));
         FollowerStep::Changes(next.clone(), changed.map(|(_, keys)| keys.clone()).collect())
     }
 
     pub(super) fn remove_follower(&mut self, follower: u64) {
-        self.followers.remove(&follower);
+        if self.followers.remove(&follower).is_some_and(|follower| follower.is_resumable) {
+            self.resumable_left_at = Some(Instant::now());
+        }
     }
 }

@@ -4,15 +4,27 @@
 //! vertices, so they run in the same process. The record is not checkpointed: a restored table reflects
 //! unknown versions until its next checkpoint.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::versions::InputVersions;
 
+use super::resumable::ResumableSubscriber;
+
 /// The materialized tables whose changes a job reads, one entry per source.
-#[derive(Debug, Default)]
-pub struct FollowedTables(Mutex<Vec<FollowedTable>>);
+#[derive(Default)]
+pub struct FollowedTables {
+    sources: Mutex<Vec<FollowedTable>>,
+    subscriber: OnceLock<Arc<dyn ResumableSubscriber>>,
+}
+
+impl fmt::Debug for FollowedTables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FollowedTables").field(&self.sources).finish()
+    }
+}
 
 #[derive(Debug)]
 struct FollowedTable {
@@ -23,7 +35,17 @@ struct FollowedTable {
 
 impl FollowedTables {
     fn lock(&self) -> MutexGuard<'_, Vec<FollowedTable>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the subscriber of a job that has one source, before the job starts.
+    pub fn set_subscriber(&self, subscriber: Arc<dyn ResumableSubscriber>) {
+        debug_assert_eq!(self.lock().len(), 1);
+        self.subscriber.get_or_init(|| subscriber);
+    }
+
+    pub(super) fn subscriber(&self) -> Option<&dyn ResumableSubscriber> {
+        self.subscriber.get().map(Arc::as_ref)
     }
 
     /// Adds a source while the job is planned, and returns its index.

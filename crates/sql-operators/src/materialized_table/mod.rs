@@ -6,6 +6,7 @@
 //! - [`indexes`]: sorted copies of a shard's rows; [`index_keys`]: their keys; [`index_read`]: the ranges to read
 //! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
 //!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
+//! - [`resumable`]: a subscriber that starts at an earlier version
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
 //!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
 //! - [`source_copy`]: the copies of CDC tables in a shared reader; [`subscription`]: the source that follows them
@@ -25,6 +26,7 @@ mod inputs;
 mod plain;
 mod reader;
 mod replaced_index;
+mod resumable;
 pub(crate) mod rows;
 mod shard;
 mod snapshot;
@@ -45,6 +47,7 @@ pub use self::plain::{
 };
 pub use self::reader::MaterializedLookupTable;
 pub use self::reader::Reader;
+pub use self::resumable::ResumableSubscriber;
 pub use self::snapshot::QuerySnapshot;
 pub use self::source::{ReadMode, TableSource};
 pub use self::source_copy::{SourceCopies, SourceCopy};

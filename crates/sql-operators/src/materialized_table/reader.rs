@@ -329,16 +329,20 @@ impl Reader {
     }
 
     /// Subscribes to the table's changes. Returns its location and the response of each shard.
+    ///
+    /// A resumable subscriber names a version, which makes the shards retain their history for longer. A shard
+    /// that lacks that version starts at its latest one.
     pub(super) fn follow(
         &self,
+        start: Option<&TableVersion>,
         should_continue: ShouldContinue<'_>,
     ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
         self.with_retries(should_continue, |location| {
-            let responses = match location.ask_all(&self.expected_schema, &ShardQuery::Follow) {
+            let responses = match location.ask_all_at(&self.expected_schema, &ShardQuery::Follow, start) {
                 Err(ShardError::Unfit(_)) if !self.has_key => {
                     let columns = self.expected_schema.columns.clone();
                     let wanted = ExpectedSchema { columns, key: Vec::new(), wants_increments: true };
-                    location.ask_all(&wanted, &ShardQuery::Follow)?
+                    location.ask_all_at(&wanted, &ShardQuery::Follow, start)?
                 }
                 responses => responses?,
             };

@@ -17,8 +17,8 @@ use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, Spli
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, TableVersion};
-use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, Version};
+use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
@@ -30,6 +30,7 @@ use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
 use super::index_read::IndexRead;
 use super::inputs::FollowedTables;
 use super::reader::{Reader, ShardResponses, read_all};
+use super::resumable::{EMPTY_VERSION, ResumableSubscriber};
 use crate::one_split::one_split;
 
 /// Maximum number of batches that are queued for the task.
@@ -130,6 +131,15 @@ fn count_matches(filter: Option<&ExprRef>, rows: &RecordBatch) -> usize {
     is_match.map_or(0, |is_match| is_match.as_boolean_opt().map_or(0, |is_match| is_match.true_count()))
 }
 
+/// Whether the table has shards, and all of them have responded with `version`.
+fn all_serve(responses: &ShardResponses, version: &TableVersion) -> bool {
+    let has_version = |details: &ShardDetails| {
+        details.lineage == version.lineage
+            && details.versions.iter().any(|retained| retained.version == version.version)
+    };
+    !responses.is_empty() && responses.iter().all(|response| response.details().is_some_and(has_version))
+}
+
 impl BatchSender {
     fn should_continue(&self) -> bool {
         !self.is_stopped.load(Ordering::Relaxed)
@@ -159,36 +169,61 @@ impl BatchSender {
                     }
                     None => reader.scan(&should_continue, &send),
                 }),
-            ReadMode::Changes { schema, .. } => self.follow(&reader, &schema),
+            ReadMode::Changes { schema, followed: (tables, _) } => {
+                self.follow(&reader, &schema, tables.subscriber())
+            }
         };
         self.send(Message::End(result));
     }
 
-    fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
+    fn follow(
+        &self,
+        reader: &Reader,
+        schema: &SchemaRef,
+        subscriber: Option<&dyn ResumableSubscriber>,
+    ) -> OperatorResult<()> {
         let begin = marker_batch(schema, SNAPSHOT_BEGIN)?;
         let snapshot_end = marker_batch(schema, SNAPSHOT_END)?;
+
+        let mut start = subscriber.and_then(ResumableSubscriber::start_version);
+        if start.take_if(|start| *start == EMPTY_VERSION).is_some() {
+            self.send(Message::Rows(begin.clone()));
+            self.send_empty_version(reader, &snapshot_end);
+        }
+
         while self.should_continue() {
-            let (location, responses) = match reader.follow(&|| self.should_continue()) {
-                Ok(found) => found,
-                Err(error @ ShardError::Unfit(_)) => return Err(reader.to_operator_error(&error)),
-                Err(error) => {
-                    if self.should_continue() {
-                        notice::warn(
-                            WarningKind::Retry,
-                            format_args!(
-                                "{}. The job waits until the table is available",
-                                reader.to_operator_error(&error)
-                            ),
-                        );
+            let named_version = subscriber.map(|_| start.clone().unwrap_or(EMPTY_VERSION));
+            let (location, responses) =
+                match reader.follow(named_version.as_ref(), &|| self.should_continue()) {
+                    Ok(found) => found,
+                    Err(error @ ShardError::Unfit(_)) => return Err(reader.to_operator_error(&error)),
+                    Err(error) => {
+                        if self.should_continue() {
+                            notice::warn(
+                                WarningKind::Retry,
+                                format_args!(
+                                    "{}. The job waits until the table is available",
+                                    reader.to_operator_error(&error)
+                                ),
+                            );
+                        }
+                        self.send(Message::Unavailable);
+                        std::thread::sleep(RETRY_DELAY);
+                        continue;
                     }
-                    self.send(Message::Unavailable);
-                    std::thread::sleep(RETRY_DELAY);
-                    continue;
-                }
-            };
+                };
+            if let Some((subscriber, start)) = subscriber.zip(start.take())
+                && !all_serve(&responses, &start)
+            {
+                subscriber.on_start_version_lost();
+                break;
+            }
+
             self.send(Message::Rows(begin.clone()));
             if responses.is_empty() {
-                self.await_first_write(reader, &snapshot_end);
+                // A plain table has no shard until its first write.
+                self.send_empty_version(reader, &snapshot_end);
+                await_shard(reader, &|| self.should_continue());
             } else if let Err(error) = self.read_changes(reader, &location, responses, &snapshot_end) {
                 tracing::info!("{}; reading it again", reader.to_operator_error(&error));
             }
@@ -196,14 +231,10 @@ impl BatchSender {
         Ok(())
     }
 
-    /// Reports a plain table that has no shard as empty, and waits for its first write.
-    fn await_first_write(&self, reader: &Reader, snapshot_end: &RecordBatch) {
-        let unwritten =
-            TableVersion { lineage: String::new(), version: Version { attempt: 0, checkpoint: 0 } };
+    /// Ends a snapshot without rows.
+    fn send_empty_version(&self, reader: &Reader, snapshot_end: &RecordBatch) {
         self.send(Message::Rows(snapshot_end.clone()));
-        self.send(Message::Boundary(Some(vec![(reader.name().clone(), Some(unwritten))])));
-
-        await_shard(reader, &|| self.should_continue());
+        self.send(Message::Boundary(Some(vec![(reader.name().clone(), Some(EMPTY_VERSION))])));
     }
 
     /// Passes on the rows and version boundaries of all shards, until the table moves or the task ends.
@@ -335,6 +366,14 @@ impl SourceReader<RecordBatch> for TableReader {
                 Ok(Poll::Batch { split, batch })
             }
             Ok(Message::Boundary(versions)) => {
+                // The table's own version follows those of its inputs.
+                if let ReadMode::Changes { followed: (tables, _), .. } = &self.source.reads
+                    && let Some(subscriber) = tables.subscriber()
+                    && let Some((_, Some(version))) = versions.iter().flatten().last()
+                {
+                    subscriber.on_version(version.clone())?;
+                }
+
                 let before = std::mem::replace(&mut self.position, Position::Boundary(versions));
                 match &self.source.reads {
                     // Emit an empty batch, because even a version without changes needs a checkpoint that

@@ -10,7 +10,7 @@ use super::ast::*;
 use super::cursor::Cursor;
 use super::walk;
 use super::{PostgresDdl, Result, alter, create};
-use crate::error::SqlError;
+use crate::error::{ErrorKind, SqlError};
 
 /// Parses one whole statement.
 pub(crate) fn parse(cursor: &mut Cursor) -> Result<Statement> {
@@ -82,6 +82,12 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
 fn subscribe(cursor: &mut Cursor) -> Result<Statement> {
     cursor.take(&["TO"]);
     let table = cursor.name()?;
+    if ["WITH", "AFTER", "AS"].iter().any(|word| cursor.peek(&[word])) {
+        let message = "SUBSCRIBE takes no options here, and always starts with the table's rows. To resume from \
+             a position, connect with a PostgreSQL client (sql.postgres.port)";
+        return Err(SqlError::new(ErrorKind::Unsupported, message).at(cursor.span()));
+    }
+
     let mut query = super::parse_query("SELECT * FROM t /*+ OPTIONS('scan.mode' = 'changes') */")?;
     let _ = walk::relations_mut(&mut query, |name| {
         name.clone_from(&table);

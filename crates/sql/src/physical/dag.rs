@@ -12,9 +12,10 @@ use streamkeeper_dataflow::api::shared_source::SharedSource;
 use streamkeeper_dataflow::graph::{JobGraph, OpenStandby};
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
 use streamkeeper_dataflow::snapshot::plan::{ChangelogConsumer, PlanInfo};
+use streamkeeper_sql_operators::materialized_table::FollowedTables;
 use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 
-use super::kind::{RowKinds, StateKind};
+use super::kind::{OperatorKind, RowKinds, StateKind};
 use super::latency::AllowedDelays;
 use super::node::{Edge, NodeId, PhysicalNode};
 
@@ -43,6 +44,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) results: Option<Results>,
     /// Whether the job keeps running after its input ends, to serve a table.
     pub(crate) serves_table: bool,
+    /// The materialized tables that the job reads as changelogs, if there are any.
+    pub(crate) followed_tables: Option<Arc<FollowedTables>>,
     /// Opens the standby shards of the job's materialized table.
     pub(crate) open_standby: Option<OpenStandby>,
     pub(crate) has_periodic_checkpoints: bool,
@@ -88,6 +91,20 @@ pub(crate) struct Output {
 }
 
 impl PhysicalPlan {
+    /// The followed table of a job that only filters and projects it. Direct calls pass each of its rows to the sink,
+    /// so the output is complete whenever the source is between two versions.
+    pub(crate) fn resumable_input(&self) -> Option<Arc<FollowedTables>> {
+        use OperatorKind::{Calc, Changes, DropWatermarkColumn, Project, Sink, Source};
+
+        let is_direct = |node: &PhysicalNode| {
+            matches!(node.kind, Source | Changes | Calc | Project | DropWatermarkColumn | Sink)
+                && !node.pacing.may_be_slow
+                && !node.pacing.reads_config
+        };
+        let is_one_chain = self.tasks.len() == 1 && self.nodes.iter().all(is_direct);
+        self.followed_tables.clone().filter(|_| is_one_chain)
+    }
+
     /// Adds a node, and completes the properties that it takes from its inputs.
     pub(crate) fn add(&mut self, mut node: PhysicalNode, inputs: Vec<Edge>) -> NodeId {
         let traits = node.kind.traits();

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_connectors::table::earlier_output;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_sql_operators::materialized_table::FollowedTables;
 use streamkeeper_sql_parser::parser::Insert;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_types::schema::Field;
@@ -44,6 +46,8 @@ pub struct PlannedJob {
     /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
     pub analyzes: bool,
     pub(super) changelog_sample: Option<u64>,
+    /// The table of a query that supports [`PlannedJob::make_resumable`].
+    pub(super) resumable_input: Option<Arc<FollowedTables>>,
     /// Set if the statement writes to a plain table. The graph is then empty.
     pub(super) write: Option<PlannedWrite>,
 }
@@ -79,6 +83,7 @@ impl PlannedJob {
             query: None,
             analyzes: false,
             changelog_sample: None,
+            resumable_input: None,
             write: None,
         }
     }

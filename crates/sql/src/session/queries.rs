@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Query, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::processing::pacing::PacingPlan;
 use streamkeeper_sql_expr::expr::parameter::Parameters;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_operators::materialized_table::ResumableSubscriber;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::Statement;
 use streamkeeper_sql_parser::planning::bounded;
@@ -42,6 +44,16 @@ impl PlannedJob {
     /// time, the current rows of such a query are a valid sample of the table.
     pub fn changelog_sample(&self) -> Option<u64> {
         self.changelog_sample
+    }
+
+    /// Makes the job start at the subscriber's version of its table, and report each version that its rows reach.
+    /// Returns `false` unless the query only filters and projects the changelog of one plain or materialized table.
+    pub fn make_resumable(&mut self, subscriber: Arc<dyn ResumableSubscriber>) -> bool {
+        let Some(input) = &self.resumable_input else { return false };
+        input.set_subscriber(subscriber);
+        // The report of a version would overtake the rows in an operator's queue.
+        self.graph.set_pacing(PacingPlan::default());
+        true
     }
 }
 
@@ -119,6 +131,7 @@ impl Session {
         let bounded = plan.physical.unbounded_tables.is_empty() || limit.is_some();
         job.query = Some(QueryRows { columns: sink.table.physical.clone(), changelog, bounded, limit });
         job.changelog_sample = if changelog { changelog_sample(&sink.plan, None) } else { None };
+        job.resumable_input = plan.physical.resumable_input();
         Ok(job)
     }
 

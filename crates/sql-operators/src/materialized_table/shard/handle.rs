@@ -69,6 +69,7 @@ impl queryable::Shard for ShardHandle {
         request: &Request<'_>,
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
+        let is_resumable = version.is_some();
         let version =
             version.filter(|version| version.lineage == self.0.lineage).map(|version| version.version);
         let shard = &self.0;
@@ -121,8 +122,8 @@ impl queryable::Shard for ShardHandle {
                 }
                 ShardQuery::All | ShardQuery::Follow => {
                     shard.snapshot_count.fetch_add(1, Ordering::Relaxed);
-                    let follower =
-                        matches!(request.question, ShardQuery::Follow).then(|| state.history.add_follower());
+                    let follower = matches!(request.question, ShardQuery::Follow)
+                        .then(|| state.history.add_follower(selected.epoch, is_resumable));
                     let rows = Some((state.rows.snapshot_rows()?, state.history.replaced(selected.epoch)));
                     ResponseBody::Scan(Scan {
                         shard: shard.clone(),

@@ -171,6 +171,7 @@ impl Lowering<'_> {
         let TableReads { snapshot, followed, .. } = &self.table_reads;
         let mut index_name = None;
         let reads = if table.is_changelog() {
+            self.plan.followed_tables = Some(followed.clone());
             let followed = (followed.clone(), followed.add(reader.name().clone()));
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
         } else {
