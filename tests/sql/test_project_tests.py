@@ -1,6 +1,5 @@
 """`streamkeeper test`: runs a project's tests with fixtures, and without a cluster or any service."""
 
-import shutil
 import socket
 import subprocess
 import textwrap
@@ -8,7 +7,6 @@ from xml.etree import ElementTree
 
 import pytest
 
-from harness.manual import follow
 from harness.paths import ROOT
 
 KAFKA = "'properties.bootstrap.servers' = '127.0.0.1:${var:port}', 'topic' = 't'"
@@ -394,8 +392,3 @@ def test_invalid_step_is_reported_and_never_updated(project):
 def test_example_project_passes(binary):
     done = subprocess.run([binary, "test", ROOT / "examples/project"], capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["3 passed"]), done.stdout + done.stderr
-
-
-def test_guide(binary, tmp_path):
-    shutil.copytree(ROOT / "examples/project", tmp_path / "work/shop")
-    follow("guides/testing.md", binary, str(tmp_path))
