@@ -47,12 +47,8 @@ class Example:
     output: str
 
     @property
-    def uses_shell(self) -> bool:
-        return not self.file and self.language != "sql"
-
-    @property
-    def starts_server(self) -> bool:
-        return self.uses_shell and bool(re.search(r"streamkeeper (standalone|jobmanager|keeper)\b.*&$", self.code, re.MULTILINE))
+    def starts_cluster(self) -> bool:
+        return not self.file and bool(re.search(r"(?m)streamkeeper standalone\b.*&$", self.code))
 
 
 def examples_of(text: str) -> list[Example]:
@@ -119,11 +115,11 @@ class PageRun:
         self.has_cluster = False
 
     def run(self, example: Example) -> None:
-        if example.client != Client.LOCAL and not self.has_cluster and not example.starts_server and not example.file:
+        self.has_cluster |= example.starts_cluster
+        if example.client != Client.LOCAL and not self.has_cluster and not example.file:
             self.shell.expect(START_CLUSTER, "")
             self.shell.expect("streamkeeper list", "No jobs.")
             self.has_cluster = True
-        self.has_cluster |= example.starts_server and "standalone" in example.code
 
         if example.file:
             save_file(str(self.directory), example.file, example.code)

@@ -16,15 +16,12 @@ from harness.servers.postgres import Postgres
 
 DOCS = ROOT / "docs"
 POSTGRES_MARK = "<!-- server: postgres -->"
-# Only the `sql` blocks of these pages run. Any other page joins with an `<!-- examples: … -->` mark.
-SQL_ONLY_PAGES = ["connectors/querying-files", "connectors/files", "connectors/formats", "connectors/datagen"]
 
 
 def page_examples(page):
     text = (DOCS / f"{page}.md").read_text()
-    if page.startswith(("sql/", "guides/")) or "<!-- examples: " in text:
-        return examples_of(text)
-    return [example for example in examples_of(text) if not example.uses_shell] if page in SQL_ONLY_PAGES else []
+    is_followed = page.startswith(("sql/", "guides/")) or "<!-- examples: " in text
+    return examples_of(text) if is_followed else []
 
 
 def pages():
@@ -36,11 +33,7 @@ def pages():
             error.add_note(f"in docs/{page}.md")
             raise
         has_postgres = POSTGRES_MARK in path.read_text()
-        has_server = has_postgres or any(example.client != Client.LOCAL or example.starts_server for example in examples)
-
-        marks = [pytest.mark.netns if has_postgres else pytest.mark.needs("netns")]
-        if has_server:
-            marks.append(pytest.mark.nightly)
+        marks = [pytest.mark.netns, pytest.mark.nightly] if has_postgres else [pytest.mark.needs("netns")]
         if has_postgres or any(example.client == Client.PSQL or "psql " in example.code for example in examples):
             marks.append(pytest.mark.needs("postgres"))
         if examples:
