@@ -66,8 +66,8 @@ def unknown_flags(text, flags):
         start = r"\bstreamkeeper |^" if language is None else r"\bstreamkeeper "
         code = re.sub(r""""[^"]*"|'[^'\n]*'""", "TEXT", code) if language in (None, "sh", "console") else code
         for arguments in re.findall(rf"(?:{start})((?:{commands}) [^|&;#`)\n]*)", code):
-            # The arguments after a JAR or a Python file are that program's.
-            words = re.split(r"\.jar |\.py ", arguments)[0].split()
+            # The arguments after a JAR, a Python file or an alert's command are that program's.
+            words = re.split(r"\.jar |\.py |(?<=--command) ", arguments)[0].split()
             known = set().union(*(own for path, own in flags.items() if path[:1] == (words[0],) and is_named(path, words)))
             yield from (f"{words[0]} {flag}" for flag in FLAG.findall(" ".join(words)) if flag not in known)
 
