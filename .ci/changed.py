@@ -49,7 +49,8 @@ SYSTEM_TESTS = {
     "flink-": "interop/test_flink_* interop/test_pyflink_*",
     "keeper": "keeper",
     "pg-catalog/": "interop/test_postgres_* interop/test_dbt_postgres.py interop/test_sqlalchemy.py",
-    "postgres/": "interop/test_postgres_* interop/test_dbt_postgres.py interop/test_sqlalchemy.py cluster/test_plain_* cluster/test_prepared_reads.py",
+    "postgres/": "interop/test_postgres_* interop/test_dbt_postgres.py interop/test_sqlalchemy.py cluster/test_plain_* cluster/test_prepared_reads.py "
+                 "cluster/test_subscriptions.py",
     "sql": "sql",
     "bench/": "",
     "datastream/": "",
