@@ -7,7 +7,7 @@
 //! ones.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -247,13 +247,15 @@ impl Planner for IsolatedPlanner {
         self.planner.write(&sealed::open_job(spec)?, host)
     }
 
-    fn follow(&self, spec: &JobSpec, job: Reconfigurer, journal: JobJournal) -> Option<Box<dyn Send + Sync>> {
-        // Decryption is not expected to fail, because it succeeded when the job was planned.
-        let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
-        self.run(move |planner| planner.follow(&spec, job, journal)).unwrap_or_else(|error| {
-            tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
-            None
-        })
+    fn follow(
+        &self,
+        spec: &JobSpec,
+        name: &str,
+        documents: &BTreeSet<String>,
+        job: Reconfigurer,
+        journal: JobJournal,
+    ) -> Option<Box<dyn Send + Sync>> {
+        self.planner.follow(spec, name, documents, job, journal)
     }
 }
 

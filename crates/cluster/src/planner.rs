@@ -1,6 +1,6 @@
 //! The [`Planner`] trait, which turns a job's spec into its graph. It is implemented outside this crate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -36,6 +36,8 @@ pub struct JobPlan {
     pub settings: JobSettings,
     /// The initial snapshot of the live configuration.
     pub config: Arc<ConfigSnapshot>,
+    /// The names of the live configuration documents that the job reads.
+    pub config_documents: BTreeSet<String>,
 }
 
 /// Follows a job's name in the name of its backfill's shadow job.
@@ -307,10 +309,12 @@ pub trait Planner: Send + Sync {
     }
 
     /// Watches the configuration documents that a running job reads, until the returned guard is dropped.
-    /// The outcome of each update is journaled.
+    /// The `name` and the `documents` are those of the job's plan. The outcome of each update is journaled.
     fn follow(
         &self,
         _spec: &JobSpec,
+        _name: &str,
+        _documents: &BTreeSet<String>,
         _job: Reconfigurer,
         _journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {

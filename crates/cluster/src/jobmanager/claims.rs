@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{
-    DesiredState, Job, JobIds, JobRole, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
+    DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
 };
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
@@ -17,6 +17,7 @@ use streamkeeper_zookeeper::block_on;
 
 use super::documents::successors::{first_predecessor, predecessor};
 use super::handle::JobManagerHandle;
+use super::job::pipeline_rules::has_same_definition;
 use crate::plan_version::generations;
 use crate::planner::{ExternalResource, JobPlan};
 
@@ -175,10 +176,7 @@ impl JobManagerHandle {
         plan: &JobPlan,
     ) -> Result<()> {
         // A pipeline's definition determines its claims, and finding them takes another plan.
-        if let (JobRole::Pipeline { definition: old, .. }, JobRole::Pipeline { definition: new, .. }) =
-            (current.role(), next.role())
-            && old == new
-        {
+        if has_same_definition(current, next) {
             return Ok(());
         }
 

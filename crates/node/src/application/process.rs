@@ -260,22 +260,19 @@ impl Planner for ProgramPlanner {
             graph.rescale(spec.parallelism as usize)?;
         }
         let (settings, _) = config.job_of(&graph);
-        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: initial_config })
+        let config_documents = self.program_job.documents.clone();
+        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: initial_config, config_documents })
     }
 
     fn follow(
         &self,
-        spec: &JobSpec,
+        _spec: &JobSpec,
+        name: &str,
+        documents: &BTreeSet<String>,
         reconfigurer: Reconfigurer,
         journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
-        config_subscriber::subscribe(
-            &self.config,
-            &spec.name,
-            &self.program_job.documents,
-            reconfigurer,
-            journal,
-        )
+        config_subscriber::subscribe(&self.config, name, documents, reconfigurer, journal)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the graph depends only on the spec, so every process of the cluster builds the same one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -281,7 +281,7 @@ impl Planner for SqlPlanner {
         } else {
             Arc::default()
         };
-        Ok(JobPlan { name, graph: job.graph, settings, config })
+        Ok(JobPlan { name, graph: job.graph, settings, config, config_documents: job.config_documents })
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
@@ -415,16 +415,16 @@ impl Planner for SqlPlanner {
     fn follow(
         &self,
         spec: &JobSpec,
+        name: &str,
+        documents: &BTreeSet<String>,
         reconfigurer: Reconfigurer,
         journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
-        let (_, job) = Self::plan_in_new_session(spec).ok()?;
-        let name = if spec.name.is_empty() { &job.name } else { &spec.name };
         // Use this process's settings and credentials, because the job's configuration is untrusted.
         config_subscriber::subscribe(
             &self.defaults,
             config_scope(spec, name),
-            &job.config_documents,
+            documents,
             reconfigurer,
             journal,
         )

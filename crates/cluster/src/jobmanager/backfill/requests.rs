@@ -36,7 +36,7 @@ use crate::jobmanager::documents::desired::{
 use crate::jobmanager::documents::restore_point;
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::jobmanager::job::pipeline_rules::survives_rollback;
+use crate::jobmanager::job::pipeline_rules::{has_same_definition, survives_rollback};
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
@@ -57,8 +57,9 @@ pub(crate) struct PlannedUpgrade {
     pub(crate) sinks: Vec<SinkChange>,
     /// The version that the requested one was compared with.
     pub(crate) current: Option<JobSpec>,
-    /// The plans of the current and of the requested version, unless the comparison was skipped.
+    /// The plan of the current version, unless the comparison was skipped.
     old_plan: Option<JobPlan>,
+    /// The plan of the requested version. If it is `None`, the request plans that version itself.
     pub(crate) new_plan: Option<JobPlan>,
     targets: BTreeSet<String>,
     mixed_targets: BTreeSet<String>,
@@ -210,6 +211,16 @@ impl JobManagerHandle {
         let plan = self.planner.plan(&spec).map_err(|error| planned.error(error))?;
         self.check_new_claims(job, current, &spec, &plan)?;
         let choice = if choice == Choice::Automatic { plan.settings.choice.clone() } else { choice };
+
+        // A pipeline's controller has examined its tables, and has given a new snapshot to each sink that needs one.
+        let follows_schema = choice == Choice::FromNow && has_same_definition(current, &spec);
+        let documents = block_on(store.get(&id))?;
+        if follows_schema && documents.result.is_none() {
+            let known = known_sinks_without_snapshot_id(current, &plan.graph);
+            plan_version::store_decision(&mut planned.request.spec, &known);
+            return Ok(PlannedUpgrade { new_plan: Some(plan), ..planned });
+        }
+
         let old = match self.planner.plan(&old_spec) {
             Ok(old) => old,
             Err(_) if choice == Choice::FromNow => {
@@ -227,7 +238,7 @@ impl JobManagerHandle {
         let info = plan.graph.plan_info().unwrap_or(&no_sinks);
 
         // A shared reader's copies never change, and its subscribers examine their own inputs.
-        let is_probed = !current.role().is_shared_reader();
+        let is_probed = !current.role().is_shared_reader() && !follows_schema;
         let mut findings = probe_sinks(info, |_| is_probed);
         findings.iter_mut().for_each(|found| found.change = change.map(str::to_owned));
         let mut known = known_sinks_of(current, &old.graph, &findings);
@@ -236,7 +247,6 @@ impl JobManagerHandle {
         for sink in results(&old.graph).iter().filter(|sink| sink.calls_udf) {
             known.entry(sink.name.clone()).or_default().udfs = Some(udfs.clone());
         }
-        let documents = block_on(store.get(&id))?;
         // The resumption rejects a job that has a successor, unless it is the one that a repeated request has submitted.
         if documents.result.is_some()
             && !self.has_successor(&planned.request)?
@@ -619,6 +629,14 @@ fn known_sinks_of(current: &JobSpec, graph: &JobGraph, next: &[SinkFindings]) ->
         }
     }
     known
+}
+
+/// What a pipeline's `current` version knows about the sinks of `next` that have never been read again. The tables of
+/// the others may have been replaced.
+fn known_sinks_without_snapshot_id(current: &JobSpec, next: &JobGraph) -> KnownSinks {
+    let mut known = plan_version::known_sinks(current);
+    let unchanged = results(next).iter().filter(|sink| sink.snapshot_id.is_none());
+    unchanged.filter_map(|sink| known.remove_entry(&sink.name)).collect()
 }
 
 fn has_cdc_source(plan: &JobPlan) -> bool {

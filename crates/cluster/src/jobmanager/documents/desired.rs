@@ -161,16 +161,20 @@ pub(crate) fn upgrade_base(desired: &Desired) -> Option<SpecDigest> {
     SpecDigest::deserialize(desired.details.get(UPGRADE)?.get(UPGRADE_BASE_KEY)?).ok()
 }
 
-/// Validates the rescale and upgrade requests.
+/// Validates a job's rescale request, and an upgrade request that the leader has not answered.
 ///
 /// # Errors
 /// A description of the malformed field.
-pub(crate) fn check(desired: &Desired) -> Result<(), String> {
+pub(crate) fn check(job: &Job) -> Result<(), String> {
+    let Some(desired) = job.desired.as_ref().map(|desired| &desired.value) else { return Ok(()) };
     match desired.details.get(PARALLELISM) {
         Some(value) if value.as_u64().is_none_or(|value| u32::try_from(value).is_err()) => {
             return Err(format!("`{PARALLELISM}` is {value}, which is not a number"));
         }
         _ => {}
+    }
+    if is_upgrade_answered(job) {
+        return Ok(());
     }
     let upgrade = desired.details.get(UPGRADE).map(UpgradeRequest::deserialize).transpose();
     upgrade.map(drop).map_err(|error| format!("`{UPGRADE}`: {error}"))
@@ -245,9 +249,18 @@ pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
 
 /// The id of the requested upgrade, if the leader has stored no status for it.
 fn unanswered_request(job: &Job) -> Option<String> {
-    let request = upgrade_request(&job.desired.as_ref()?.value)?;
-    let stored = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
-    stored.is_none_or(|stored| stored.id != request.id).then_some(request.id)
+    if is_upgrade_answered(job) {
+        return None;
+    }
+    upgrade_request(&job.desired.as_ref()?.value).map(|request| request.id)
+}
+
+/// Whether the leader has stored a status for the upgrade request. The request stays in `desired`, and every view
+/// of the job asks this, so the request's spec is not decoded.
+fn is_upgrade_answered(job: &Job) -> bool {
+    let requested = job.desired.as_ref().and_then(|desired| desired.value.details[UPGRADE]["id"].as_str());
+    let answered = job.status.as_ref().and_then(|status| status.value.details[UPGRADE]["id"].as_str());
+    requested.is_some() && requested == answered
 }
 
 #[cfg(test)]

@@ -143,8 +143,7 @@ pub(crate) fn current_spec(job: &Job) -> Option<JobSpec> {
 /// A message for each invalid document of a job.
 pub(crate) fn document_problems(job: &Job) -> Vec<String> {
     let unreadable = job.problems.iter().map(|(part, reason)| unreadable_document_message(*part, reason));
-    let request = if job.problems.contains_key(&JobPart::Desired) { None } else { job.desired.as_ref() };
-    let request_error = request.and_then(|desired| desired::check(&desired.value).err());
+    let request_error = desired::check(job).err().filter(|_| !job.problems.contains_key(&JobPart::Desired));
     unreadable
         .chain(request_error.map(|reason| unreadable_document_message(JobPart::Desired, &reason)))
         .collect()

@@ -17,10 +17,13 @@ pub(crate) fn use_pipeline_remedy(error: &mut OperatorError) {
     });
 }
 
+/// Whether both specs are versions of one pipeline definition, so that they differ only by the source's schema.
+pub(crate) fn has_same_definition(current: &JobSpec, next: &JobSpec) -> bool {
+    next.role().is_pipeline() && open_pipeline(next) == open_pipeline(current)
+}
+
 /// Whether the version `next` is still valid although the job's `last` upgrade has been rolled back to `current`
 /// since. A pipeline's version names each snapshot that it needs, so it can follow any version of its definition.
 pub(crate) fn survives_rollback(next: &JobSpec, current: &JobSpec, last: Option<&UpgradeStatus>) -> bool {
-    last.is_some_and(|last| last.state == UpgradeState::RolledBack)
-        && next.role().is_pipeline()
-        && open_pipeline(next) == open_pipeline(current)
+    last.is_some_and(|last| last.state == UpgradeState::RolledBack) && has_same_definition(current, next)
 }

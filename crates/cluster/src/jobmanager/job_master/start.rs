@@ -112,7 +112,8 @@ fn try_start(
         handover.reset_restarts();
     }
 
-    let JobPlan { name, graph, settings, config } = version::plan(context, job, &mut version, parallelism)?;
+    let JobPlan { name, graph, settings, config, config_documents } =
+        version::plan(context, job, &mut version, parallelism)?;
     version::check_program_plan(context, &recovered, &graph).map_err(StartError::Recoverable)?;
     let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled, .. } = version;
     let elasticity =
@@ -249,7 +250,9 @@ fn try_start(
 
     let mut master = context.services.start_master(setup).map_err(|e| e.to_string())?;
     let journal = JobJournal { job, journal: context.journal.clone() };
-    if let Some(guard) = context.planner.follow(&spec, master.reconfigurer(), journal) {
+    if let Some(guard) =
+        context.planner.follow(&spec, &name, &config_documents, master.reconfigurer(), journal)
+    {
         master.keep(guard);
     }
 

@@ -160,7 +160,13 @@ impl Planner for SimulatedJob {
         let job = Self { version: version_of(spec), ..self.clone() };
         let graph =
             job.graph(if spec.parallelism > 0 { spec.parallelism as usize } else { self.parallelism });
-        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: Arc::default() })
+        Ok(JobPlan {
+            name: spec.name.clone(),
+            graph,
+            settings,
+            config: Arc::default(),
+            config_documents: BTreeSet::new(),
+        })
     }
 
     /// A takeover calls this just before its graft, so it fails where the graft would.
