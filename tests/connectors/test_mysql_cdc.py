@@ -335,19 +335,79 @@ def said(job: Job) -> str:
         return log.read()
 
 
-def test_label_with_an_emoji_is_read_or_rejected(runner):
-    runner.database.ask("""CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'why?'), s set('a', 'b🎈'), q set('a', 'why?'));
-        INSERT INTO moods VALUES (1, 1, 3, 3), (2, 2, 1, 1)""")
+# A session's character set, and a type whose labels either the statement or the catalog misrepresents.
+LABELS = [
+    ("utf8mb4", "enum('ж', 'é') CHARSET latin1"), ("utf8mb4", "set('', 'a', 'b🎈', 'b?', 'c')"), ("utf8mb4", "enum('🎈', 'why?', 'x\ufffd')"),
+    ("utf8mb4", "enum('a🎈', 'ж') CHARSET utf8mb3"), ("utf8mb4", "enum(x'c3a9', 0x61, b'1100010') CHARSET latin1"),
+    ("utf8mb4", "set(x'6162', '🎈') CHARSET utf16"), ("utf8mb4", "enum('a ', 'é?', '🎈') CHARSET binary"), ("utf8mb4", "enum('[', 'a') CHARSET swe7"),
+    ("utf8mb4", "set('表?', 'é') CHARSET sjis"), ("binary", "enum('é', 'a') CHARSET latin1"), ("cp1250", "enum('Ł', 'é?') CHARSET utf8mb4"),
+]
+UNMAPPED_LABELS = ["enum('b', x'6181') CHARSET cp1250", "set('b', x'f040') CHARSET sjis", "enum('b', x'db') CHARSET tis620",
+                   "enum('b', x'ff') CHARSET binary"]
+
+
+def sampled(cases, count):
+    return [pytest.param(case, id=str(index), marks=[] if index < count else pytest.mark.nightly) for index, case in enumerate(cases)]
+
+
+@contextlib.contextmanager
+def row_metadata(database, value):
+    [previous] = database.ask("SELECT @@global.binlog_row_metadata")
+    database.ask(f"SET GLOBAL binlog_row_metadata = {value}")
+    try:
+        yield
+    finally:
+        database.ask(f"SET GLOBAL binlog_row_metadata = {previous}")
+
+
+@pytest.mark.parametrize("case", sampled(LABELS, 2))
+def test_labels_are_read_as_the_server_stores_them(runner, case):
+    database, (session, column_type) = runner.database, case
+    label_count = column_type.count(",") + 1
+    numbers = range(1, 1 << label_count if column_type.startswith("set") else label_count + 1)
+    for metadata in ("MINIMAL", "FULL"):
+        name, start = f"labels{LABELS.index(case)}_{metadata.lower()}", database.here()
+        with row_metadata(database, metadata):
+            database.ask(f"SET NAMES {session}; CREATE TABLE {name} (id int PRIMARY KEY, v {column_type}); "
+                         f"INSERT INTO {name} VALUES " + ", ".join(f"({number}, {number})" for number in numbers))
+
+        stored = dict(row.split("\t") for row in database.ask(f"SELECT id, HEX(CONVERT(v USING utf8mb4)) FROM {name}"))
+        for options in (start, {"scan.startup.mode": "snapshot"}):
+            source = database.log(name, "id INT, v STRING", APPEND | options)
+            same(runner, dict(rows_of(runner, source + f"SELECT id, HEX(v) FROM log LIMIT {len(stored)};")), stored, f"{metadata}, {options}")
+
+
+@pytest.mark.parametrize("column_type", sampled(UNMAPPED_LABELS, 1))
+def test_label_with_an_unmapped_code_is_rejected_with_a_working_remedy(runner, column_type):
+    database, name = runner.database, f"unmapped{UNMAPPED_LABELS.index(column_type)}"
+    start, snapshot = database.here(), {"scan.startup.mode": "snapshot"}
+    with row_metadata(database, "FULL"):
+        database.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v {column_type}); INSERT INTO {name} VALUES (1, 1), (2, 2)")
+    [stored] = database.ask(f"SELECT HEX(v) FROM {name} WHERE id = 2")
+
+    def query(column, options, selected="*"):
+        return database.log(name, column, APPEND | options) + f"SELECT {selected} FROM log LIMIT 2;"
+
+    runner.fails(query("v STRING", snapshot), "label 2 of column `v`", "VARBINARY")
+    runner.rows(query("id INT", snapshot), ["1", "2"])
+
+    database.ask(f"ALTER TABLE {name} MODIFY v varbinary(9)")
+    runner.rows(query("id INT, v BYTES", snapshot, f"id, v = x'{stored}'"), ["1,false", "2,true"])
+    # The job starts with the new type, and finds the label in the binlog.
+    runner.fails(query("v STRING", start), "column `v`", "its text is unknown")
+
+
+def test_label_with_a_question_mark_needs_a_row_in_mysql(runner):
+    runner.database.ask("CREATE TABLE moods (id int PRIMARY KEY, v enum('a', 'why?'), w enum('a', 'why?') CHARSET latin1); INSERT INTO moods VALUES (1, 1, 1)")
 
     def query(column):
         return runner.database.log("moods", f"{column} STRING", APPEND | {"scan.startup.mode": "snapshot"}) + "SELECT * FROM log;"
 
-    assert sorted(rows_of(runner, query("q"))) == [["a"], ["a,why?"]]
-    for column, expected in [("v", [["why?"], ["🎈"]]), ("s", [["a"], ["a,b🎈"]])]:
-        if runner.database.is_mariadb:
-            assert sorted(rows_of(runner, query(column))) == expected
-        else:
-            runner.fails(query(column), "Change the column to VARCHAR")
+    runner.rows(query("w"), ["a"])
+    if runner.database.is_mariadb:
+        runner.rows(query("v"), ["a"])
+    else:
+        runner.fails(query("v"), "Change the column to VARCHAR")
 
 
 def test_values_that_would_be_replaced_are_bad_rows(runner):

@@ -233,13 +233,13 @@ impl ChangeBatchBuilder {
         let CdcProjection { rules, columns, .. } = &*self.projection;
         match fit.filter(|fit| rules.permits(*fit, &columns[column].data_type.kind)) {
             Some(fit) => self.warnings[column].observe(fit),
-            None => self.reject_value(column, text),
+            None => self.reject_value(column, text, remedy(&columns[column].data_type.kind, text)),
         }
     }
 
     /// Makes the current row a [bad row](super::bad_rows), because `text` does not fit its column.
     #[cold]
-    fn reject_value(&mut self, column: usize, text: &[u8]) {
+    pub(crate) fn reject_value(&mut self, column: usize, text: &[u8], remedy: &str) {
         let row = self.len();
         self.columns[column].truncate(row);
         self.columns[column].push_null();
@@ -248,9 +248,8 @@ impl ChangeBatchBuilder {
         if failure.texts.is_empty() {
             let Field { name, data_type } = &self.projection.columns[column];
             failure.reason = format!(
-                "column `{name}` of type {data_type}: cannot convert the value {}; {}",
-                shorten(text),
-                remedy(&data_type.kind, text)
+                "column `{name}` of type {data_type}: cannot convert the value {}; {remedy}",
+                shorten(text)
             );
         }
         failure.texts.insert(column, String::from_utf8_lossy(text).into_owned());

@@ -97,11 +97,15 @@ fn may_have_unmapped_codes(table: &StoredTable, field: &Field) -> bool {
     charset.is_some_and(|charset| charset != "latin1" && Charset::unicode(charset).is_none())
 }
 
-/// Selects a string in UTF-8. The server converts an unmapped code to `?`, so such a value is made invalid instead.
+/// Selects a string in UTF-8. The server converts an unmapped code to `?`, or to U+FFFD in TIS-620 and Big5, so such a
+/// value is made invalid instead.
 fn checked_text_sql(name: &str) -> String {
     let text = format!("CONVERT({name} USING utf8mb4)");
     let is_exact = format!("CHAR_LENGTH(REPLACE({text}, '?', '')) = CHAR_LENGTH(REPLACE({name}, '?', ''))");
-    format!("IF({is_exact}, CAST({text} AS BINARY), REPLACE(CAST({text} AS BINARY), '?', x'ff'))")
+    let bytes = format!("CAST({text} AS BINARY)");
+    // Of the legacy sets, only GB 18030 has a code for U+FFFD.
+    let bytes = format!("IF(CHARSET({name}) = 'gb18030', {bytes}, REPLACE({bytes}, x'efbfbd', x'ff'))");
+    format!("IF({is_exact}, {bytes}, REPLACE({bytes}, '?', x'ff'))")
 }
 
 impl Dialect for MySql {

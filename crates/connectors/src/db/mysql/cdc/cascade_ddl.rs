@@ -11,6 +11,7 @@ use streamkeeper_types::schema::{DataType, Field};
 use super::cascade_graph::{CascadeGraph, Node, NodeId, ScanProgress};
 use super::cascades::Cascades;
 use super::emitter::BinlogCaptureSpec;
+use super::labels::with_verified_labels;
 use super::layout::{Kind, TableLayout, redefines_rows};
 use super::options::CASCADES;
 use super::progress::{Name, Tables};
@@ -237,6 +238,7 @@ impl Cascades {
             let node = self.redefine().node_mut(id);
             let layout = node.layout.altered(&clauses, catalog.is_mariadb()).unwrap_or_default();
             let layout = layout.with_resolved_charsets(|| catalog.charset_of_database(&name.database))?;
+            let layout = with_verified_labels(layout, catalog)?.unwrap_or_default();
             if node.referenced.iter().any(|column| layout.find(column).is_none()) {
                 return self.drop_with_children(name, tables);
             }

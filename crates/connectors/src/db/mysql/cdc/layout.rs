@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_types::schema::Field;
 
 use super::column_type::ColumnType;
+use super::labels::UNDECODED_LABEL;
 use super::tokenizer::{Token, TokenCursor};
 pub(super) use crate::db::mysql::values::Kind;
 
@@ -24,6 +25,9 @@ pub(super) struct Column {
     /// `None` in the state of releases before 0.4.0, and in a layout from a table map event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) column_type: Option<ColumnType>,
+    /// The character set of a newly parsed ENUM or SET, until its [labels](super::labels) are verified.
+    #[serde(skip)]
+    pub(super) unverified_label_charset: Option<String>,
 }
 
 /// A placeholder for the database's character set, until a layout is
@@ -103,10 +107,16 @@ impl TableLayout {
         database_charset: impl FnOnce() -> Result<String, E>,
     ) -> Result<Self, E> {
         let default = text_kind(DEFAULT_CHARSET);
-        if self.charset == DEFAULT_CHARSET || self.columns.iter().any(|column| column.kind == default) {
+        let has_default = |column: &Column| {
+            column.kind == default || column.unverified_label_charset.as_deref() == Some(DEFAULT_CHARSET)
+        };
+        if self.charset == DEFAULT_CHARSET || self.columns.iter().any(has_default) {
             let charset = database_charset()?;
-            for column in self.columns.iter_mut().filter(|column| column.kind == default) {
-                column.kind = text_kind(&charset);
+            for column in self.columns.iter_mut().filter(|column| has_default(column)) {
+                match &mut column.unverified_label_charset {
+                    Some(label_charset) => label_charset.clone_from(&charset),
+                    None => column.kind = text_kind(&charset),
+                }
             }
             if self.charset == DEFAULT_CHARSET {
                 self.charset = charset;
@@ -311,7 +321,6 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
         if is_long_bytes { "blob".to_owned() } else { words.unqualified_name()?.to_ascii_lowercase() };
     words.take_any(&["PRECISION", "VARYING", "VARCHAR"]);
     let arguments = words.take_parenthesized().map(TokenCursor::split_at_commas).unwrap_or_default();
-    let labels = || arguments.iter().map(|argument| parse_label(*argument)).collect::<Option<Vec<String>>>();
 
     let column_type = Some(ColumnType::parse(&type_name, &arguments, words));
     let mut charset = find_charset(words);
@@ -348,26 +357,30 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
         }
     }
 
+    let charset = charset.as_deref().unwrap_or(table_charset);
+    let labels =
+        || arguments.iter().map(|argument| parse_label(*argument, charset)).collect::<Option<Vec<String>>>();
     let kind = match type_name.as_str() {
-        "bit" => Kind::Bits(labels()?.first().map_or(Some(1), |bits| bits.parse().ok())?),
+        "bit" => Kind::Bits(arguments.first().map_or(Some(1), |bits| { *bits }.name()?.parse().ok())?),
         "nchar" | "nvarchar" => text_kind("utf8"),
         "char" | "character" | "varchar" if is_national => text_kind("utf8"),
         "char" | "character" | "varchar" | "tinytext" | "text" | "mediumtext" | "longtext" | "long" => {
-            text_kind(charset.as_deref().unwrap_or(table_charset))
+            text_kind(charset)
         }
         "enum" => Kind::Enum(labels()?),
         "set" => Kind::Set(labels()?),
         _ => Kind::of_name(&type_name, is_unsigned),
     };
-    Some((Column { name, kind, column_type }, position))
+    let unverified_label_charset = matches!(kind, Kind::Enum(_) | Kind::Set(_)).then(|| charset.to_owned());
+    Some((Column { name, kind, column_type, unverified_label_charset }, position))
 }
 
-fn parse_label(argument: TokenCursor<'_>) -> Option<String> {
+fn parse_label(argument: TokenCursor<'_>, charset: &str) -> Option<String> {
     match argument.0 {
-        [Token::Word(x), Token::Quoted(digits)] if x.eq_ignore_ascii_case("x") => {
-            String::from_utf8(hex::decode(digits.as_bytes()).ok()?).ok()
-        }
-        [.., Token::Word(text) | Token::Quoted(text)] => Some(text.trim_end_matches(' ').to_owned()),
+        [Token::Quoted(text)] if charset == "binary" => Some(text.clone()),
+        [Token::Quoted(text)] => Some(text.trim_end_matches(' ').to_owned()),
+        // A literal such as x'81', 0x81 or b'1' has the bytes of the label.
+        [Token::Word(_), ..] => Some(UNDECODED_LABEL.to_owned()),
         _ => None,
     }
 }

@@ -11,7 +11,7 @@
 //! - `changes`: dispatches events; `emitter`: converts them to rows; `change_counter`: resumes inside a transaction
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
-//!   read; `lookahead`: validates the columns that were fetched from the server
+//!   read; `lookahead`: validates the columns that were fetched from the server; `labels`: ENUM and SET labels
 //! - `harmless`: the statements that change no rows; `statement_writes`: all others; `indirect_writes`: the
 //!   outputs that they can reach
 //! - `binlog_values`, `packed`, `json`: decode binlog values into text; `projection`: converts that to batches
@@ -47,6 +47,7 @@ mod harmless;
 mod indirect_writes;
 pub(crate) mod inference;
 mod json;
+mod labels;
 mod layout;
 mod lookahead;
 pub(crate) mod offline;

@@ -9,6 +9,7 @@ use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::{parse_f64, write_f64};
 use streamkeeper_types::zone::Zone;
 
+use super::labels::UNKNOWN_LABEL_REMEDY;
 use super::layout::Kind;
 use super::progress::{KeyColumn, Name, SnapshotProgress, Table, quoted};
 use super::statements::Catalog;
@@ -88,8 +89,12 @@ impl TableProjection {
                 column.push_null();
                 continue;
             };
-            let fit = source.reader.push(column, field, text, rules, scratch);
-            builder.check_value(at, text, fit);
+            match source.reader.push(column, field, text, rules, scratch) {
+                None if source.reader.has_unknown_label(text) => {
+                    builder.reject_value(at, text, UNKNOWN_LABEL_REMEDY)
+                }
+                fit => builder.check_value(at, text, fit),
+            }
         }
         builder.name_bad_row(|| format!("table {}{}", self.name, self.describe_key(row)));
         builder.end_row(kind, time, (&self.name.database, &self.name.table));

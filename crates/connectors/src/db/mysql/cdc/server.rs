@@ -7,8 +7,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::binlog_position::Offset;
 use super::foreign_keys::{ForeignKey, parse_foreign_keys};
-use super::layout::{Column, Kind, TableLayout, is_same_column_name};
-use super::progress::{KeyColumn, Name, quoted};
+use super::labels::restore_labels;
+use super::layout::{TableLayout, is_same_column_name};
+use super::progress::{KeyColumn, Name};
 use super::projection::TableProjection;
 use super::statements::Catalog;
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
@@ -436,31 +437,11 @@ impl Server {
 
     fn parse_layout(&mut self, name: &Name, tokens: &[Token]) -> OperatorResult<TableLayout> {
         let layout = TableLayout::parse_create_table(TokenCursor(tokens));
-        let mut layout =
+        let layout =
             layout.ok_or_else(|| self.fatal_error(format!("cannot parse the definition of table {name}")))?;
-        if self.is_mariadb() {
-            layout.columns.iter_mut().try_for_each(|column| self.restore_labels(name, column))?;
-        }
-        layout.with_resolved_charsets(|| self.charset_of_database(&name.database))
-    }
-
-    /// MariaDB shows an emoji in an ENUM or SET label as `?`. A variable of the column's type has the real label.
-    fn restore_labels(&mut self, table: &Name, column: &mut Column) -> OperatorResult<()> {
-        let is_set = matches!(column.kind, Kind::Set(_));
-        let (Kind::Enum(labels) | Kind::Set(labels)) = &mut column.kind else { return Ok(()) };
-        for (index, label) in labels.iter_mut().enumerate().filter(|(_, label)| label.contains('?')) {
-            let what = format!("cannot read the labels of column `{}` of table {table}", column.name);
-            let number = if is_set { format!("1 << {index}") } else { (index + 1).to_string() };
-            let block = format!(
-                "BEGIN NOT ATOMIC DECLARE label TYPE OF {}.{} DEFAULT {number}; \
-                 SET @streamkeeper_label = CONVERT(label USING utf8mb4); END",
-                table.quoted(),
-                quoted(&column.name)
-            );
-            self.execute(&what, &block)?;
-            [*label] = self.query_row(&what, "SELECT @streamkeeper_label")?;
-        }
-        Ok(())
+        let mut layout = layout.with_resolved_charsets(|| self.charset_of_database(&name.database))?;
+        restore_labels(name, &mut layout, self)?;
+        Ok(layout)
     }
 
     /// A table's primary key, or else a unique key of NOT NULL columns.

@@ -12,12 +12,10 @@ use streamkeeper_types::zone::Zone;
 use super::binlog_position::{Gtid, Gtids, Offset};
 use super::failure::{ReadResult, for_each_output};
 use super::harmless::stores_own_rows;
-use super::layout::Kind;
+use super::labels::check_labels;
 use super::options::CASCADES;
 use super::prerequisites::{ServerState, check_server_of};
-use super::progress::{
-    AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables, quoted,
-};
+use super::progress::{AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
 use super::server::{ListedTable, Server, literal};
 use super::statements::Catalog;
@@ -325,37 +323,6 @@ pub(super) fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition
         None
     };
     Ok(BinlogPosition { offset: server.binlog_end()?, gtids, ..BinlogPosition::default() })
-}
-
-/// MySQL's catalog shows an emoji in an ENUM or SET label as `?`, and only a row can reveal the real label. Rejects
-/// a label with a `?` unless a row confirms it.
-fn check_labels(table: &Name, column: &str, kind: &Kind, server: &mut Server) -> OperatorResult<()> {
-    let (Kind::Enum(labels) | Kind::Set(labels)) = kind else { return Ok(()) };
-    if server.is_mariadb() {
-        return Ok(());
-    }
-
-    let name = quoted(column);
-    let is_set = matches!(kind, Kind::Set(_));
-    for (index, label) in labels.iter().enumerate().filter(|(_, label)| label.contains('?')) {
-        let condition = if is_set {
-            format!("({name} + 0) & (1 << {index})")
-        } else {
-            format!("{name} + 0 = {}", index + 1)
-        };
-        let query =
-            format!("SELECT CONVERT({name} USING utf8mb4) FROM {} WHERE {condition} LIMIT 1", table.quoted());
-        let rows = server.query_rows::<1>(&format!("cannot inspect table {table}"), &query)?;
-        let is_confirmed =
-            rows.iter().any(|[text]| text == label || (is_set && text.split(',').any(|part| part == label)));
-        if !is_confirmed {
-            return Err(server.fatal_error(format!(
-                "cannot read the label '{label}' of column `{column}` in table {table}: the server shows an emoji as `?`, \
-                 and no row has this very text. Change the column to VARCHAR, or remove the `?` or the emoji"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Fetches the assumed layouts again after a failover, because their offsets refer to the previous server's

@@ -11,6 +11,7 @@ use super::binlog_position::Offset;
 use super::column_type::{Redefinition, reads_partial_dates};
 use super::events::Query;
 use super::harmless::{find_unlisted_clause, leading_keywords, unsupported_property};
+use super::labels::{mask_unconverted_labels, with_verified_labels};
 use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset};
 use super::options::IDENTICAL_COPIES;
 use super::pattern::Pattern;
@@ -21,6 +22,8 @@ use crate::db::mysql::values::{Charset, ZeroDates};
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_UNCAPTURED_LAYOUTS: usize = 16;
+/// The number of the collation `binary`.
+const BINARY_COLLATION: u16 = 63;
 
 /// Fetches the server's current schema information, which the binlog does not contain.
 pub(super) trait Catalog {
@@ -62,8 +65,12 @@ impl<'a> Statement<'a> {
         catalog: &dyn Catalog,
     ) -> Self {
         let syntax = Syntax { sql_mode: query.sql_mode, is_mariadb: catalog.is_mariadb() };
+        let mut tokens = tokenize(text, syntax, usize::MAX);
+        if query.collation == Some(BINARY_COLLATION) {
+            mask_unconverted_labels(&mut tokens);
+        }
         Self {
-            tokens: tokenize(text, syntax, usize::MAX),
+            tokens,
             database,
             syntax,
             lowercases_names: catalog.lowercases_names(),
@@ -251,16 +258,19 @@ impl DdlApplier<'_> {
     }
 
     /// Resolves a layout's default character set to its database's character set at this binlog position.
+    /// Returns `None` if the server may have stored other labels than the statement has.
     fn resolve_charset(
         &mut self,
         layout: Option<TableLayout>,
         database: &str,
     ) -> OperatorResult<Option<TableLayout>> {
+        let Some(layout) = layout else { return Ok(None) };
         let database_charset = || match self.tables.database_charsets.get(database) {
             Some(charset) => Ok(charset.clone()),
             None => self.catalog.charset_of_database(database),
         };
-        layout.map(|layout| layout.with_resolved_charsets(database_charset)).transpose()
+        let layout = layout.with_resolved_charsets(database_charset)?;
+        with_verified_labels(layout, self.catalog)
     }
 
     fn create_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {

@@ -189,10 +189,7 @@ impl LoggedColumn<'_> {
     ) -> OperatorResult<Option<Kind>> {
         let (Some(labels), Some(charset)) = (&self.labels, charset) else { return Ok(None) };
         let Some(charset) = catalog.charset(charset)? else { return Ok(None) };
-        let mut scratch = Vec::new();
-        let labels = labels
-            .iter()
-            .map(|label| String::from_utf8_lossy(charset.decode(label, &mut scratch).text).into());
+        let labels = labels.iter().map(|label| charset.decode_label(label));
         Ok(Some(if self.code == ENUM { Kind::Enum(labels.collect()) } else { Kind::Set(labels.collect()) }))
     }
 }
@@ -225,7 +222,7 @@ pub(super) fn layout(
             None => break,
         };
         let kind = column.kind(tracked_index.map(|at| &tracked.columns[at].kind), catalog)?;
-        columns.push(Column { name, kind, column_type: None });
+        columns.push(Column { name, kind, column_type: None, unverified_label_charset: None });
     }
     Ok(TableLayout { columns, charset: tracked.charset.clone() })
 }

@@ -2,7 +2,7 @@
 //!
 //! The legacy (non-Unicode) character sets differ from the WHATWG encodings of the same names, and between
 //! MySQL and MariaDB. So their code tables are read from the server. Invariant: a string decodes to what the
-//! server returns to a UTF-8 client, and is marked as lossy if that replaces a code.
+//! server returns to a UTF-8 client, except that an unmapped code becomes U+FFFD and marks the string as lossy.
 
 use std::sync::Arc;
 
@@ -10,6 +10,8 @@ use encoding_rs::{Encoding, GB18030, UTF_16BE, UTF_16LE};
 
 /// The character that the server returns for a code without a Unicode mapping.
 const UNMAPPED: char = '?';
+/// Stands for an ENUM or SET label whose text cannot be read. It is a noncharacter, and is stored in checkpoints.
+pub(crate) const UNKNOWN_LABEL: &str = "\u{ffff}";
 /// The first byte of the three-byte codes of EUC-JP.
 const THREE_BYTE_PREFIX: u8 = 0x8f;
 
@@ -106,8 +108,9 @@ impl CodeTable {
                 .or_else(|| Some((find(&self.double, *text.first_chunk()?)?, 2)))
                 .unwrap_or((self.single[usize::from(*first)], 1));
             // The server maps some unassigned codes of TIS-620 and Big5 to U+FFFD.
-            is_lossy |= matches!(character, UNMAPPED | char::REPLACEMENT_CHARACTER) && *first != b'?';
-            push_utf8(character, out);
+            let is_unmapped = matches!(character, UNMAPPED | char::REPLACEMENT_CHARACTER) && *first != b'?';
+            is_lossy |= is_unmapped;
+            push_utf8(if is_unmapped { char::REPLACEMENT_CHARACTER } else { character }, out);
             text = &text[length..];
         }
         is_lossy
@@ -128,6 +131,22 @@ impl Charset {
             "utf32" => Self::Utf32,
             _ => return None,
         })
+    }
+
+    /// Whether a character has a code. Does not distinguish the Unicode sets that end at U+FFFF.
+    pub(crate) fn has(&self, character: char) -> bool {
+        let Self::Legacy(table) = self else { return true };
+        table.has_four_bytes
+            || table.single.contains(&character)
+            || table.double.contains(&Some(character))
+            || table.triple.contains(&Some(character))
+    }
+
+    /// The text of an ENUM or SET label, or [`UNKNOWN_LABEL`] if it has none.
+    pub(crate) fn decode_label(&self, label: &[u8]) -> String {
+        let mut scratch = Vec::new();
+        let decoded = self.decode(label, &mut scratch);
+        str::from_utf8(decoded.text).ok().filter(|_| !decoded.is_lossy).unwrap_or(UNKNOWN_LABEL).to_owned()
     }
 
     /// Converts a string to UTF-8, using `scratch` if necessary.
@@ -167,7 +186,10 @@ mod tests {
     fn legacy_charset_decodes_codes_of_one_to_three_bytes() {
         let rows = [["5C", "A5"], ["A1C1", "301C"], ["8FA2B7", "7E"]].map(|row| row.map(str::to_owned));
         let charset = Charset::Legacy(Arc::new(CodeTable::new("ujis", 3, &rows).expect("a table")));
-        assert_eq!(charset.decode(b"\\\xa1\xc1\x8f\xa2\xb7\xa1", &mut Vec::new()).text, "¥〜~?".as_bytes());
+        assert_eq!(
+            charset.decode(b"\\\xa1\xc1\x8f\xa2\xb7\xa1", &mut Vec::new()).text,
+            "¥〜~\u{fffd}".as_bytes()
+        );
         assert_eq!(charset.decode(b"\\", &mut Vec::new()).text, "¥".as_bytes());
     }
 }

@@ -6,7 +6,7 @@ use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::{parse_f64, write_f64};
 use streamkeeper_types::zone::Zone;
 
-use super::charset::Charset;
+use super::charset::{Charset, UNKNOWN_LABEL};
 use super::geometry;
 use super::kind::Kind;
 use crate::db::values::{Fit, Moment, ReadRules, is_zero_date, push_marker, push_moment};
@@ -68,6 +68,7 @@ impl ValueReader {
                 scratch.extend(bytes.into_iter().take(bits.div_ceil(8).into()));
                 &scratch[..]
             }
+            (Kind::Enum(_) | Kind::Set(_), _) if self.has_unknown_label(text) => return None,
             // The server stores an invalid ENUM value as index 0, which reads as the empty string.
             (Kind::Enum(labels), _) => match parse_text::<usize>(text)?.checked_sub(1) {
                 Some(at) => labels.get(at)?.as_bytes(),
@@ -80,8 +81,11 @@ impl ValueReader {
                 return Some(Fit::Exact);
             }
             (Kind::Set(labels), _) => {
-                for (at, label) in labels_in_set(labels, parse_text(text)?).enumerate() {
-                    scratch.extend((at > 0).then_some(b','));
+                for label in labels_in_set(labels, parse_text(text)?) {
+                    // As in the server, no comma follows an empty first label.
+                    if !scratch.is_empty() {
+                        scratch.push(b',');
+                    }
                     scratch.extend_from_slice(label);
                 }
                 &scratch[..]
@@ -94,6 +98,19 @@ impl ValueReader {
             _ => Some(self.charset.decode(text, scratch)).filter(|decoded| !decoded.is_lossy)?.text,
         };
         rules.push(column, &field.name, text)
+    }
+
+    /// Whether `text` is the number of an ENUM or SET value with an [`UNKNOWN_LABEL`].
+    pub(crate) fn has_unknown_label(&self, text: &[u8]) -> bool {
+        match &self.kind {
+            Kind::Enum(labels) => parse_text::<usize>(text)
+                .and_then(|number| labels.get(number.checked_sub(1)?))
+                .is_some_and(|label| label == UNKNOWN_LABEL),
+            Kind::Set(labels) => parse_text(text).is_some_and(|bits| {
+                labels_in_set(labels, bits).any(|label| label == UNKNOWN_LABEL.as_bytes())
+            }),
+            _ => false,
+        }
     }
 
     /// Converts between an instant and a local time, as `column` needs. `None` for a time that the zone skips.
