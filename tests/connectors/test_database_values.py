@@ -283,6 +283,7 @@ LEGACY_STRINGS = {
     "cp1250": {b"a?\x8a": "a?Š", b"a\x81": REJECTED, b"?\x83": REJECTED}, "latin1": {b"?\x81\x80": "?\x81€"},
     "greek": {b"\xe1": "α", b"\xff": REJECTED}, "sjis": {b"\x95\x5c?": "表?", b"\xf0\x40": REJECTED, b"\x87\x40": REJECTED},
     "gbk": {b"\xd6\xd0": "中", b"\xaa\xa1": REJECTED}, "ujis": {b"\x8f\xb0\xa1": "丂", b"\x8f\xa1\xa1": REJECTED},
+    "tis620": {b"\xa1?": "ก?", b"\xdb": REJECTED},
 }
 
 
@@ -317,6 +318,8 @@ def test_inferred_type_rounds_no_value(binary, database):
     inferred = [f"CREATE TABLE s {parts} {with_clause(options)}; SELECT t, ts FROM s"
                 for options in (cdc, database.jdbc(name)) for parts in ("", "(WATERMARK FOR ts AS ts)")]
     inferred.append(f"CREATE CONNECTION db {with_clause(connection)}; SELECT t FROM db.`{schema}`.{name}")
+    catalog = {"type": "jdbc", "base-url": database.jdbc(name)["url"], "username": database.jdbc(name)["username"], "password": "secret"}
+    inferred.append(f"CREATE CATALOG c {with_clause(catalog)}; USE CATALOG c; SELECT t FROM {name}")
     for script in inferred:
         assert "10:00:00.123" in runner.succeeds(script).stdout
 

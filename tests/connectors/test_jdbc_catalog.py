@@ -48,4 +48,12 @@ def test_mariadb_catalog(mariadb):
     options = f"'base-url' = '{mariadb.url}', 'username' = 'al', 'password' = 'secret'"
     shown = {"SHOW DATABASES": ["shop"], "SHOW TABLES": ["odd", "orders"],
              "SELECT * FROM c.shop.orders": ["1,one,1.5,2024-02-29 10:00:00,ok,18446744073709551615,true,2024,false"]}
+    mariadb.ask("CREATE TABLE flags (id INT PRIMARY KEY, ok BOOLEAN); INSERT INTO flags VALUES (1, 2)")
+    done = run(options, "SELECT ok FROM flags")
+    check(done.returncode != 0 and "declare a wider type" in done.stderr, f"2 is no BOOLEAN: {done.stdout}{done.stderr}")
+    declared = options.replace("base-url", "url") + ", 'connector' = 'jdbc', 'table-name' = 'flags'"
+    done = run(options, f"CREATE TEMPORARY TABLE wide (ok TINYINT) WITH ({declared}); SELECT ok FROM wide")
+    mariadb.ask("DROP TABLE flags")
+    check(done.stdout.split() == ["ok", "2"], f"{done.stdout}{done.stderr}")
+
     check_catalog(mariadb, options, shown | {"SELECT UPPER(a) FROM odd": []}, {"ALTER CATALOG c SET ('password' = 'wrong')": "Access denied"})

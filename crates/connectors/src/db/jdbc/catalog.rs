@@ -12,6 +12,7 @@ use crate::db::TargetServerType;
 use crate::db::definition::{MYSQL_SYSTEM_DATABASES, Rows, Vendor};
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
+use crate::db::values::INFERRED_TYPES;
 
 /// The `FROM` clause that lists PostgreSQL's views and tables, including partitioned and foreign tables.
 const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_namespace AS s ON s.oid = t.relnamespace \
@@ -141,6 +142,7 @@ impl ExternalCatalog for JdbcCatalog {
             ("table-name", Some(name)),
             ("username", Some(self.user.clone())),
             ("password", self.password.clone()),
+            (INFERRED_TYPES.name, Some("true".to_owned())),
         ];
         table.options =
             options.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
