@@ -302,6 +302,24 @@ def test_shards_that_share_a_declared_key_pause_their_target(create, mirror, ori
     mirror.await_rows(target, "merged", [row | {"shard": shard} for shard in ("s1", "s2") for row in source.rows(shard)])
 
 
+def test_shards_without_a_snapshot_need_disjoint_keys(create, mirror):
+    source, target = create("mysql"), create("postgres")
+    source.options |= source.server.here()
+    source.run(table("s1") + table("s2") + "DELETE FROM s1 WHERE id = 1")
+
+    def define(shard, key):
+        transform = {"source-table": rf"{source.schema}.\.*", "projection": rf"\*, {shard} AS shard", "primary-keys": key}
+        mirror.define(source, target, "exception", sink_table="merged", transform=[transform])
+
+    for shard, key in [("__table_name__", "id"), ("__schema_name__", "shard, id"), ("SUBSTRING(__table_name__, 1, 1)", "shard, id")]:
+        define(shard, key)
+        assert "would replace each other unnoticed" in mirror.run("mirror", "pipeline.yaml", code=2)
+
+    define("__schema_name__ || '.' || __table_name__", "shard, id")
+    mirror.start()
+    mirror.await_rows(target, "merged", [row | {"shard": f"{source.schema}.{shard}"} for shard in ("s1", "s2") for row in source.rows(shard)])
+
+
 @nightly
 def test_one_time_copy_of_shards_that_share_a_declared_key_fails(create, mirror):
     source, target = create("mysql"), create("postgres")

@@ -3,7 +3,7 @@
 //! - `transform`: a source table's projections and filters; `semantics`: Flink CDC's operators in SQL
 //! - `ownership`: whether an existing target may be written
 //! - `target`: a target's columns, from its shards and `schema.change.behavior`
-//! - `names`: the limits on a target's names
+//! - `names`: the limits on a target's names; `collisions`: those on the keys of merged shards
 //! - `alteration`: the DDL that makes an existing table fit
 //! - `script`: the job's statements; `dead_letters`: those for bad rows
 //! - `verbatim`: the columns that the job copies without converting them
@@ -12,6 +12,7 @@
 //! - `validation`: checks connector options with the SQL planner
 
 pub(crate) mod alteration;
+mod collisions;
 pub(crate) mod dead_letters;
 pub(crate) mod interruptions;
 mod names;

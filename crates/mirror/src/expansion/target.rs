@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::collisions::check_disjoint_keys;
 use super::names::name_problems;
 use super::ownership::owner_id;
 use super::transform::Shard;
@@ -26,7 +27,7 @@ pub(crate) struct Target<'a> {
     pub(crate) partition_keys: Vec<String>,
     pub(crate) properties: Options,
     pub(crate) shards: Vec<Shard<'a>>,
-    /// Whether the job must detect shards that share a key. Without a snapshot, it does not know their rows.
+    /// Whether the job must detect shards that share a key. Without a snapshot, their keys are disjoint.
     pub(super) checks_collisions: bool,
     pub(super) verbatim: VerbatimColumns,
 }
@@ -75,6 +76,9 @@ impl<'a> Target<'a> {
                 "cannot merge {} and {} into {id}: their primary keys differ. Set `primary-keys` in a transform",
                 first.table.id, other.table.id
             )));
+        }
+        if !definition.source.takes_snapshot() {
+            check_disjoint_keys(&id, &shards)?;
         }
         // This also holds for a topic: compaction and consumers apply its records by key.
         if let [first, second, ..] = &shards[..]
