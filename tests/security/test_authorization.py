@@ -204,6 +204,8 @@ def test_roles_match_the_manual(binary, cluster, parameters):
     if begun.returncode != 0:
         fail(f"run: {begun.stderr}")
     cluster.until("a job", lambda: '"RUNNING"' in cluster.send("jm0", "GET", f"/jobs/{A_JOB}/status", "see")[1])
+    granted = cluster.command("jm0", "operate", "sql", "-e", "CREATE TABLE granted (n INT); GRANT SELECT ON granted TO `read`")
+    expect_that(f"GRANT: {granted.stderr}", granted.returncode == 0)
     rights, tried = Rights(cluster), [routes(), list(commands(binary))]
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         for done in [*(pool.submit(rights.check_route, *route) for route in tried[0]),
@@ -219,6 +221,7 @@ def test_roles_of_sql_statements(cluster):
     pytest.importorskip("psycopg")
     roles = SqlRoles(cluster)
     roles.check_port()
+    roles.check_port_with_one_grant()
     roles.check_gateway()
     roles.check_result_owners()
     roles.check_demotion()

@@ -60,6 +60,12 @@ pub struct DatabaseContent {
     /// The options of the `WITH` clause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
+    /// The users who have a grant on the whole database.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub readers: BTreeSet<String>,
+    /// The users who have a grant on a table or view, by its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub object_readers: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A change to the catalog. A change without a version creates an entry, and a change without content drops
@@ -393,6 +399,11 @@ impl Catalog {
     /// All databases.
     pub fn databases(&self) -> impl Iterator<Item = (&str, &Versioned<DatabaseContent>)> {
         self.databases.iter().map(|(name, database)| (name.as_str(), database))
+    }
+
+    /// Looks up a database that has a znode.
+    pub fn database(&self, name: &str) -> Option<&Versioned<DatabaseContent>> {
+        self.databases.get(name)
     }
 
     /// All objects, with database and name.

@@ -129,8 +129,10 @@ impl Clients {
 
     /// The rows of `pg_stat_activity`, as `viewer` may see them.
     pub(crate) fn activity(&self, viewer: &Interrupt) -> Vec<Activity> {
-        let sees_all = viewer.role() == Ok(Role::Administer);
-        let clients: Vec<_> = lock(&self.by_key).values().cloned().collect();
+        let role = viewer.role().unwrap_or(Role::Read);
+        let sees_all = role == Role::Administer;
+        let mut clients: Vec<_> = lock(&self.by_key).values().cloned().collect();
+        clients.retain(|client| role > Role::Read || client.interrupt.user == viewer.user);
         let shown = |client: &Arc<ClientState>| {
             let mut activity = lock(&client.activity).clone();
             if sees_all || activity.user == viewer.user {

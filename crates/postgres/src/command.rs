@@ -165,6 +165,7 @@ fn is_flink_show_target(name: &str) -> bool {
         "connections",
         "databases",
         "functions",
+        "grants",
         "jars",
         "jobs",
         "models",

@@ -13,6 +13,7 @@ use streamkeeper_diagnostics::CodedError;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::session::{Arguments, CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session};
+use streamkeeper_sql_planner::catalog::ObjectPath;
 use streamkeeper_types::schema::Field;
 
 use crate::error::unsupported;
@@ -30,6 +31,8 @@ pub enum AuthMethod {
 /// A user's role in the cluster. Each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
+    /// Queries only the tables and views on which it has a grant.
+    Read,
     /// Reads materialized tables and the catalog.
     See,
     /// Also reads other tables, and changes tables and jobs.
@@ -58,6 +61,11 @@ pub trait Cluster: Send + Sync {
     /// The current role of an authenticated user, or `None` if the user has been removed.
     fn role(&self, _user: &str) -> Option<Role> {
         Some(Role::Administer)
+    }
+
+    /// Whether a user with the role [`Role::Read`] currently has a grant on a table or view.
+    fn is_granted(&self, _user: &str, _relation: &ObjectPath) -> bool {
+        false
     }
 
     /// Whether clients authenticate. If not, no connections or query permits are reserved for administrators.

@@ -6,9 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use streamkeeper_pg_catalog::Error;
+use streamkeeper_sql_planner::catalog::ObjectPath;
+
 use crate::engine::{Cluster, Role};
 use crate::error::{Result, error};
 use crate::lock;
+
+/// The permissions with which a query was planned. The user must retain them to fetch its rows.
+pub(crate) struct Permissions {
+    pub(crate) role: Role,
+    /// The tables and views that the query names.
+    pub(crate) relations: Vec<ObjectPath>,
+}
 
 /// Ends a statement early on a cancel request, a statement timeout, a disconnect or a revoked role.
 pub(crate) struct Interrupt {
@@ -45,17 +55,37 @@ impl Interrupt {
         self.cluster.has_users() && self.role() == Ok(Role::Administer)
     }
 
-    /// Fails if the user has lost read permissions since the query was planned. `planned_as` is the user's
-    /// role at planning time.
+    /// Fails if the user has lost a role that it had when the query was planned.
     pub(crate) fn require_role(&self, planned_as: Role) -> Result<()> {
-        if self.role()? >= planned_as.min(Role::Operate) {
+        let required = planned_as.min(Role::Operate);
+        if self.role()? >= required {
             return Ok(());
         }
+        Err(self.lost_permission_error(if required == Role::See {
+            "the role see"
+        } else {
+            "the role operate"
+        }))
+    }
+
+    /// Fails if the user has lost a role or a grant since the query was planned.
+    pub(crate) fn require(&self, permissions: &Permissions) -> Result<()> {
+        self.require_role(permissions.role)?;
+        if permissions.role > Role::Read {
+            return Ok(());
+        }
+        match permissions.relations.iter().find(|relation| !self.cluster.is_granted(&self.user, relation)) {
+            Some(relation) => Err(self.lost_permission_error(&format!("the grant on {}", relation.object))),
+            None => Ok(()),
+        }
+    }
+
+    fn lost_permission_error(&self, permission: &str) -> Error {
+        let user = &self.user;
         let message = format!(
-            "permission denied for an open query: {} lost the role operate after it started; run it again",
-            self.user
+            "permission denied for an open query: {user} lost {permission} after it started; run it again"
         );
-        Err(error("42501", message))
+        error("42501", message)
     }
 
     /// Fails if the statement has been interrupted. The connection's thread must not use the socket during

@@ -40,6 +40,16 @@ fn take_keywords(cursor: &mut Cursor<'_, '_>) -> Option<Target> {
     let verbs =
         ["insert", "truncate", "describe", "desc", "show", "create", "drop", "alter", "refresh", "comment"];
     cursor.take(&["explain"]);
+    if cursor.take_any(&["grant", "revoke"]).is_some() {
+        cursor.0 = &cursor.0[cursor.0.iter().position(|token| token.is("on"))? + 1..];
+        // The engine folds the names of schemas itself.
+        if cursor.take(&["schema"]) || cursor.take(&["all", "tables"]) {
+            return None;
+        }
+        cursor.take(&["table"]);
+        return Some(Target::Relations);
+    }
+
     let verb = cursor.take_any(&verbs)?;
     match verb {
         "insert" => return cursor.take_any(&["into", "overwrite"]).map(|_| Target::Inserted),

@@ -13,7 +13,7 @@ use crate::client_encoding::TextLayout;
 use crate::copy::CopyEncoder;
 use crate::engine::Role;
 use crate::error::{Result, error};
-use crate::interrupt::Interrupt;
+use crate::interrupt::{Interrupt, Permissions};
 use crate::preview::Preview;
 use crate::query::{Poll, RunningQuery};
 use crate::subscribe::Subscription;
@@ -76,8 +76,7 @@ impl BatchProducer {
 /// The rows of a result that have not been sent.
 pub(crate) struct Rows {
     source: RowSource,
-    /// The user's role when the query was planned. The user must still have that role to fetch more rows.
-    pub(crate) planned_as: Role,
+    pub(crate) permissions: Permissions,
     /// The notices to send before the next row.
     pub(crate) notices: Vec<String>,
 }
@@ -229,7 +228,8 @@ impl RowWriter<'_> {
 
 impl Rows {
     fn new(source: RowSource) -> Self {
-        Self { source, planned_as: Role::See, notices: Vec::new() }
+        let permissions = Permissions { role: Role::Read, relations: Vec::new() };
+        Self { source, permissions, notices: Vec::new() }
     }
 
     pub(crate) fn from_batches(fields: Vec<Field>, ready: Vec<RecordBatch>) -> Self {
@@ -280,14 +280,14 @@ impl Rows {
 
     /// Sends at most `max_rows` rows, and returns the number of rows sent.
     pub(crate) fn send(&mut self, max_rows: u64, context: SendContext<'_>) -> Result<u64, Failure> {
-        context.interrupt.require_role(self.planned_as)?;
+        context.interrupt.require(&self.permissions)?;
         self.notices.drain(..).try_for_each(|notice| context.wire.put_notice(&notice))?;
         let mut writer = RowWriter { context, rows_sent: 0, scratch: Vec::new(), converted: Vec::new() };
         match &mut self.source {
             RowSource::Values { types, rows, .. } => {
                 writer.write_values(types, rows.take(usize::try_from(max_rows).unwrap_or(usize::MAX)))?
             }
-            RowSource::Batches(batches) => batches.send(max_rows, self.planned_as, &mut writer)?,
+            RowSource::Batches(batches) => batches.send(max_rows, &self.permissions, &mut writer)?,
         }
         Ok(writer.rows_sent)
     }
@@ -298,7 +298,12 @@ impl Batches {
         matches!(self.producer, Some(BatchProducer::Subscription(_)))
     }
 
-    fn send(&mut self, max_rows: u64, planned_as: Role, writer: &mut RowWriter<'_>) -> Result<(), Failure> {
+    fn send(
+        &mut self,
+        max_rows: u64,
+        permissions: &Permissions,
+        writer: &mut RowWriter<'_>,
+    ) -> Result<(), Failure> {
         let is_live = self.is_live();
         let mut is_overdue = false;
         let wait = if is_live { writer.context.wait } else { Wait::Forever };
@@ -321,7 +326,6 @@ impl Batches {
             }
             let Some(producer) = self.producer.as_mut() else { break };
             writer.context.interrupt.check()?;
-            writer.context.interrupt.require_role(planned_as)?;
             let timeout = match wait {
                 Wait::FirstRow if writer.rows_sent > 0 => Duration::ZERO,
                 Wait::Until(deadline) => {
@@ -331,7 +335,10 @@ impl Batches {
             };
             // After the deadline, one last non-blocking poll fetches any available rows.
             is_overdue = timeout.is_zero();
-            match producer.poll(timeout)? {
+            let polled = producer.poll(timeout);
+            // Check after the wait, so that a change that follows a REVOKE is never sent.
+            writer.context.interrupt.require(permissions)?;
+            match polled? {
                 Poll::Batch(batch) => self.buffered.push(batch),
                 // Flush, so that the client sees the start of a COPY before the first row arrives.
                 Poll::Pending if is_live => writer.context.wire.send()?,

@@ -201,6 +201,9 @@ impl Preparer<'_> {
     /// Prepares a single statement. `declared_types` holds the parameter types that the client has specified.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Statement> {
         let mut tokens = tokenize_with_limits(text)?;
+        if self.tables.is_of_grantee() {
+            self.require_read(text, Cursor(&tokens))?;
+        }
         let text = if has_flink_syntax(&tokens) { text.into() } else { self.names().fold(text, &tokens)? };
         if let Cow::Owned(folded) = &text {
             tokens = lexer::tokens(folded).collect();
@@ -217,6 +220,24 @@ impl Preparer<'_> {
             action,
             prepared_for: (Arc::downgrade(&self.tables), self.generation),
         })
+    }
+
+    /// Rejects all statements but queries and session commands, before any of their names is looked up.
+    fn require_read(&self, text: &str, cursor: Cursor<'_, '_>) -> Result<()> {
+        let Some(first) = cursor.0.first() else { return Ok(()) };
+        let is_read = is_query(cursor.clone()) && !(first.is("with") && is_postgres_only_write(text))
+            || first.is("subscribe")
+            || first.is("copy")
+            || command::parse(text, cursor)?.is_some();
+        if is_read {
+            return Ok(());
+        }
+        let message = format!(
+            "permission denied for {}: {} has the role read, which allows only queries",
+            first.text.to_uppercase(),
+            self.user
+        );
+        Err(error("42501", message))
     }
 
     fn names(&mut self) -> Names<'_> {
@@ -657,7 +678,7 @@ fn is_ddl(tokens: &[Token<'_>]) -> bool {
     if cursor.take(&["create"]) {
         return cursor.take_any(&["schema", "index", "unique"]).is_some();
     }
-    cursor.take_any(&["alter", "drop", "comment"]).is_some()
+    cursor.take_any(&["alter", "drop", "comment", "grant", "revoke"]).is_some()
 }
 
 fn is_query(mut cursor: Cursor<'_, '_>) -> bool {

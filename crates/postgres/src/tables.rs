@@ -9,10 +9,11 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
 use streamkeeper_sql::session::Session;
-use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
+use streamkeeper_sql_parser::parser::postgres::rules::{Constraint, TableRules};
 use streamkeeper_sql_parser::parser::postgres_source;
 use streamkeeper_sql_planner::catalog::{
-    Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, Definition, ObjectPath, TEMPORARY_DATABASE,
+    Catalog as SqlCatalog, CatalogObject, DEFAULT_DATABASE, DatabasePath, Definition, ObjectPath,
+    TEMPORARY_DATABASE,
 };
 use streamkeeper_types::schema::Field;
 
@@ -58,6 +59,8 @@ pub struct Tables {
     databases: BTreeMap<String, String>,
     /// The tables and views that statements have named, by lower-case name.
     tables: Mutex<BTreeMap<String, Vec<Arc<Table>>>>,
+    /// The user whose grants select the schemas and relations that `pg_catalog` lists.
+    grantee: Option<String>,
 }
 
 impl Tables {
@@ -93,7 +96,24 @@ impl Tables {
             temporary: Vec::new(),
             databases,
             tables: Mutex::default(),
+            grantee: None,
         }
+    }
+
+    /// Restricts a new snapshot to the grants of a user.
+    #[must_use]
+    pub fn granted_to(mut self, user: &str) -> Self {
+        let has_grants = |database: &str| {
+            self.objects
+                .grants(&DatabasePath::of_default(database))
+                .is_some_and(|grants| grants.include(user))
+        };
+        self.databases.retain(|_, database| database == DEFAULT_DATABASE || has_grants(database));
+        Self { grantee: Some(user.to_owned()), ..self }
+    }
+
+    pub(crate) fn is_of_grantee(&self) -> bool {
+        self.grantee.is_some()
     }
 
     /// The snapshot for a catalog query of a connection, whose own objects are in `session`.
@@ -112,12 +132,17 @@ impl Tables {
             temporary,
             databases: self.databases.clone(),
             tables: Mutex::default(),
+            grantee: self.grantee.clone(),
         })
     }
 
     /// The system catalogs. The calling thread needs a large stack.
     pub(crate) fn pg_catalog(&self) -> &Catalog {
         self.pg_catalog.get_or_init(|| {
+            if let Some(user) = &self.grantee {
+                return self.granted_catalog(user);
+            }
+
             let mut cache = lock(&self.relations.0);
             let mut previous = std::mem::take(&mut *cache);
             let mut relations = self.temporary.clone();
@@ -140,6 +165,23 @@ impl Tables {
                 .with_inputs(inputs)
                 .with_rules(rules)
         })
+    }
+
+    /// Lists the relations that a user may read, without their queries and foreign keys, which name other relations.
+    fn granted_catalog(&self, user: &str) -> Catalog {
+        let mut relations = Vec::new();
+        let mut rules = BTreeMap::new();
+        for (path, _) in self.objects.permanent() {
+            let is_readable = self.objects.is_granted(user, &path)
+                && self.objects.object(&path).is_some_and(CatalogObject::is_grantable);
+            if is_readable && let Some(mut described) = self.describe(&path) {
+                described.relation.view.iter_mut().for_each(String::clear);
+                described.rules.constraints.retain(|_, rule| !matches!(rule, Constraint::ForeignKey(_)));
+                rules.insert((described.relation.schema.clone(), path.object), described.rules);
+                relations.push(described.relation);
+            }
+        }
+        Catalog::new(self.databases.keys().cloned().collect(), relations).with_rules(rules)
     }
 
     fn is_current(&self, path: &ObjectPath, cached: &CachedRelation) -> bool {

@@ -9,7 +9,7 @@ import subprocess
 
 from processes import Cluster
 
-ROLES = ["see", "operate", "administer"]
+ROLES = ["read", "see", "operate", "administer"]
 PASSWORD = "open sesame"
 # The minimum of RFC 7677. With the default of `user add`, a connection costs more than most statements.
 CHEAP_ITERATIONS = 4096

@@ -73,7 +73,8 @@ SAMPLES = {
         "Update": ([], ["UPDATE nowhere SET n = 1"]),
         "Call": ([], ["CALL nowhere()"]),
         "Flush": ([], ["FLUSH"]),
-        "PostgresDdl": ([], ["DROP INDEX nowhere", "CALL POSTGRES 'DROP TABLE nowhere'"]),
+        "PostgresDdl": ([], ["DROP INDEX nowhere", "CALL POSTGRES 'DROP TABLE nowhere'", "GRANT SELECT ON nowhere TO ann",
+                             "REVOKE SELECT ON nowhere FROM ann"]),
         "CompilePlan": ([], ["COMPILE PLAN 'nowhere.json' FOR INSERT INTO nowhere VALUES (1)"]),
         "ExecutePlan": ([], ["EXECUTE PLAN 'nowhere.json'"]),
         "StopJob": ([], [f"STOP JOB '{NO_JOB}'"]),
@@ -87,7 +88,7 @@ SAMPLES = {
             "UserFunctions": "USER FUNCTIONS", "Procedures": "PROCEDURES", "Models": "MODELS", "Modules": "MODULES", "Jars": "JARS",
             "FullModules": "FULL MODULES", "Partitions": "PARTITIONS source", "CreateTable": "CREATE TABLE source",
             "CreateView": "CREATE VIEW of_kept", "CreateCatalog": "CREATE CATALOG nowhere",
-            "Connections": "CONNECTIONS", "CreateConnection": "CREATE CONNECTION nowhere",
+            "Grants": "GRANTS", "Connections": "CONNECTIONS", "CreateConnection": "CREATE CONNECTION nowhere",
             "CreateMaterializedTable": "CREATE MATERIALIZED TABLE kept", "CreateModel": "CREATE MODEL nowhere"}.items()},
     },
     # What only the PostgreSQL port has.
@@ -106,6 +107,10 @@ SAMPLES = {
         "Flink": ([], ['INSERT INTO "nowhere" SELECT 1::int']),
     },
 }
+READS_OF_KEPT = [
+    "SELECT count(*) FROM kept", "SELECT n FROM kept WHERE n = 1", "SELECT * FROM `kept`", "COPY kept TO STDOUT",
+    "DECLARE c CURSOR WITH HOLD FOR SELECT * FROM kept; CLOSE c", "DECLARE c CURSOR WITH HOLD FOR SUBSCRIBE kept; CLOSE c",
+]
 SOURCES = {"Statement": "sql-parser/src/parser/ast.rs", "ShowKind": "sql-parser/src/parser/ast.rs", "Action": "postgres/src/statement.rs"}
 
 
@@ -183,6 +188,15 @@ class SqlRoles:
         denials = self.audit_lines(".audit.refused.jsonl")[before:]
         expect("audited denials", [(line["user"], line["status"]) for line in denials], [("see", 403) for _, role in everything if role == "operate"])
         expect("the objects of denials", [line["path"] for line in denials], has("table source", "DROP TABLE nowhere"))
+
+    def check_port_with_one_grant(self):
+        """The role `read` runs only those statements of `see` that query its table, or no table."""
+        with self.connect("operate") as connection:
+            connection.execute("GRANT SELECT ON kept TO read")
+        allowed = {*SAMPLES["Action"]["Empty"][0], *SAMPLES["Action"]["Command"][0], *SAMPLES["Action"]["Catalog"][0], *READS_OF_KEPT}
+        with self.connect("read") as connection:
+            for statement, _ in samples(*SAMPLES):
+                expect(f"{statement} as read", self.sqlstate(connection, statement), None if statement in allowed else DENIED)
 
     def open_session(self, user):
         return "/v4/sessions/" + self.request(user, "POST", "/v4/sessions", {"properties": {}})[1]["sessionHandle"]

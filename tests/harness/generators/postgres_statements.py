@@ -70,9 +70,11 @@ OBJECTS = {
 UNSUPPORTED = [
     *(f"{{{verb} {kind}}} {rest}" for kind, rests in OBJECTS.items() for verb, rest in zip(["CREATE", "ALTER", "DROP"], rests, strict=True) if rest),
     "{ANALYZE} t", "{CHECKPOINT}", "{CLUSTER} t", "{COMMENT ON INDEX} i IS 'c'", "{COMMIT PREPARED} 'x'", "{COMMIT AND CHAIN}", "{DO} $$ BEGIN END $$",
-    "{EXECUTE} x (1)", "{GRANT} SELECT ON t TO x", "{IMPORT FOREIGN SCHEMA} x FROM SERVER s INTO y", "{LISTEN} x", "{LOAD} 'x'", "{LOCK} t", "{NOTIFY} x",
+    "{EXECUTE} x (1)", "{GRANT} INSERT ON t TO x", "GRANT SELECT ON t TO {PUBLIC}",
+    "GRANT SELECT ON t TO x {WITH GRANT OPTION}", "GRANT SELECT ON {SEQUENCE} s TO x", "{GRANT} SELECT (n) ON t TO x",
+    "{IMPORT FOREIGN SCHEMA} x FROM SERVER s INTO y", "{LISTEN} x", "{LOAD} 'x'", "{LOCK} t", "{NOTIFY} x",
     "{MERGE} INTO t USING v ON true WHEN MATCHED THEN DO NOTHING", "{PREPARE} y AS SELECT 1", "{PREPARE TRANSACTION} 'x'", "{REASSIGN OWNED} BY x TO y",
-    "{REINDEX} TABLE t", "{REVOKE} SELECT ON t FROM x", "{ROLLBACK PREPARED} 'x'", "{SECURITY LABEL} ON TABLE t IS 'x'", "SELECT * {INTO} x FROM t",
+    "{REINDEX} TABLE t", "{REVOKE} INSERT ON t FROM x", "{ROLLBACK PREPARED} 'x'", "{SECURITY LABEL} ON TABLE t IS 'x'", "SELECT * {INTO} x FROM t",
     "SELECT 1 {INTO} x", "{SET ROLE} x", "{SET SESSION AUTHORIZATION} x", "{VACUUM}", "{TRUNCATE} t, t", "TRUNCATE t {RESTART IDENTITY}", "TRUNCATE t {CASCADE}",
     "{COPY} t TO 'x'",
     *(f"CREATE TABLE x {rest}" for rest in ["({LIKE} t)", "() {INHERITS} (t)", "(n int) {PARTITION BY} LIST (n)", "{PARTITION OF} t DEFAULT", "{OF} y",

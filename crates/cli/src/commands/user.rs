@@ -46,7 +46,7 @@ enum Command {
         /// The user name, or a certificate's subject such as `CN=prometheus,O=Example`.
         name: String,
         /// The user's role.
-        #[arg(long, value_name = "see|operate|administer", default_value = "see")]
+        #[arg(long, value_name = "read|see|operate|administer", default_value = "see")]
         role: Role,
         /// Authenticate the user by a client certificate with this subject, instead of a password.
         #[arg(long)]

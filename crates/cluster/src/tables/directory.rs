@@ -20,6 +20,7 @@ use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
 use streamkeeper_dataflow::queryable::{
     self, ExpectedSchema, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
 };
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_zookeeper::{State, block_on};
 
@@ -93,48 +94,50 @@ impl TableDirectory {
         replacements: &[String],
     ) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
-        let lookup =
-            async {
-                if table.database == subscriptions::DATABASE {
-                    return self.look_up_subscription(&table.name).await;
+        let lookup = async {
+            if table.database == subscriptions::DATABASE {
+                return self.look_up_subscription(&table.name).await;
+            }
+            self.cluster.sync().await?;
+            let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
+            let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
+            let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
+            let details = object.and_then(|object| TableDetails::from_object(&object.value));
+            let job = match self.preferred_job(table, details.unwrap_or_default(), replacements).await? {
+                Ok(job) => job,
+                Err(error) => return Ok(Err(error)),
+            };
+            let id = match job {
+                Some(id) => id,
+                None if is_plain => return Ok(Ok(ShardAssignment::default())),
+                None if is_materialized => {
+                    let reason = "it has no job yet: ALTER MATERIALIZED TABLE … REFRESH starts one";
+                    return Ok(Err(ShardError::Passing(reason.into())));
                 }
-                self.cluster.sync().await?;
-                let object =
-                    CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
-                let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
-                let is_materialized = object.as_ref().is_some_and(|object| is_materialized(&object.value));
-                let details = object.and_then(|object| TableDetails::from_object(&object.value));
-                let job = match self.preferred_job(table, details.unwrap_or_default(), replacements).await? {
-                    Ok(job) => job,
-                    Err(error) => return Ok(Err(error)),
-                };
-                let id = match job {
-                    Some(id) => id,
-                    None if is_plain => return Ok(Ok(ShardAssignment::default())),
-                    None if is_materialized => {
-                        let reason = "it has no job yet: ALTER MATERIALIZED TABLE … REFRESH starts one";
-                        return Ok(Err(ShardError::Passing(reason.into())));
-                    }
-                    None => {
-                        return Ok(Err(ShardError::Gone(
-                            SqlState::UndefinedTable.error("it has been dropped"),
-                        )));
-                    }
-                };
-                match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
+                None => {
+                    return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.error("it has been dropped"))));
+                }
+            };
+            match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
                 Ok(Job { result: Some(result), .. }) if is_plain => {
-                    let cause = result.value.failure().unwrap_or_else(|| "it was cancelled".into());
-Ok(Err(ShardError::Passing(cause.context(format_args!("its job {id} has ended, and is being restored")))))
-}
-                Err(Error::NoJob { .. }) if is_plain => Ok(Err(ShardError::Gone(format!(
-                    "its job {id} does not exist: restore the table from a backup"
-                ).into()))),
-                Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(
-                    "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
-                ).into()))),
+                    let cause =
+                        result.value.failure().map_or_else(|| "it was cancelled".into(), as_unreadable);
+                    Ok(Err(ShardError::Passing(
+                        cause.context(format_args!("its job {id} has ended, and is being restored")),
+                    )))
+                }
+                Err(Error::NoJob { .. }) if is_plain => Ok(Err(ShardError::Gone(
+                    format!("its job {id} does not exist: restore the table from a backup").into(),
+                ))),
+                Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(
+                    format!(
+                        "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
+                    )
+                    .into(),
+                ))),
                 found => found.map(|job| shard_assignment(&id.to_string(), &job)),
             }
-            };
+        };
 
         let result = tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
             .await
@@ -287,11 +290,19 @@ impl queryable::Directory for TableDirectory {
     }
 }
 
+/// Gives a job's failure the code of an unreadable table. It is not the reader's error, and the PostgreSQL port hides
+/// the messages with this code from users who may not see jobs.
+fn as_unreadable(failure: CodedError) -> CodedError {
+    SqlState::ObjectNotInPrerequisiteState.error(failure.message)
+}
+
 /// The TaskManager of each subtask of the job's last vertex, which holds the table's shards.
 fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let how = match (result.state, result.failure()) {
-            (JobState::Failed, Some(error)) => error.map_message(|error| format!("has failed ({error})")),
+            (JobState::Failed, Some(error)) => {
+                as_unreadable(error).map_message(|error| format!("has failed ({error})"))
+            }
             (JobState::Canceled, _) => "was cancelled".into(),
             _ => "has ended".into(),
         };

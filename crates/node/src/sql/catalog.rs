@@ -15,7 +15,8 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_sql::session::{MaterializedTableMode, Session};
 use streamkeeper_sql_planner::catalog::{
-    CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, Definition, ListedObject, permanent_path,
+    CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, Definition, Grants, ListedObject, ObjectPath,
+    permanent_path,
 };
 
 use super::job_spec;
@@ -39,7 +40,18 @@ fn to_database(content: &DatabaseContent) -> Database {
     let mut database = Database::default();
     database.comment.clone_from(&content.comment);
     database.options = content.options.clone().into_iter().collect();
+    database.grants =
+        Grants { on_schema: content.readers.clone(), on_relations: content.object_readers.clone() };
     database
+}
+
+/// Whether a grant lets a user read a table or view.
+pub(super) fn is_granted(catalog: &Catalog, user: &str, relation: &ObjectPath) -> bool {
+    catalog.database(&relation.database).is_some_and(|stored| {
+        let DatabaseContent { readers, object_readers, .. } = &stored.value;
+        readers.contains(user)
+            || object_readers.get(&relation.object).is_some_and(|users| users.contains(user))
+    })
 }
 
 fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
@@ -62,17 +74,28 @@ fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
     }
 }
 
+/// What a session may learn from the catalog beyond its definitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disclosure {
+    /// Nothing. The errors of jobs may quote rows and addresses.
+    None,
+    /// Why tables are stale.
+    Failures,
+    /// Also the tables' passwords, which a query needs if it runs in this process.
+    Passwords,
+}
+
 /// A version of the cluster's catalog, as sessions read it.
 struct SharedCatalog {
     catalog: Catalog,
-    decrypts_passwords: bool,
+    disclosure: Disclosure,
     pending_tables: OnceLock<Vec<ObjectName>>,
 }
 
 impl CatalogSnapshot for SharedCatalog {
     fn definition(&self, database: &str, name: &str) -> Option<Definition> {
         let mut definition = to_definition(database, &self.catalog.get(database, name)?.value);
-        if self.decrypts_passwords {
+        if self.disclosure == Disclosure::Passwords {
             definition.statement = streamkeeper_cluster::opened(&definition.statement);
         }
         Some(definition)
@@ -99,7 +122,8 @@ impl CatalogSnapshot for SharedCatalog {
     }
 
     fn stale_reason(&self, table: &TableName) -> Option<String> {
-        stale_reason(&self.catalog, table)
+        let reason = stale_reason(&self.catalog, table)?;
+        Some(if self.disclosure == Disclosure::None { "the role `see` shows why".to_owned() } else { reason })
     }
 
     fn pending_tables(&self) -> &[ObjectName] {
@@ -135,14 +159,13 @@ pub struct LoadedCatalog {
 
 /// Replaces a session's databases, tables and views with those of `catalog`.
 pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatalog {
-    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: false, pending_tables: OnceLock::new() }
-        .attach_to(session);
+    load_with(Disclosure::Failures, catalog, session);
     LoadedCatalog { catalog: catalog.clone(), databases: session.databases() }
 }
 
-/// Like [`load_from`], for a query that runs in this process and so needs the tables' passwords.
-pub(super) fn load_decrypted(catalog: &Catalog, session: &mut Session) {
-    SharedCatalog { catalog: catalog.clone(), decrypts_passwords: true, pending_tables: OnceLock::new() }
+/// Like [`load_from`], for a session that changes no definition.
+pub(super) fn load_with(disclosure: Disclosure, catalog: &Catalog, session: &mut Session) {
+    SharedCatalog { catalog: catalog.clone(), disclosure, pending_tables: OnceLock::new() }
         .attach_to(session);
 }
 
@@ -206,7 +229,7 @@ impl LoadedCatalog {
 
     /// The version of a database's znode, if it has one.
     pub fn database_version(&self, name: &str) -> Option<i32> {
-        self.catalog.databases().find(|(database, _)| *database == name).map(|(_, stored)| stored.version)
+        self.catalog.database(name).map(|stored| stored.version)
     }
 
     /// Lists the differences from the loaded catalog: creations and updates, then drops. A database is
@@ -227,6 +250,8 @@ impl LoadedCatalog {
                 let content = DatabaseContent {
                     comment: content.comment.clone(),
                     options: content.options.iter().cloned().collect(),
+                    readers: content.grants.on_schema.clone(),
+                    object_readers: content.grants.on_relations.clone(),
                 };
                 changes.push(Change::Database { database: name.clone(), content: Some(content), version });
             }

@@ -34,7 +34,7 @@ use self::write_plans::WritePlans;
 use crate::clients::{ClientState, Clients};
 use crate::column::Column;
 use crate::command::Command;
-use crate::engine::{Engine, StatementOutput};
+use crate::engine::{Engine, Role, StatementOutput};
 use crate::error::{Result, error};
 use crate::lexer;
 use crate::query_limit::Admission;
@@ -379,6 +379,25 @@ impl Session {
 
     /// Executes a portal, and sends at most `max_rows` rows. A portal that fails is closed.
     pub(crate) fn execute(
+        &mut self,
+        name: &str,
+        max_rows: u64,
+        wire: &mut MessageStream,
+    ) -> Result<ExecuteOutcome, Failure> {
+        match self.execute_portal(name, max_rows, wire) {
+            // This error quotes the failure of the table's job, and so may contain other rows and addresses.
+            Err(Failure::Statement(Error { code: "55000", .. }))
+                if self.client.interrupt.role()? == Role::Read =>
+            {
+                let message =
+                    "a table of this query is unreadable at the moment: retry; the role `see` shows why";
+                Err(error("55000", message).into())
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn execute_portal(
         &mut self,
         name: &str,
         max_rows: u64,

@@ -10,6 +10,7 @@ use crate::command::Command;
 use crate::copy::CopyEncoder;
 use crate::error::{Result, error};
 use crate::explain::ExplainOptions;
+use crate::interrupt::Permissions;
 use crate::position::PositionTracker;
 use crate::preview::{ChangelogSample, Preview};
 use crate::query::{self, QueryMode, ResultKind, StartedQuery};
@@ -69,12 +70,13 @@ impl Session {
         }
     }
 
-    /// Starts a statement whose rows depend on the user's role, and records that role in the result.
+    /// Starts a statement whose rows depend on the user's role, and records the permissions that it has used.
     fn start_with_role(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
         let role_before = self.client.interrupt.role()?;
         let mut rows = start(self)?;
         // The user's role may have changed during planning, so record the more privileged of the two roles.
-        rows.planned_as = role_before.max(self.client.interrupt.role()?);
+        let role = role_before.max(self.client.interrupt.role()?);
+        rows.permissions = Permissions { role, relations: self.engine.session().named_relations() };
         Ok(rows)
     }
 

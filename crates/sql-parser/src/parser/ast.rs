@@ -498,6 +498,7 @@ pub enum ShowKind {
     CreateModel,
     Connections,
     CreateConnection,
+    Grants,
 }
 
 /// An option of `EXPLAIN` that adds details to the plan.

@@ -145,6 +145,7 @@ impl Effect {
             | ShowKind::CreateView
             | ShowKind::CreateCatalog
             | ShowKind::CreateMaterializedTable
+            | ShowKind::Grants
             | ShowKind::Connections
             | ShowKind::CreateConnection
             | ShowKind::CreateModel => Self::Settings,

@@ -40,10 +40,10 @@ fn index_definition(cursor: &mut Cursor) -> Result<String> {
 }
 
 /// Flink's names are case-sensitive.
-fn quoted(name: &Ident) -> String {
+pub(super) fn quoted(name: &Ident) -> String {
     format!("\"{}\"", name.value.replace('"', "\"\""))
 }
 
-fn quoted_path(name: &ObjectName) -> String {
+pub(super) fn quoted_path(name: &ObjectName) -> String {
     Vec::from_iter(name.0.iter().filter_map(ObjectNamePart::as_ident).map(quoted)).join(".")
 }

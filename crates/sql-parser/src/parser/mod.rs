@@ -7,7 +7,8 @@
 //! - `keywords`: distinguishes non-reserved keywords from names;
 //! - [`parse_script`] (`script`): splits the script into statements, each with its source location;
 //!   `parameters` first binds the values of placeholders;
-//! - `statement`, `create`, `alter`, `index`, using `cursor`: parse Flink's statements into the types of `ast`;
+//! - `statement`, `create`, `alter`, `index`, `grants`, using `cursor`: parse Flink's statements into the
+//!   types of `ast`;
 //! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
 //!   `JSON_VALUE(…)`;
 //! - `postgres`: queries in the PostgreSQL dialect, and the statements around them; `postgres_ast`: its DDL;
@@ -43,6 +44,7 @@ mod dialect_check;
 mod display;
 mod effect;
 pub mod field_access;
+mod grants;
 mod index;
 mod keywords;
 mod match_subquery;

@@ -44,6 +44,34 @@ pub enum Ddl {
         column: Option<Ident>,
         comment: Option<String>,
     },
+    Grants(GrantChange),
+}
+
+/// `GRANT` or `REVOKE`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct GrantChange {
+    pub action: GrantAction,
+    pub target: GrantTarget,
+    pub names: Vec<ObjectName>,
+    pub users: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GrantAction {
+    Grant,
+    /// `GRANT USAGE ON SCHEMA`, which PostgreSQL requires beside a grant on a table.
+    GrantUsage,
+    Revoke,
+}
+
+/// What the names of a [`GrantChange`] stand for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GrantTarget {
+    Relations,
+    /// Schemas, with their present and future relations.
+    Schemas,
+    /// `ALL TABLES IN SCHEMA`.
+    ExistingRelationsInSchemas,
 }
 
 /// `DROP` of one or more tables, views, materialized views or schemas.

@@ -32,6 +32,9 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
     if let Some(statement) = super::index::index_statement(cursor)? {
         return Ok(statement);
     }
+    if let Some(statement) = super::grants::grant_statement(cursor)? {
+        return Ok(statement);
+    }
     if cursor.take(&["CREATE"]) {
         return create::create(cursor);
     }
@@ -372,7 +375,7 @@ fn show(cursor: &mut Cursor) -> Result<Statement> {
         Columns if !cursor.peek(&["FROM"]) && !cursor.peek(&["IN"]) => {
             return Err(cursor.expected("FROM and a table name"));
         }
-        CurrentCatalog | CurrentDatabase | Jars | Jobs | Modules | FullModules => {}
+        CurrentCatalog | CurrentDatabase | Grants | Jars | Jobs | Modules | FullModules => {}
         _ => {
             if cursor.take(&["FROM"]) || cursor.take(&["IN"]) {
                 show.name = Some(cursor.name()?);
@@ -417,6 +420,7 @@ pub(crate) const SHOW: &[(&[&str], ShowKind)] = &[
     (&["CREATE", "CATALOG"], ShowKind::CreateCatalog),
     (&["CREATE", "MATERIALIZED", "TABLE"], ShowKind::CreateMaterializedTable),
     (&["CREATE", "MODEL"], ShowKind::CreateModel),
+    (&["GRANTS"], ShowKind::Grants),
     (&["CONNECTIONS"], ShowKind::Connections),
     (&["CREATE", "CONNECTION"], ShowKind::CreateConnection),
 ];

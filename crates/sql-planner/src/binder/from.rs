@@ -384,7 +384,8 @@ impl Binder<'_> {
 
                 if let Some(view) = self.views.get(&path) {
                     self.names.repeat_lookups(view.lookups.clone());
-                    return Ok((rename(view.plan.clone(), &columns, span)?, path.to_vec()));
+                    let plan = self.with_view_barrier(view.plan.clone());
+                    return Ok((rename(plan, &columns, span)?, path.to_vec()));
                 }
 
                 // A view cannot see the common table expressions of the query that uses it.
@@ -407,7 +408,7 @@ impl Binder<'_> {
                 })?;
                 let lookups = first_lookup..self.names.lookup_count();
                 self.views.insert(path.clone(), BoundView { plan: plan.clone(), lookups });
-                Ok((rename(plan, &columns, span)?, path.to_vec()))
+                Ok((rename(self.with_view_barrier(plan), &columns, span)?, path.to_vec()))
             }
         }
     }

@@ -11,7 +11,7 @@
 //! - `named_windows`: the WINDOW clause; `extended_frame`: GROUPS, EXCLUDE and other frames of PostgreSQL
 //! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON;
 //!   `sample`: TABLESAMPLE
-//! - `postgres`: the PostgreSQL dialect
+//! - `postgres`: the PostgreSQL dialect; `view_barrier`: views for users who may not read their tables
 //! - `user_functions`: user-defined table and aggregate functions
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
@@ -48,6 +48,7 @@ mod temporal;
 mod time_travel;
 mod user_functions;
 mod using;
+mod view_barrier;
 mod window;
 pub mod write;
 
@@ -170,6 +171,11 @@ pub trait RelationResolver {
 
     /// Whether the session has a dead-letter table.
     fn has_dead_letters(&self) -> bool {
+        false
+    }
+
+    /// Whether the user may read a view without being allowed to read its tables.
+    fn needs_view_barriers(&self) -> bool {
         false
     }
 }

@@ -137,6 +137,7 @@ impl Catalog {
         if let (Some(entry), Some(database)) = (entry, self.database_mut(&new_path.parent())) {
             database.objects.insert(new_path.object.clone(), entry);
         }
+        self.move_grants(path, new_path);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::Drop;
 
 use super::objects::Objects;
-use super::{Catalog, DatabasePath, ExternalChanges, Result, name_parts, table};
+use super::{Catalog, DatabasePath, ExternalChanges, Grants, Result, name_parts, table};
 
 /// A database.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -16,6 +16,7 @@ pub struct Database {
     pub comment: Option<String>,
     /// The options of the `WITH` clause.
     pub options: Vec<(String, String)>,
+    pub grants: Grants,
     pub(super) objects: Objects,
 }
 

@@ -165,7 +165,7 @@ impl Catalog {
     pub fn put_materialized(&mut self, name: &ObjectName, table: CatalogTable) -> Result<()> {
         let path = self.path(name)?;
         if self.is_materialized(&path) {
-            self.forget_object(&path);
+            self.forget_definition(&path);
         }
         self.add(name, false, false, CatalogObject::Table(table)).map(drop)
     }

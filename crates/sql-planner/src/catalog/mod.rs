@@ -4,7 +4,7 @@
 //! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs, which are `built_in` or
 //!   come from a `jar`;
 //! - `connections`: named addresses and credentials; `secrets`: compares definitions with encrypted secrets;
-//! - `table`: table definitions and their validation;
+//! - `table`: table definitions and their validation; `grants`: the users who may read a table or view;
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
 //! - `altered_table`: `ALTER TABLE` with PostgreSQL's rules;
@@ -25,6 +25,7 @@ mod catalogs;
 mod connections;
 mod databases;
 mod external;
+mod grants;
 pub mod inferred;
 mod jar;
 mod lazy_entry;
@@ -60,6 +61,7 @@ pub use self::databases::Database;
 pub use self::external::Backend;
 pub use self::external::ExternalChanges;
 use self::external::SharedTableCache;
+pub use self::grants::Grants;
 pub use self::lazy_entry::Definition;
 use self::lazy_entry::LazyEntry;
 pub use self::lazy_entry::{DefinitionParser, ParsedDefinition};
@@ -448,7 +450,7 @@ impl Catalog {
             if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
                 self.temporary.remove(&path);
             } else if !create.temporary && self.permanent_entry(&path).is_some_and(LazyEntry::is_view) {
-                self.forget_object(&path);
+                self.forget_definition(&path);
             }
         }
         self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::View(view))

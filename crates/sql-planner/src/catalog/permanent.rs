@@ -12,7 +12,7 @@ use streamkeeper_types::schema::Field;
 use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
 use super::objects::{AttachedSnapshot, CatalogSnapshot, ListedObject};
 use super::{
-    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
+    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath, Grants,
     ObjectPath, show,
 };
 
@@ -80,15 +80,17 @@ impl Catalog {
         self.default_databases().map(|(name, database)| {
             let comment = database.comment.clone();
             let options = database.options.clone();
-            (name.as_str(), Database { comment, options, ..Database::default() })
+            let grants = database.grants.clone();
+            (name.as_str(), Database { comment, options, grants, ..Database::default() })
         })
     }
 
-    /// Creates a database, or updates its comment and options. Its tables and views are retained.
+    /// Creates a database, or replaces its comment, options and grants. Its tables and views are retained.
     pub fn put_database(&mut self, name: &str, database: Database) {
         let stored = self.default_databases_mut().entry(name.to_owned()).or_default();
         stored.comment = database.comment;
         stored.options = database.options;
+        stored.grants = database.grants;
     }
 
     /// Removes the databases and permanent objects of the default catalog, except for views that depend on
@@ -96,7 +98,10 @@ impl Catalog {
     pub fn forget(&mut self) {
         self.attached = None;
         let databases = self.default_databases_mut();
-        databases.values_mut().for_each(|database| database.objects.retain_session_views());
+        for database in databases.values_mut() {
+            database.objects.retain_session_views();
+            database.grants = Grants::default();
+        }
         databases.retain(|_, database| !database.objects.is_empty());
         databases.entry(DEFAULT_DATABASE.to_owned()).or_default();
     }
@@ -205,8 +210,14 @@ impl Catalog {
         true
     }
 
-    /// Removes a permanent table or view.
+    /// Removes a permanent table or view, with its grants.
     pub fn forget_object(&mut self, path: &ObjectPath) {
+        self.forget_definition(path);
+        self.take_grants(path);
+    }
+
+    /// Removes a permanent table or view that the caller defines again, and retains its grants.
+    pub fn forget_definition(&mut self, path: &ObjectPath) {
         if let Some(database) = self.database_mut(&path.parent()) {
             database.objects.remove(&path.object);
         }

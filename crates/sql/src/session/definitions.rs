@@ -29,7 +29,7 @@ use super::{Result, Session, materialized, tables};
 use crate::config::query_settings;
 
 impl Session {
-    /// The databases, with comment and options.
+    /// The databases, with comment, options and grants.
     pub fn databases(&self) -> BTreeMap<String, Database> {
         self.catalog.bare_databases().map(|(name, database)| (name.to_owned(), database)).collect()
     }
@@ -49,12 +49,17 @@ impl Session {
         self.plain.clear_cluster_state();
     }
 
-    /// Removes a permanent object, whatever depends on it, so that a statement can define it again.
+    /// Removes a permanent object with its grants, whatever depends on it.
     pub fn forget_object(&mut self, path: &ObjectPath) {
         self.catalog.forget_object(path);
     }
 
-    /// Creates a database, or replaces its comment and options.
+    /// Removes only the definition of a permanent object, so that a statement can define it again.
+    pub fn forget_definition(&mut self, path: &ObjectPath) {
+        self.catalog.forget_definition(path);
+    }
+
+    /// Creates a database, or replaces its comment, options and grants.
     pub fn define_database(&mut self, name: &str, database: Database) {
         self.catalog.put_database(name, database);
     }
@@ -293,6 +298,7 @@ impl DefinitionReader {
             has_transaction_time: false,
             reads_changelogs: false,
             is_confined: false,
+            grantee: None,
             plain: PlainScope::CLUSTER,
             settings: self.settings,
             has_dead_letters: false,

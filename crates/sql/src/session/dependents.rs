@@ -321,6 +321,7 @@ impl Session {
                 base_database,
                 reads_changelogs,
                 is_confined: false,
+                grantee: None,
                 ..self.resolver(&ctx)
             };
             Binder::new(&names, &ctx).query(query)

@@ -109,6 +109,7 @@ impl Session {
             Statement::Drop(drop) if drop.kind == DropKind::Connection => {
                 self.drop_connection(drop).and_then(|()| ok())
             }
+            Statement::Show(show) if show.kind == ShowKind::Grants => Ok(self.show_grants(show)),
             Statement::Show(show) if show.kind == ShowKind::Connections => self.show_connections(show),
             Statement::Show(Show { kind: ShowKind::CreateConnection, name: Some(name), .. }) => {
                 self.show_create_connection(name)

@@ -169,6 +169,8 @@ pub struct Session {
     table_jobs: BTreeMap<(String, String), TableJob>,
     /// Whether queries may read only materialized tables.
     is_confined: bool,
+    /// The user whose grants restrict the relations that queries may name.
+    grantee: Option<String>,
     /// Whether queries read materialized tables as changelogs.
     follows_tables: bool,
     /// Whether the client uses the PostgreSQL wire protocol.
@@ -238,6 +240,7 @@ impl Session {
             materialized_table_mode: MaterializedTableMode::default(),
             table_jobs: BTreeMap::new(),
             is_confined: false,
+            grantee: None,
             follows_tables: false,
             has_postgres_client: false,
             client_database: None,
@@ -488,6 +491,7 @@ impl Session {
             has_transaction_time: self.transaction_start_ms.is_some(),
             reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
+            grantee: self.grantee.as_deref(),
             plain: self.plain_scope(),
             settings: config::query_settings(&self.config, self.features()),
             fixtures: self.fixtures.as_deref(),

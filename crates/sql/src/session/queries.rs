@@ -201,7 +201,7 @@ impl Session {
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
             let plan =
-                self.with_client_types(query, Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
+                self.with_client_types(query, Binder::new(&self.resolver(&ctx), &ctx).client_query(query)?)?;
             Ok(QueryDescription {
                 fields: fields(&plan.schema),
                 parameter_types: parameters.types(),
@@ -216,7 +216,7 @@ impl Session {
         let mut names = self.resolver(&ctx);
         // A query that writes no table has no dead letters.
         names.has_dead_letters = false;
-        let plan = self.with_client_types(query, Binder::new(&names, &ctx).query(query)?)?;
+        let plan = self.with_client_types(query, Binder::new(&names, &ctx).client_query(query)?)?;
         Ok(result_sink(plan, query.span(), self.collect.clone()))
     }
 

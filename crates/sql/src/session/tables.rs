@@ -68,6 +68,8 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) reads_changelogs: bool,
     /// Whether only materialized tables may be read.
     pub(super) is_confined: bool,
+    /// The user whose grants must cover each relation that the statement itself names.
+    pub(super) grantee: Option<&'a str>,
     pub(super) plain: PlainScope,
     pub(super) settings: QuerySettings,
     pub(super) has_dead_letters: bool,
@@ -94,6 +96,10 @@ impl RelationResolver for CatalogResolver<'_> {
 
     fn has_dead_letters(&self) -> bool {
         self.has_dead_letters
+    }
+
+    fn needs_view_barriers(&self) -> bool {
+        self.grantee.is_some()
     }
 
     fn table_rules(&self, table: &Table) -> Result<TableRules, SqlError> {
@@ -164,6 +170,13 @@ impl RelationResolver for CatalogResolver<'_> {
     ) -> Result<ResolvedRelation, SqlError> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
         let path = path_from(self.catalog, database.or(self.base_database), &ObjectName::from(parts))?;
+        // The binder passes a database only within a view, whose grant covers the relations that it reads.
+        if let (Some(user), None) = (self.grantee, database)
+            && !self.catalog.is_granted(user, &path)
+        {
+            let message = format!("permission denied for table {}: {user} has no grant on it", path.object);
+            return Err(SqlError::validation(SqlState::InsufficientPrivilege.error(message), span));
+        }
         if let Some(connection) = self.catalog.connection_of_catalog(&path.catalog) {
             super::lock_lookups(self.lookups).object_paths.push(connection);
             if self.is_confined {

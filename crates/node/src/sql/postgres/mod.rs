@@ -3,14 +3,16 @@
 //!
 //! Invariant: a user with the `see` role can read only the catalog, materialized tables and plain tables
 //! (those without a connector). Such a user can access nothing that needs the cluster's privileges: no files,
-//! topics, models or passwords. This also holds if the user had a higher role earlier in the session.
+//! topics, models or passwords. This also holds if the user had a higher role earlier in the session. A user
+//! with the `read` role can only query those of these relations on which it has a grant.
 
 mod object_locks;
 mod planning;
+mod table_cache;
 mod transaction;
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_cluster::JobManagerHandle;
@@ -20,7 +22,7 @@ use streamkeeper_cluster::rest::SecurityContext;
 use streamkeeper_cluster_access::Role;
 use streamkeeper_cluster_access::audit::{AuditEntry, catalog_object};
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, state_memory};
@@ -33,18 +35,20 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
-    AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, RelationCache, Server,
-    ServerConfig, StagedDdl, StatementOutput, Tables, of_coded, of_sql,
+    AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
+    StagedDdl, StatementOutput, Tables, of_coded, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::session::{Arguments, CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session};
 use streamkeeper_sql_parser::parser::parse_statement;
 use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_sql_planner::catalog::ObjectPath;
 use streamkeeper_types::schema::Field;
 
 use self::object_locks::LockTable;
+use self::table_cache::TableCache;
 use self::transaction::DdlTransaction;
-use super::catalog;
+use super::catalog::{self, Disclosure};
 use super::scripts::initial_config_and_directory;
 use super::session::ClientSession;
 use super::statement_summary::summary;
@@ -91,8 +95,7 @@ pub fn serve(
         handle,
         security: security.clone(),
         config: config.clone(),
-        cached_tables: Mutex::default(),
-        relations: Arc::default(),
+        tables: TableCache::new(config.clone()),
         object_locks: LockTable::default(),
     };
     Server::start(listener, Arc::new(PostgresBackend(Arc::new(shared))), Limits { connections, queries })
@@ -104,9 +107,7 @@ struct PostgresState {
     handle: JobManagerHandle,
     security: SecurityContext,
     config: Config,
-    /// The cached tables of the most recently requested catalog.
-    cached_tables: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
-    relations: Arc<RelationCache>,
+    tables: TableCache,
     object_locks: LockTable,
 }
 
@@ -115,26 +116,6 @@ fn system_error(reason: impl Into<CodedError>) -> Error {
 }
 
 impl PostgresState {
-    fn tables(&self) -> Result<Arc<Tables>, Error> {
-        let catalog = self.handle.catalog().map_err(system_error)?;
-        let mut cached_tables = self.cached_tables.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, tables)) =
-            cached_tables.as_ref().filter(|(cached_catalog, _)| Arc::ptr_eq(cached_catalog, &catalog))
-        {
-            return Ok(tables.clone());
-        }
-
-        let tables = self.tables_of(&catalog);
-        *cached_tables = Some((catalog, tables.clone()));
-        Ok(tables)
-    }
-
-    fn tables_of(&self, catalog: &Catalog) -> Arc<Tables> {
-        let mut session = Session::new(self.config.clone());
-        catalog::load_from(catalog, &mut session);
-        Arc::new(Tables::with_cache(&session, self.relations.clone()))
-    }
-
     /// The user's current role, or `None` if the user has been removed.
     fn role(&self, user: &str) -> Option<Role> {
         self.security.access.as_ref().map_or(Some(Role::Administer), |access| access.role(user))
@@ -205,10 +186,16 @@ impl Cluster for PostgresBackend {
 
     fn role(&self, user: &str) -> Option<streamkeeper_postgres::Role> {
         self.0.role(user).map(|role| match role {
+            Role::Read => streamkeeper_postgres::Role::Read,
             Role::See => streamkeeper_postgres::Role::See,
             Role::Operate => streamkeeper_postgres::Role::Operate,
             Role::Administer => streamkeeper_postgres::Role::Administer,
         })
+    }
+
+    fn is_granted(&self, user: &str, relation: &ObjectPath) -> bool {
+        let Ok(catalog) = self.0.handle.catalog() else { return false };
+        catalog::is_granted(&catalog, user, relation)
     }
 
     fn has_users(&self) -> bool {
@@ -246,6 +233,7 @@ impl PostgresClient {
         }
         self.was_privileged = role >= Role::Operate;
         self.session.session().confine(role < Role::Operate);
+        self.session.session().set_grantee((role == Role::Read).then_some(&self.user));
         Ok(role)
     }
 
@@ -264,8 +252,9 @@ impl PostgresClient {
 
     fn permission_denied(&self, statement: &str) -> Error {
         let user = &self.user;
+        let role = self.shared.role(user).map_or("", Role::name);
         let message = format!(
-            "permission denied for {statement}: {user} has the role see, but this requires the role operate"
+            "permission denied for {statement}: {user} has the role {role}, but this requires the role operate"
         );
         Error { code: "42501", message }
     }
@@ -410,8 +399,11 @@ impl PostgresClient {
 
 impl Engine for PostgresClient {
     fn tables(&mut self) -> Result<Arc<Tables>, Error> {
-        self.refresh_role()?;
-        self.visible_tables()
+        if self.refresh_role()? > Role::Read {
+            return self.visible_tables();
+        }
+        let catalog = self.shared.handle.catalog().map_err(system_error)?;
+        Ok(self.shared.tables.get(catalog, Some(&self.user)))
     }
 
     fn session(&mut self) -> &mut Session {
@@ -419,8 +411,9 @@ impl Engine for PostgresClient {
     }
 
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error> {
-        self.refresh_role()?;
-        catalog::load_decrypted(&*self.visible_catalog()?, self.session.session());
+        let disclosure =
+            if self.refresh_role()? == Role::Read { Disclosure::None } else { Disclosure::Passwords };
+        catalog::load_with(disclosure, &*self.visible_catalog()?, self.session.session());
         work(self.session.session());
         self.session.session().forget_definitions();
         Ok(())
@@ -434,6 +427,13 @@ impl Engine for PostgresClient {
         settings.restart = streamkeeper_dataflow::restart::RestartStrategy::None;
 
         let documents = Some(&job.config_documents).filter(|documents| !documents.is_empty());
+        if documents.is_some() && self.refresh_role()? == Role::Read {
+            let message = format!(
+                "permission denied for CONFIG: {} has the role read; call it in a materialized table instead",
+                self.user
+            );
+            return Err(Error { code: "42501", message });
+        }
         let read = |documents| {
             LiveConfig::open(&self.shared.config, &job.name, documents).and_then(|live| live.snapshot())
         };

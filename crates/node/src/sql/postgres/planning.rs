@@ -37,7 +37,8 @@ pub(super) struct PlannedStatement {
 }
 
 impl PlannedStatement {
-    /// The existing objects that the statement changes. The drop of a plain table takes no lock.
+    /// The existing objects that the statement changes. The drop of a plain table takes no lock. A database, which
+    /// holds the grants on its objects, is locked under an empty object name.
     fn objects_to_lock(&self) -> BTreeSet<ObjectName> {
         let mut names = BTreeSet::new();
         for change in &self.changes {
@@ -46,6 +47,9 @@ impl PlannedStatement {
                 && (content.is_some() || !plain::is_plain(&existing.value))
             {
                 names.insert((database.clone(), object.clone()));
+            }
+            if let Change::Database { database, content: Some(_), version: Some(_) } = change {
+                names.insert((database.clone(), String::new()));
             }
         }
         names
@@ -113,7 +117,7 @@ impl PostgresClient {
         let plan = || {
             let statement = parse_statement(text)?.node;
             let effect = Effect::of(&statement);
-            if effect.is_privileged() && role < Role::Operate {
+            if role == Role::Read || effect.is_privileged() && role < Role::Operate {
                 return Ok(None);
             }
             let before = session.save_objects();
@@ -151,15 +155,17 @@ impl PostgresClient {
         while let Err((database, name)) = self.ddl.locks.try_lock(&self.shared.object_locks, &names) {
             check_cancelled()?;
             if Instant::now() > deadline {
-                let message =
-                    format!("another transaction is changing `{database}.{name}`: end it, and try again");
+                let object = if name.is_empty() { database } else { format!("{database}.{name}") };
+                let message = format!("another transaction is changing `{object}`: end it, and try again");
                 return Err(system_error(SqlState::LockNotAvailable.error(message)));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
         let current = self.visible_catalog()?;
-        Ok(names
-            .iter()
-            .all(|(database, name)| current.get(database, name) == planned.catalog.get(database, name)))
+        let is_unchanged = |(database, name): &ObjectName| match name.as_str() {
+            "" => current.database(database) == planned.catalog.database(database),
+            name => current.get(database, name) == planned.catalog.get(database, name),
+        };
+        Ok(names.iter().all(is_unchanged))
     }
 }

@@ -17,6 +17,7 @@ use streamkeeper_sql::session::DdlMode;
 use super::object_locks::ObjectLocks;
 use super::planning::PlannedStatement;
 use super::{PostgresClient, system_error};
+use crate::sql::catalog::Disclosure;
 use crate::sql::session::SavedObjects;
 use crate::sql::staged_catalog::StagedCatalog;
 use crate::sql::staged_rows::StagedRows;
@@ -76,17 +77,18 @@ impl PostgresClient {
     }
 
     pub(super) fn visible_tables(&mut self) -> Result<Arc<Tables>, Error> {
-        if self.ddl.staged.is_empty() {
-            return self.shared.tables();
-        }
         let committed = self.shared.handle.catalog().map_err(system_error)?;
+        if self.ddl.staged.is_empty() {
+            return Ok(self.shared.tables.get(committed, None));
+        }
         if let Some((catalog, tables)) = &self.ddl.cached_tables
             && Arc::ptr_eq(catalog, &committed)
         {
             return Ok(tables.clone());
         }
 
-        let tables = self.shared.tables_of(&self.ddl.staged.overlay(&committed));
+        let tables =
+            Arc::new(self.shared.tables.build(&self.ddl.staged.overlay(&committed), Disclosure::Failures));
         self.ddl.cached_tables = Some((committed, tables.clone()));
         Ok(tables)
     }

@@ -7,6 +7,7 @@ use sqlparser::tokenizer::Span;
 
 use super::ddl_actions::parse_actions;
 use super::ddl_cursor::{DdlCursor, unsupported};
+use super::ddl_grants::{parse_grant, parse_revoke};
 use super::ddl_index::parse_create_index;
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::statement::as_flink_statement;
@@ -41,6 +42,10 @@ fn parse_ddl(text: &str, statement: &[Lexeme<'_>]) -> Result<Option<Ddl>> {
         parse_create_schema(cursor)?
     } else if cursor.take("COMMENT ON") {
         parse_comment(cursor)?
+    } else if cursor.take("GRANT") {
+        Ddl::Grants(parse_grant(cursor)?)
+    } else if cursor.take("REVOKE") {
+        Ddl::Grants(parse_revoke(cursor)?)
     } else if cursor.take("CREATE INDEX") {
         Ddl::CreateIndex(parse_create_index(cursor, false)?)
     } else if cursor.take("CREATE UNIQUE INDEX") {

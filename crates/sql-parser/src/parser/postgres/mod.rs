@@ -7,7 +7,8 @@
 //! - `scanner`, `lexer`: split text into tokens, before its dialect is known
 //! - `names`: derives the names of result columns
 //! - `statement`: rewrites a statement to its canonical form
-//! - `ddl`, `ddl_actions`, `ddl_cursor`: parse the DDL that has rules of its own; `unsupported`: rejects the rest
+//! - `ddl`, `ddl_actions`, `ddl_grants`, `ddl_index`, `ddl_cursor`: parse the DDL that has rules of its own;
+//!   `unsupported`: rejects the rest
 //! - `table_references`: edits a stored query after a change of its tables
 //! - `script`: rewrites each statement of a script to which `table.sql-dialect` applies
 //! - `rewrite`: rewrites the syntax that `sqlparser` lacks
@@ -21,6 +22,7 @@ mod columns;
 mod ddl;
 mod ddl_actions;
 mod ddl_cursor;
+mod ddl_grants;
 mod ddl_index;
 mod lexer;
 mod names;

@@ -9,7 +9,7 @@ use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropBehavior, DropKind, DropObjects};
-use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath, ObjectPath};
+use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath, Grants, ObjectPath};
 
 use super::names::{exact_name, full_name, kind_name};
 use super::rejection;
@@ -162,6 +162,9 @@ impl Session {
         }
         self.cascade_to(&contents);
         if *schema == default {
+            if let Some(grants) = self.catalog.grants_mut(schema) {
+                *grants = Grants::default();
+            }
             self.note("the schema public is now empty, but it always exists".to_owned());
             return Ok(());
         }

@@ -71,7 +71,7 @@ impl Session {
         let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
         let mut names = self.resolver(&ctx);
         names.has_dead_letters = false;
-        let bound = Binder::new(&names, &ctx).query(query).ok()?;
+        let bound = Binder::new(&names, &ctx).client_query(query).ok()?;
         let plan = self.optimized(self.with_client_types(query, bound).ok()?);
 
         let exprs = expressions_of(&plan);

@@ -223,6 +223,8 @@ impl ObjectPlanner<'_> {
             content.options.clone_from(options);
             content.options.sort();
         }
+        let grants = self.session.catalog().grants(&DatabasePath::of_default(&database));
+        content.grants = grants.cloned().unwrap_or_default();
         self.session.define_database(&database, content);
         Ok(Some(Desired::Stored((database, String::new()))))
     }
@@ -251,7 +253,7 @@ impl ObjectPlanner<'_> {
             && may_be_plain
             && matches!(catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
         if !was_materialized || object.kind != Kind::MaterializedTable {
-            self.session.forget_object(path);
+            self.session.forget_definition(path);
         }
         sql.execute(&repeatable(sql.statement(), false), &mut self.session)?;
 

@@ -54,7 +54,15 @@ impl Apply<'_> {
             self.add_drops(plan, planned, removed);
         }
         // A stored view that now depends on a catalog of the session is no longer stored.
-        plan.changes.extend(std::mem::take(&mut planned.changes).into_values().filter(is_dropped_object));
+        let (drops, others): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut planned.changes).into_values().partition(is_dropped_object);
+        plan.changes.extend(drops);
+        // A database that the project does not declare changes if a dropped object had grants.
+        for change in others.into_iter().filter(|change| matches!(change, Change::Database { .. })) {
+            if plan.changes.iter().all(|planned| name_of(planned) != name_of(&change)) {
+                plan.changes.push(change);
+            }
+        }
         plan.changes.sort_by_key(|change| matches!(change, Change::Database { content: None, .. }));
         if plan.changes.is_empty() {
             return Ok(());
