@@ -13,8 +13,8 @@ use super::rows::{flatten_lists, list_column, list_type};
 use super::values::{ResultBuffer, ValueCodec};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, growth};
 
-/// Stores the last `offset + 1` values of each group, oldest first. As in Flink, discarded values are not
-/// recovered if the offset grows.
+/// Stores the last `offset + 1` values of each group, oldest first. An offset that may reach a discarded
+/// value is an error.
 pub(super) struct LagAccumulator {
     codec: ValueCodec,
     groups: Vec<LagGroup>,
@@ -32,6 +32,19 @@ struct LagGroup {
 }
 
 impl LagGroup {
+    /// Fails if the next row's offset may reach a value that has been discarded.
+    fn check_reach(&self, offset: usize) -> OperatorResult<()> {
+        let may_have_discarded = self.values.len() > self.offset;
+        if may_have_discarded && offset > self.values.len() {
+            return Err(OperatorError::fatal(format!(
+                "the offset of LAG has grown from {} to {offset}, but a stream retains only the rows within the \
+                 previous offset: use a constant offset, or batch mode",
+                self.offset
+            )));
+        }
+        Ok(())
+    }
+
     fn heap_bytes(&self) -> usize {
         self.values.iter().chain(&self.default).map(|value| heap_bytes(value)).sum()
     }
@@ -87,7 +100,9 @@ impl LagAccumulator {
 
         for (row, group) in groups.iter().enumerate() {
             if is_added(row) {
-                self.push(*group, values.get(row), offset_at(offsets, row)?)?;
+                let offset = offset_at(offsets, row)?;
+                self.groups[*group as usize].check_reach(offset)?;
+                self.push(*group, values.get(row), offset)?;
                 defaults.iter().for_each(|defaults| self.set_default(*group, defaults.get(row)));
             }
             after_row(self, *group)?;

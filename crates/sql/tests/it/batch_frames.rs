@@ -179,3 +179,11 @@ fn a_streaming_lag_uses_the_offset_of_each_row() {
         ["1, -1", "2, -1", "3, 1", "4, 4", "5, 4"]
     );
 }
+
+#[test]
+fn a_streaming_lag_fails_if_its_offset_reaches_a_discarded_row() {
+    let mut scripts = Scripts::new("");
+    scripts.table("t", "id INT, back INT, arrival AS PROCTIME()", "csv", "1,1\n2,1\n3,1\n4,3\n");
+    let error = scripts.try_rows("SELECT id, LAG(id, back, -1) OVER (ORDER BY arrival) FROM t").unwrap_err();
+    assert!(error.contains("the offset of LAG has grown from 1 to 3"), "{error}");
+}
