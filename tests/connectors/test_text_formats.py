@@ -136,6 +136,11 @@ def test_records_that_are_not_utf8_are_ignored(binary, tmp_path, form, header, r
     assert done.stdout.endswith(f"{len(good)},{sum(good)}\n") and "not UTF-8; the record is skipped" in done.stderr, done.stderr
 
 
+def test_header_may_have_many_more_names_than_the_table(binary, tmp_path):
+    (tmp_path / "t").write_text("a,s,b,c,id,d\n0,x,0,0,1,0\n")
+    assert sql_rows(binary, table(tmp_path / "t", "csv", csv__columns_by_name="true") + "SELECT * FROM t") == ["1,x"]
+
+
 def test_record_below_a_header_that_is_not_utf8_is_a_dead_letter(binary, tmp_path):
     (tmp_path / "t").write_bytes(b"s,id\na,1\n\xff,2\nc,3\n")
     declaration = table(tmp_path / "t", "csv", csv__columns_by_name="true", source__dead_letter__path=tmp_path / "bad")

@@ -163,7 +163,10 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
         };
 
         let names = column_names(record.iter().map(Vec::as_slice));
-        if matches_column_names(&names, &record, columns) {
+        // A single name could also be the label of a value in a preamble.
+        let names_all_columns =
+            columns.len() >= 2 && !is_headerless && columns.iter().all(|column| names.contains(&column.name));
+        if matches_column_names(&names, &record, columns) || names_all_columns {
             return match read_record(options, bytes, next, eof, &mut scratch) {
                 HeaderRecordRead::Record(units, after_units) if is_unit_row(&names, &units, columns) => {
                     HeaderSearch::Header(names, after_units)
