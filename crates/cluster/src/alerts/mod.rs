@@ -139,8 +139,11 @@ impl Alerts {
     }
 
     /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.
-    pub(crate) fn test(&self, receiver: Option<&str>) -> BTreeMap<String, std::result::Result<(), String>> {
-        let settings = self.lock().settings.clone();
+    pub(crate) fn test(
+        &self,
+        settings: &Settings,
+        receiver: Option<&str>,
+    ) -> BTreeMap<String, std::result::Result<(), String>> {
         let chosen =
             settings.receivers.iter().filter(|(name, _)| receiver.is_none_or(|only| only == name.as_str()));
         let now = now_ms();

@@ -133,6 +133,17 @@ struct AlertSettingsRequest {
     expected_revision: Option<u64>,
 }
 
+/// The revision and the content of the settings in ZooKeeper.
+fn stored_settings(api: &ApiState) -> Result<(u64, Value), RestError> {
+    let found = block_on(store(api).find(&Scope::Alerts))
+        .map_err(streamkeeper_cluster_common::error::Error::from)?
+        .followed();
+    Ok(match found.in_force() {
+        Some(document) => (document.revision, document.data.clone()),
+        None => (0, json!({})),
+    })
+}
+
 /// `POST /v1/streamkeeper/alerts`: changes a part of the settings.
 pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let AlertSettingsRequest { change, comment, author, expected_revision } =
@@ -145,13 +156,7 @@ pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 
     let store = store(api);
     for attempt in 1.. {
-        let found = block_on(store.find(&Scope::Alerts))
-            .map_err(streamkeeper_cluster_common::error::Error::from)?
-            .followed();
-        let (revision, mut data) = match found.in_force() {
-            Some(document) => (document.revision, document.data.clone()),
-            None => (0, json!({})),
-        };
+        let (revision, mut data) = stored_settings(api)?;
         merge(&mut data, change.clone());
         Settings::read(&data).map_err(RestError::bad_request)?;
 
@@ -254,13 +259,13 @@ pub(super) fn test_receivers(api: &ApiState, request: &RestRequest) -> Result<Re
     let body: &[u8] = if request.body.is_empty() { b"{}" } else { &request.body };
     let TestReceiverRequest { receiver } = serde_json::from_slice(body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a receiver test: {e}")))?;
-    let alerts = alerting(api)?;
-    if let Some(name) =
-        receiver.as_ref().filter(|name| !alerts.shown().settings.receivers.contains_key(*name))
-    {
+    // The alerting thread may not have loaded a receiver that the client has just added.
+    let (_, data) = stored_settings(api)?;
+    let settings = Settings::read(&data).map_err(RestError::bad_request)?;
+    if let Some(name) = receiver.as_ref().filter(|name| !settings.receivers.contains_key(*name)) {
         return Err(RestError::not_found(format!("unknown receiver {name}")));
     }
-    let outcomes = alerts.test(receiver.as_deref()).into_iter();
+    let outcomes = alerting(api)?.test(&settings, receiver.as_deref()).into_iter();
     let outcomes = outcomes.map(|(name, sent)| json!({ "name": name, "error": sent.err() }));
     Ok(json!({ "receivers": outcomes.collect::<Vec<_>>() }).into())
 }
