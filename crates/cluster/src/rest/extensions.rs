@@ -278,7 +278,8 @@ fn operators_json(job: &JobView, vertex_index: usize, vertex: &VertexView) -> Ve
             "rows_in": totals.rows_in,
             "rows_out": totals.rows_out,
             "busy_ms": totals.busy_ms,
-            "busy_percent": is_active.then_some(totals.busy_percent),
+            // An empty sum is -0.
+            "busy_percent": is_active.then_some(totals.busy_percent.abs()),
             "state_bytes": job.state_bytes(vertex_index, operator),
         })
     });
