@@ -5,10 +5,10 @@ use std::io::{ErrorKind, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use axum::http::{Request, header};
 use serde_json::Value;
-use streamkeeper_net::client::{Client, ClientSettings, trusting, whole};
-use streamkeeper_net::response::ResponseClass;
+use streamkeeper_net::blocking::Method;
+use streamkeeper_net::client::trusting;
+use streamkeeper_net::delivery::{DeliveryClient, DeliveryFailure, Endpoint, FailureClass, HeaderName};
 
 use super::message::{ClusterIdentity, as_json, summary, webhook_bodies};
 use super::settings::{Receiver, Webhook, check_url};
@@ -21,9 +21,6 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a command receiver may run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Maximum size of a receiver's response.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Why a message was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +41,17 @@ pub type DeliveryResult = Result<Option<String>, DeliveryError>;
 impl From<String> for DeliveryError {
     fn from(reason: String) -> Self {
         Self { reason, is_rejected: false, retry_after: Duration::ZERO, delivered_parts: BTreeSet::new() }
+    }
+}
+
+impl From<DeliveryFailure> for DeliveryError {
+    fn from(DeliveryFailure { class, reason }: DeliveryFailure) -> Self {
+        match class {
+            FailureClass::Transient(retry_after) => Self { retry_after, ..reason.into() },
+            FailureClass::Rejected => Self { is_rejected: true, ..reason.into() },
+            // An operator can correct the receiver, so the message is retried.
+            FailureClass::Misconfigured => reason.into(),
+        }
     }
 }
 
@@ -88,43 +96,21 @@ async fn post_webhook(
     let url = webhook.url.resolve()?;
     check_url(&url)?;
     let key = webhook.key.as_ref().map(|key| key.resolve()).transpose()?;
-    let client = Client::new(ClientSettings::new(DELIVERY_TIMEOUT, trusting(webhook.authorities.clone())));
+    let client = DeliveryClient::new(DELIVERY_TIMEOUT, trusting(webhook.authorities.clone()));
+
+    let mut endpoint = Endpoint::new(Method::POST, &url)?;
+    if let Some(key) = key.as_deref()
+        && webhook.shape != super::settings::WebhookFormat::PagerDuty
+    {
+        endpoint =
+            endpoint.with_header(HeaderName::from_static("authorization"), &format!("Bearer {key}"))?;
+    }
 
     let bodies = webhook_bodies(webhook.shape, message, sender, key.as_deref(), now_ms());
     for (index, body) in bodies.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)) {
-        let mut request = Request::post(&url).header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) = key.as_deref()
-            && webhook.shape != super::settings::WebhookFormat::PagerDuty
-        {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
-        }
-
-        // The URL may be a secret, so the error must not quote it.
-        let request =
-            request.body(body.to_string()).map_err(|_| "the webhook's URL or key is invalid".to_owned())?;
-        let to_delivery_error =
-            |reason: String| DeliveryError { delivered_parts: (0..index).collect(), ..reason.into() };
-        let response = client.send(request).await.map_err(|error| to_delivery_error(error.to_string()))?;
-
-        // On success, do not wait for the response body, which is irrelevant.
-        if response.status().is_success() {
-            continue;
-        }
-
-        let response = whole(response, MAX_RESPONSE_BYTES)
-            .await
-            .map_err(|error| to_delivery_error(error.to_string()))?;
-        let retry_after = if let ResponseClass::Again(retry_after) = response.meaning() {
-            retry_after
-        } else {
-            Duration::ZERO
-        };
-        let is_rejected = matches!(response.status.as_u16(), 400 | 413 | 422);
-        return Err(DeliveryError {
-            is_rejected,
-            retry_after,
-            ..to_delivery_error(format!("the webhook responded with {}", response.said()))
-        });
+        let attempt = client.attempt(&endpoint, body.to_string(), |status| status.is_success()).await;
+        attempt
+            .map_err(|failure| DeliveryError { delivered_parts: (0..index).collect(), ..failure.into() })?;
     }
     Ok(())
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use streamkeeper_diagnostics::warn;
-use streamkeeper_net::backoff::Backoff;
+use streamkeeper_net::delivery::retry_delay;
 
 use super::deliver::DeliveryError;
 
-/// The delay before an unreachable receiver is retried.
-const BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
+/// The base of the backoff for an unreachable receiver, which each failure doubles.
+const BASE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A message is dropped after a receiver has rejected it this many times.
 const MAX_REJECTIONS: u32 = 5;
@@ -97,14 +97,10 @@ impl DeliveryRetry {
             self.delivered_parts = (message_id, BTreeSet::new());
         }
         self.delivered_parts.1.extend(delivered_parts);
-        self.next_attempt_ms = now + retry_delay_ms(self.failures, retry_after);
+        self.next_attempt_ms =
+            now + retry_delay(BASE_RETRY_DELAY, self.failures, retry_after).as_millis() as i64;
         false
     }
-}
-
-/// The milliseconds until a receiver is retried, given its earlier failures and the delay that it requested.
-fn retry_delay_ms(failures: u32, requested: Duration) -> i64 {
-    BACKOFF.delay_at_least(failures, requested).as_millis() as i64
 }
 
 #[cfg(test)]

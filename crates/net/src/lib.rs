@@ -5,6 +5,7 @@
 //! - `connector`: opens the HTTP client's connections
 //! - [`transfer`]: streaming bodies that are too large for memory
 //! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
+//! - [`delivery`]: delivers messages to a user's endpoint, for alerts and the `http` sink
 //! - `failure`: which failures of external services are transient
 //! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: the proxy variables of the environment
@@ -22,6 +23,7 @@ mod connection_limit;
 mod connector;
 pub mod cross_origin;
 pub mod crypto;
+pub mod delivery;
 pub mod failure;
 pub mod form;
 pub mod http;
