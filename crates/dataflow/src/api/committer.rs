@@ -47,6 +47,15 @@ pub trait Committer: Send + Sync {
         committables: &[Committable],
     ) -> OperatorResult<()>;
 
+    /// Commits the last checkpoint of a job that has ended, on behalf of tasks that may not have done so. No
+    /// writer starts afterwards.
+    ///
+    /// # Errors
+    /// When a commit fails.
+    fn commit_last(&self, lineage: &str, committables: &[Committable]) -> OperatorResult<()> {
+        self.recover(lineage, Some(0), committables)
+    }
+
     /// The name under which the target lists the sink's pending output, whatever the sink's uid.
     fn output_namespace(&self) -> Option<&str> {
         None

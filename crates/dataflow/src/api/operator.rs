@@ -309,6 +309,19 @@ pub trait Operator<I, O> {
         true
     }
 
+    /// Whether the operator can take no more rows until a checkpoint completes. Its
+    /// [queue](crate::processing::pacing) then waits for a barrier to overtake it. The operator still gets the rows
+    /// that a barrier cannot overtake. Called only on a task's head operator.
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    /// Whether the end of input must wait until a periodic checkpoint completes. A stop with drain does not wait.
+    /// Not called in a source's task.
+    fn delays_end_of_input(&self) -> bool {
+        false
+    }
+
     /// Returns a watermark that the operator has generated or now releases, after emitting the results that
     /// precede it. Called after each batch and processing-time timer, only on a task's head operator.
     ///

@@ -56,6 +56,16 @@ pub trait SinkWriter<B> {
         true
     }
 
+    /// See [`Operator::is_full`].
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    /// See [`Operator::delays_end_of_input`].
+    fn delays_end_of_input(&self) -> bool {
+        false
+    }
+
     /// Whether the writer could not resume from a checkpoint now. See [`Operator::declines_checkpoint`].
     fn declines_checkpoint(&self) -> bool {
         false
@@ -71,6 +81,16 @@ pub trait SinkWriter<B> {
 
     /// Called at the end of input. Afterwards, at most one call of `prepare_commit` has output to commit.
     fn finish(&mut self) {}
+
+    /// Sends the rows that the writer holds in its [state](Self::state) of this completed checkpoint. Unlike a
+    /// committer, the writer can report the rows that the target rejects as dead letters.
+    ///
+    /// # Errors
+    /// When the rows cannot be delivered.
+    fn deliver(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        let _ = checkpoint;
+        Ok(())
+    }
 
     /// Called when a checkpoint is complete, and all committables up to it are committed.
     fn on_committed(&mut self, checkpoint: CheckpointId) {
@@ -192,6 +212,14 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
         self.writer.as_ref().is_none_or(|writer| writer.is_drained())
     }
 
+    fn is_full(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.is_full())
+    }
+
+    fn delays_end_of_input(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.delays_end_of_input())
+    }
+
     fn next_processing_time(&self) -> Option<Timestamp> {
         self.writer.as_ref().and_then(|writer| writer.next_processing_time())
     }
@@ -239,6 +267,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             fault::point("after-commit");
         }
         if let Some(writer) = &mut self.writer {
+            writer.deliver(checkpoint)?;
             writer.on_committed(checkpoint);
         }
         Ok(())

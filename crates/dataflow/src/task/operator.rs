@@ -265,7 +265,7 @@ impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
         }
 
         self.shared.before_input()?;
-        if self.draining && self.shared.is_drained() {
+        if self.draining && self.shared.is_drained() && !self.shared.delays_end_of_input() {
             self.draining = false;
             self.shared.on_end()?;
         }

@@ -229,6 +229,11 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.head.operator.is_drained() && self.last_operator_with_queued_input().is_none()
     }
 
+    pub(super) fn delays_end_of_input(&self) -> bool {
+        self.head.operator.delays_end_of_input()
+            || self.chain.0.iter().any(|link| link.operator.delays_end_of_input())
+    }
+
     fn declines_checkpoint(&self) -> bool {
         self.head.operator.declines_checkpoint()
             || self.chain.0.iter().any(|link| link.operator.declines_checkpoint())

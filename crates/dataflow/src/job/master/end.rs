@@ -232,8 +232,8 @@ impl Master {
                 let committables = items(&last.segments, uid, COMMITTABLES.0);
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
-                let recover = move || committer.recover(&lineage, Some(0), &committables);
-                self.run_committer(recover).map_err(|source| Error::Task {
+                let commit = move || committer.commit_last(&lineage, &committables);
+                self.run_committer(commit).map_err(|source| Error::Task {
                     operator: vertex.name.clone(),
                     subtask: 0,
                     attempt: 0,

@@ -52,6 +52,8 @@ pub(super) struct PendingBarriers {
     /// When the announced barrier starts to overtake queued rows. `None` if it must stay aligned, or was
     /// already forwarded.
     overtake_at: Option<Instant>,
+    /// Whether an announced barrier must stay aligned, and so waits for all queued rows.
+    expects_aligned_barrier: bool,
     /// The end of the [`READ_AHEAD_PERIOD`] that begins at `overtake_at`.
     read_ahead_until: Option<Instant>,
     /// Whether `overtake_at` had passed when the current step began.
@@ -160,6 +162,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// Makes the announced barrier wait for all queued rows.
     pub(in crate::task) fn keep_barrier_aligned(&mut self) {
         self.barriers.close(self.barriers.latest_checkpoint);
+        self.barriers.expects_aligned_barrier = true;
     }
 
     /// Whether a source must not wait for further input before the announced barrier.
@@ -175,6 +178,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.barriers.close(barrier.checkpoint);
             self.barriers.overtake_at =
                 self.may_overtake(barrier).then(|| monotonic::now() + self.pacing.aligned_timeout);
+            self.barriers.expects_aligned_barrier = self.barriers.overtake_at.is_none();
             self.barriers.read_ahead_until = self.barriers.overtake_at.map(|at| at + READ_AHEAD_PERIOD);
         }
     }
@@ -273,7 +277,22 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.last_operator_with_queued_input().filter(|index| *index >= self.fenced_operator_count())?;
         let is_paused = self.barriers.is_throttled || self.barriers.is_in_read_ahead_period;
         let is_throttled = is_paused && self.can_store_queues() && !self.has_full_queue();
-        (!is_throttled && (index > 0 || self.wants_input())).then_some(index)
+        let is_accepted = index > 0 || (self.wants_input() && !self.head_waits_for_checkpoint());
+        (!is_throttled && is_accepted).then_some(index)
+    }
+
+    /// Whether the head operator is [full](crate::api::operator::Operator::is_full), and a barrier can reach it
+    /// without its processing a queued row.
+    fn head_waits_for_checkpoint(&self) -> bool {
+        if !self.head.operator.is_full() {
+            return false;
+        }
+
+        let is_barrier_blocked = self.barriers.expects_aligned_barrier
+            || self.barriers.arrived.front().is_some_and(|arrived| !self.may_overtake(&arrived.barrier))
+            || (self.barriers.is_overdue && self.has_full_queue() && !self.holds_barrier())
+            || (self.barriers.overtake_at.is_some() && !self.can_store_queues());
+        !is_barrier_blocked
     }
 
     /// Whether the next step can serve a queue or pass a barrier, if there is room.
