@@ -115,6 +115,9 @@ pub struct Capabilities {
     /// Whether the sink commits at checkpoints if its request has a
     /// [commit interval](crate::table::SinkRequest::commit_interval).
     pub uses_commit_interval: bool,
+    /// Whether the sink writes only when a checkpoint completes, and learns only then which rows are bad. An
+    /// unbounded job, and a job with dead letters, must then take periodic checkpoints.
+    pub requires_checkpoints: bool,
     /// Whether a sink with a primary key writes at once, whatever its `sink.delivery-guarantee`.
     pub upserts_immediately: bool,
     /// Whether the server retains its write-ahead log until a checkpoint of the source completes.
@@ -166,6 +169,7 @@ impl Capabilities {
             resumes_without_old_rows: false,
             redelivers_changes: false,
             uses_commit_interval: false,
+            requires_checkpoints: false,
             upserts_immediately: false,
             retains_wal: false,
             moves_rows: |_| false,

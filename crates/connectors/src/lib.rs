@@ -2,7 +2,7 @@
 //!
 //! | connectors | Cargo feature |
 //! |---|---|
-//! | `filesystem`, `zookeeper`, `elasticsearch`, `opensearch` | always included |
+//! | `filesystem`, `zookeeper`, `elasticsearch`, `opensearch`, `http` | always included |
 //! | `datagen`, `faker`, `print`, `blackhole` | always included |
 //! | `kafka`, `upsert-kafka` | `kafka` |
 //! | `jdbc` and its catalog, `postgres-cdc`, `mysql-cdc` | `db` |
@@ -35,6 +35,7 @@ mod faker;
 mod filesystem;
 mod flush_size;
 mod full_cache;
+mod http;
 #[cfg(feature = "iceberg")]
 pub mod iceberg;
 #[cfg(feature = "kafka")]

@@ -3,7 +3,7 @@
 use streamkeeper_connector_api::capabilities::{Capabilities, ResolvedConnector};
 use streamkeeper_connector_api::connector::Connector;
 
-use crate::{elasticsearch, registry};
+use crate::{elasticsearch, http, registry};
 
 /// Resolves the connector of a table that needs no JAR.
 pub fn resolve(name: &str) -> ResolvedConnector {
@@ -20,7 +20,9 @@ pub fn resolve(name: &str) -> ResolvedConnector {
 /// Resolves a connector from Flink's JARs. It shares the properties of the external system with a connector
 /// of the same name, but not that connector's implementation.
 pub fn resolve_jar(name: &str) -> ResolvedConnector {
-    let mut capabilities = registry::capabilities(name);
+    // A JAR's `http` is a lookup source or another sink, and has nothing in common with the built-in one.
+    let is_unrelated = name == http::CONNECTOR.name;
+    let mut capabilities = if is_unrelated { Capabilities::new() } else { registry::capabilities(name) };
     capabilities.pushdown = None;
     capabilities.statistics = None;
     capabilities.takes_snapshot = |_| false;

@@ -13,6 +13,7 @@ use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::all_formats;
 use streamkeeper_types::ConnectorError;
 
+use crate::http;
 use crate::registry::{all_connectors, find};
 
 /// The options that select a format.
@@ -93,10 +94,14 @@ const REFERENCE_OPTIONS: [&str; 8] = [
 /// # Errors
 /// Names the option.
 pub fn check_references(options: &BTreeMap<String, String>, is_jar: bool) -> Result<(), ConnectorError> {
+    let connector = options.get("connector").or_else(|| options.get("type"));
+    let is_http = connector.is_some_and(|connector| connector == http::CONNECTOR.name);
     let is_resolved = |name: &str| {
         if is_jar {
             // Kafka's config providers have the same syntax.
             name.starts_with("properties.") || name.starts_with("debezium.")
+        } else if is_http {
+            http::resolves_references(name)
         } else {
             REFERENCE_OPTIONS.contains(&name) || name.ends_with(".basic-auth.user-info")
         }
@@ -124,7 +129,8 @@ pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
     let mut formats = FORMAT_OPTIONS.iter().filter_map(|option| options.get(*option));
     let has_jar_format = formats.any(|used| all_formats().all(|format| format.name != used));
     match find(connector) {
-        Some(connector) if !has_jar_format => {
+        // An `http` table can belong to a JAR, whose options its clients must be able to read.
+        Some(connector) if !has_jar_format && connector.name != http::CONNECTOR.name => {
             let declaration = exact_declaration(connector.options, name).or_else(|| format_declaration(name));
             declaration
                 .map_or_else(|| !is_listed(Some(connector.name), name), |option| option.kind == Kind::Secret)

@@ -1,7 +1,7 @@
 //! Runs Flink's connector and format JARs in JVM workers, as sources, sinks, lookup tables and catalogs.
 //! The worker's program is the Maven module `java/connector-host`. This crate is internal to Streamkeeper.
 //!
-//! - `runtime`: selects the tables that need a JAR, and starts JVMs
+//! - `runtime`: selects the tables that need a JAR, and starts JVMs; `http_jar`: finds a JAR's `http` connector
 //! - `table`: the planner's view of such a table
 //! - `source`, `sink`, `lookup`: the operators' side of each worker
 //! - `checked_writes`: finds the rows that a sink rejects
@@ -15,6 +15,7 @@
 mod catalog;
 mod catalog_table;
 mod checked_writes;
+mod http_jar;
 mod lookup;
 mod process;
 mod protocol;

@@ -1,7 +1,7 @@
 //! Decides which tables need Flink's JARs, and starts their JVMs.
 //!
 //! Invariant: a built-in connector is used unless the user forces the JAR, the table's format is not built in,
-//! or its catalog creates the connector.
+//! its catalog creates the connector, or a JAR has an `http` connector.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -21,6 +21,7 @@ use streamkeeper_jvm::{ACCESS_OPTIONS, Flink, bundled_jar, java_executable};
 use streamkeeper_text::did_you_mean;
 use streamkeeper_types::ConnectorError;
 
+use crate::http_jar::has_http_factory;
 use crate::protocol::{Frame, Payload};
 use crate::worker::{Worker, locked};
 
@@ -47,9 +48,12 @@ const PLANNER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CACHED_RESPONSES: usize = 256;
 const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
 
-/// Whether this process has a connector of this name that needs no JVM.
+/// The name that the built-in HTTP sink shares with the lookup source of Flink's HTTP connector.
+const HTTP_CONNECTOR: &str = "http";
+
+/// Whether this process has a connector of this name that needs no JVM, and that adding a JAR does not replace.
 pub fn is_built_in(connector: &str) -> bool {
-    all_names().0.contains(&connector)
+    connector != HTTP_CONNECTOR && all_names().0.contains(&connector)
 }
 
 /// A connector, format or catalog type that is not built in.
@@ -106,6 +110,7 @@ pub struct JarSettings {
 pub struct JarConnectors {
     settings: JarSettings,
     class_path: OnceLock<OsString>,
+    has_http_jar: OnceLock<bool>,
     planner: Arc<Mutex<Planner>>,
     shared_jvms: Mutex<HashMap<SharedJvmKey, Weak<Mutex<Worker>>>>,
     is_used: AtomicBool,
@@ -174,11 +179,26 @@ impl JarConnectors {
             return None;
         }
 
+        let has_sink_option = || options.keys().any(|name| name.starts_with("http.sink."));
+        if connector == HTTP_CONNECTOR && !has_sink_option() && self.has_http_jar() {
+            return Some(
+                "a JAR has an 'http' connector, and the table sets no 'http.sink.' option".to_owned(),
+            );
+        }
+
         let factory = ExternalFactory::of_table(options)?;
         if self.is_misspelled(&factory) {
             return None;
         }
         Some(format!("{} '{}' is not built in", factory.kind, factory.name))
+    }
+
+    fn has_http_jar(&self) -> bool {
+        *self.has_http_jar.get_or_init(|| {
+            let of_flink = self.class_path().ok().into_iter().flat_map(std::env::split_paths);
+            let mut jars = self.settings.jars.iter().map(PathBuf::from).chain(of_flink);
+            jars.any(|jar| has_http_factory(&jar))
+        })
     }
 
     /// Whether a catalog with these options is looked up in the JARs.

@@ -9,7 +9,7 @@ use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::{NamedFormat, all_formats};
 use streamkeeper_types::ConnectorError;
 
-use crate::{blackhole, datagen, elasticsearch, faker, filesystem, print, zookeeper};
+use crate::{blackhole, datagen, elasticsearch, faker, filesystem, http, print, zookeeper};
 
 type Registration = (&'static Connector, Capabilities);
 
@@ -22,6 +22,7 @@ const BUILT_IN: &[Registration] = &[
     (&elasticsearch::named("elasticsearch-8"), elasticsearch::CAPABILITIES),
     (&faker::CONNECTOR, faker::CAPABILITIES),
     (&filesystem::CONNECTOR, filesystem::CAPABILITIES),
+    (&http::CONNECTOR, http::CAPABILITIES),
     #[cfg(feature = "iceberg")]
     (&crate::iceberg::CONNECTOR, crate::iceberg::CAPABILITIES),
     #[cfg(feature = "db")]

@@ -253,7 +253,7 @@ fn sink_capabilities_are_validated_during_planning() {
     table.options = [("connector".to_owned(), "pulsar".to_owned())].into();
     let unknown = create_sink(&table, &changes).err().unwrap().to_string();
     assert!(
-        unknown.contains("'pulsar'") && unknown.contains("filesystem, iceberg, jdbc, kafka"),
+        unknown.contains("'pulsar'") && unknown.contains("filesystem, http, iceberg, jdbc, kafka"),
         "{unknown}"
     );
 }

@@ -222,18 +222,23 @@ pub(super) fn of_values(plan: &Plan) -> StateSemantics {
 }
 
 /// The semantics of the state of the sink that writes `plan` to `table`. Any sink of the same connector can
-/// commit the pending writes in that state.
+/// commit the pending writes in that state, unless they are rows that it would send to its own target.
 pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(plan);
     let connector = connector_text(table);
     let name = quoted(&table.state_name());
     let state_id =
         |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
+    let id_of_renamed = if table.capabilities().requires_checkpoints {
+        state_id(&[&connector, &format!("{:?}", table.target())])
+    } else {
+        state_id(&[&connector])
+    };
     let ids = vec![
         state_id(&[&connector, &name, &exact]),
         state_id(&[&connector, &name, &coarse]),
         state_id(&[&connector, &name]),
-        state_id(&[&connector]),
+        id_of_renamed,
     ];
     StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }

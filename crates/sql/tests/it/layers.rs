@@ -61,6 +61,7 @@ const CONNECTORS: &[&str] = &[
     "elasticsearch",
     "faker",
     "filesystem",
+    "http",
     "iceberg",
     "kafka",
     "print",

@@ -119,12 +119,29 @@ pub(crate) fn lower(
     // Only the finished plan shows whether one of its sinks implies checkpoints, which the others then use too.
     let plan = lower_with(generations, graph, ctx, None)?;
     let is_disabled = config.checkpoint_interval.is_some_and(|interval| interval.is_zero());
-    let mut sinks = jobs.iter().flat_map(|job| &job.sinks);
-    let could_commit = sinks.any(|(sink, _)| sink.table.capabilities().uses_commit_interval);
-    if could_commit && !is_disabled && plan.needs_checkpoints(graph) {
+    let sinks = || jobs.iter().flat_map(|job| &job.sinks).map(|(sink, _)| sink);
+    let could_commit = sinks().any(|sink| sink.table.capabilities().uses_commit_interval);
+    let needs_checkpoints = plan.needs_checkpoints(graph);
+    if could_commit && !is_disabled && needs_checkpoints {
         return lower_with(generations, graph, ctx, Some(IMPLIED_INTERVAL));
     }
-    Ok(plan)
+
+    let Some(sink) = sinks().find(|sink| sink.table.capabilities().requires_checkpoints) else {
+        return Ok(plan);
+    };
+    let consequence = match (needs_checkpoints, &config.dead_letter_table) {
+        (true, _) => "it would never write a row",
+        (false, Some(_)) => "the rows that its target rejects could not become dead letters",
+        (false, None) => return Ok(plan),
+    };
+    Err(SqlError::validation(
+        format!(
+            "Sink '{}' writes at checkpoints, and this job takes no periodic ones, so {consequence}: \
+             SET 'execution.checkpointing.interval' = '1 s'",
+            sink.table.name()
+        ),
+        sink.span,
+    ))
 }
 
 fn lower_with(

@@ -102,6 +102,10 @@ impl Lowering<'_> {
         self.record_snapshot_rollback(sink, rollback);
 
         stream = self.hide_torn_rows(sink, delivery, stream, &mut writer_keys);
+        if sink.table.capabilities().requires_checkpoints {
+            // Only a task's head operator can make its input wait for a checkpoint.
+            return self.gather(stream, writer);
+        }
         writer_keys.take_if(|keys| self.can_chain_writer(sink, delivery, &stream, &writer, keys));
         match writer_keys {
             Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
