@@ -93,8 +93,8 @@ def incarnation(position: str) -> tuple[str, str]:
 class Replica:
     """A client that applies the changes at each position, and checks that it then equals the table."""
 
-    def __init__(self, writer: Writer, query: str):
-        self.writer, self.query = writer, query
+    def __init__(self, writer: Writer, query: str, has_room_for_history: bool):
+        self.writer, self.query, self.has_room_for_history = writer, query, has_room_for_history
         self.connection: Any = None
         self.rows: collections.Counter = collections.Counter()
         self.changes: list[tuple[tuple, int]] = []
@@ -137,7 +137,7 @@ class Replica:
         if self.is_resuming:
             assert position == self.position
             self.resume_count += 1
-        if self.rejected_position:
+        if self.rejected_position and self.has_room_for_history:
             assert incarnation(position) != incarnation(self.rejected_position), f"{self.query}: a plain disconnect did not resume"
         for row, diff in self.changes:
             self.rows[row] += diff
@@ -178,7 +178,7 @@ def apply_fault(writer: Writer, fault: str) -> None:
         until("the rescale is accepted", rescales, 180)
 
 
-def run_history(host: PostgresCluster, args: Any, faults: list[str]) -> list[Replica]:
+def run_history(host: PostgresCluster, args: Any, faults: list[str], has_room_for_history: bool = True) -> list[Replica]:
     """In each round: a fault, then writes, partial reads and disconnects, until all replicas have caught up."""
     rng = random.Random(args.seed)
     writer = Writer(host, rng, args.rows)
@@ -187,7 +187,7 @@ def run_history(host: PostgresCluster, args: Any, faults: list[str]) -> list[Rep
     for view, query in VIEWS.items():
         writer.execute(f"SET 'parallelism.default' = '2'; CREATE MATERIALIZED VIEW {view} AS {query}")
 
-    replicas = [Replica(writer, query) for query in QUERIES]
+    replicas = [Replica(writer, query, has_room_for_history) for query in QUERIES]
     try:
         for replica in replicas:
             replica.catch_up()
@@ -227,6 +227,14 @@ def test_a_replica_equals_its_table_through_kills_rescales_and_refreshes(paramet
     with started(args.binary, directory, task_managers=2, slots=12) as cluster:
         replicas = run_history(cluster, args, ["rescale", "none", "kill tm", "refresh", "kill jm", "none"] * args.cycles)
     assert all(replica.resume_count > 0 for replica in replicas)
+
+
+@pytest.mark.nightly
+def test_a_replica_equals_its_table_while_memory_is_too_short_for_the_history(parameters, directory):
+    args = parameters(rows=(6000, 20000), writes=(10, 15), rounds=(2, 4))
+    with started(args.binary, directory, keys=["taskmanager.memory.managed.size=256k"], task_managers=1, slots=8) as cluster:
+        replicas = run_history(cluster, args, ["none"] * args.rounds, has_room_for_history=False)
+    assert any(replica.rejection_count > 0 for replica in replicas)
 
 
 def first_rows(db: Any, statement: str, *parameters: Any, position_count: int = 1) -> Any:
