@@ -10,6 +10,7 @@ import signal
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -794,6 +795,37 @@ def test_migrations_do_not_stall_an_unrelated_table(request, create, mirror, par
     log = (mirror.log if place == "local" else Path(request.getfixturevalue("cluster").directory, "logs/jm0.log")).read_text()
     assert "a rollback has since changed" not in log
     assert max(stalls) < given.max_stall_s, log
+
+
+@nightly
+@pytest.mark.parametrize("kind", ["postgres", "mysql"])
+def test_unrelated_table_advances_during_an_endless_migration(create, mirror, kind):
+    """The migrated table changes again before any version of the job can take its snapshot."""
+    source, target = create(kind), create("postgres")
+    source.run(table("orders") + "CREATE TABLE migrated (id int PRIMARY KEY, c0 int); INSERT INTO migrated VALUES (1, 7)")
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "orders", "migrated")
+
+    is_over = threading.Event()
+
+    def migrate():
+        step = 0
+        while not is_over.wait(0.02):
+            source.run(f"ALTER TABLE migrated RENAME COLUMN c{step} TO c{step + 1}")
+            step += 1
+
+    with ThreadPoolExecutor(1) as pool:
+        migration = pool.submit(migrate)
+        try:
+            for attempt in range(1, 4):
+                until("a failed snapshot", lambda attempt=attempt: mirror.log.read_text().count("migrated waits until") >= attempt, 120)
+                source.run(f"UPDATE orders SET n = {attempt}")
+                mirror.await_copy(source, target, "orders")
+        finally:
+            is_over.set()
+        migration.result()
+    mirror.await_copy(source, target, "migrated")
 
 
 def test_local_mirror_is_verified_and_repaired_without_passwords(create, mirror, monkeypatch):

@@ -82,6 +82,10 @@ impl<'a> Reconciliation<'a> {
             problems.push(paused_error(&name, cause, rereads.has_bad_value(&name)));
             false
         });
+        let deferred = self.deferred_targets(&planned, &queries, &rereads, is_edited);
+        planned.retain(|target| !deferred.contains(&target.id.to_string()));
+        deferred.iter().for_each(|name| rereads.abandon(name));
+
         if self.may_wait && planned.iter().any(|target| self.would_fail_writes(target)) {
             return Ok(Outcome::Waiting);
         }
@@ -118,8 +122,44 @@ impl<'a> Reconciliation<'a> {
         }
 
         let statements = script.into_statements();
-        let changes = self.previous.map(|previous| changes(previous, &state)).unwrap_or_default();
+        let changes = self.previous.map(|previous| changes(previous, &state, &deferred)).unwrap_or_default();
         Ok(Outcome::Expanded { revision: Revision { state, statements, changes }, problems })
+    }
+
+    /// The targets that the next version omits, so that a migration cannot keep the job down.
+    ///
+    /// DDL on a table fails a version that has yet to take the table's snapshot. During a migration, each version could
+    /// fail in that way. A version without snapshots cannot, because DDL only suspends its tables. The step after its
+    /// first checkpoint adds the omitted targets again.
+    fn deferred_targets(
+        &self,
+        planned: &[Target<'_>],
+        queries: &Queries,
+        rereads: &PendingRereads,
+        is_edited: bool,
+    ) -> BTreeSet<String> {
+        // Under `try_evolve`, a query can differ for good, which would hide another cause of the failure.
+        let has_failed_by_ddl = self.job.is_restarting
+            && self.definition.rules.behavior != SchemaChangeBehavior::TryEvolve
+            && self.previous.is_some_and(|previous| previous.has_outdated_query(queries));
+        let is_periodic_check = !is_edited && self.job.rereads == Rereads::None;
+        // No target of a sink that commits at checkpoints may get ahead of the others.
+        if !has_failed_by_ddl || !is_periodic_check || self.definition.sink.commits_at_checkpoints() {
+            return BTreeSet::new();
+        }
+
+        let mut deferred = BTreeSet::new();
+        for target in planned {
+            let name = target.id.to_string();
+            let has_rows =
+                self.previous_state(target).is_some_and(|state| state.has_rows_of(target, self.definition));
+            if !has_rows || rereads.is_running(&name) || self.is_suspended(target) {
+                deferred.insert(name);
+            }
+        }
+
+        // A job needs a target.
+        if deferred.len() == planned.len() { BTreeSet::new() } else { deferred }
     }
 
     fn count_interruption(&self, target: &Target<'_>, is_reread: bool, interruptions: &mut Interruptions) {
@@ -428,7 +468,7 @@ fn paused_error(target: &str, cause: &str, is_bad_value: bool) -> Error {
     Error::invalid(format!("{target} is paused with its old rows, and will be retried. {explanation}"))
 }
 
-fn changes(previous: &State, next: &State) -> Vec<String> {
+fn changes(previous: &State, next: &State, deferred: &BTreeSet<String>) -> Vec<String> {
     let mut changes = Vec::new();
     for name in
         previous.targets.keys().filter(|name| previous.writes(name) && !next.targets.contains_key(*name))
@@ -449,6 +489,7 @@ fn changes(previous: &State, next: &State) -> Vec<String> {
             None => "is added",
             Some(before) if before == target => continue,
             Some(_) if next.rereads.pause_cause(name).is_some() => "is paused",
+            Some(_) if deferred.contains(name) => "waits until the other tables have resumed",
             Some(_) if target.query.is_none() => "is no longer mirrored, and keeps its rows",
             Some(before) if before.reread_ms != target.reread_ms => "is read again",
             Some(_) => "has new columns",

@@ -102,6 +102,31 @@ fn failed_reread_is_paused_unless_ddl_on_another_table_explains_the_failure() {
 }
 
 #[test]
+fn version_that_ddl_has_failed_is_followed_by_one_without_snapshots() {
+    let steady = table("steady", &["id"]);
+    let healthy = JobObservation { is_running: true, has_checkpoint: true, ..JobObservation::default() };
+    let restarting = JobObservation { is_running: true, is_restarting: true, ..JobObservation::default() };
+    let first = [table("a", &["id", "u", "v"]), table("b", &["id", "u"]), steady.clone()];
+    let second = [table("a", &["id", "u"]), table("b", &["id"]), steady.clone()];
+    let third = [table("a", &["id"]), table("b", &["id"]), steady];
+    let after_failure = |sink: &str| {
+        let running = next_revision(sink, None, &JobObservation::default(), &first).state;
+        let failing = next_revision(sink, Some(&running), &healthy, &second).state;
+        assert_eq!(next_revision(sink, Some(&failing), &restarting, &second).state, failing);
+        next_revision(sink, Some(&failing), &restarting, &third)
+    };
+
+    let interim = after_failure(DATABASE);
+    let waits = ["app.b", "ods.a"].map(|name| format!("{name} waits until the other tables have resumed"));
+    assert_eq!(interim.changes, waits);
+    assert!(interim.state.writes("app.steady") && !interim.state.is_rereading());
+
+    let complete = next_revision(DATABASE, Some(&interim.state), &healthy, &third);
+    assert_eq!(complete.changes, ["app.b is read again", "ods.a is read again"]);
+    assert_eq!(after_failure(KAFKA).changes, ["ods.a is read again"], "no topic should get ahead");
+}
+
+#[test]
 fn bad_value_pauses_only_its_target_until_that_is_read_again() {
     let tables = [table("a", &["id"]), table("other", &["id"])];
     let running = next_state(None, &JobObservation::default(), &tables);

@@ -58,6 +58,16 @@ impl PendingRereads {
         self.0.retain(|_, reread| reread.pause.is_some());
     }
 
+    pub(crate) fn is_running(&self, target: &str) -> bool {
+        self.0.get(target).is_some_and(|reread| reread.pause.is_none())
+    }
+
+    /// Drops a target's running reread, which the job's next version omits.
+    pub(crate) fn abandon(&mut self, target: &str) {
+        debug_assert!(self.pause_cause(target).is_none());
+        self.0.remove(target);
+    }
+
     pub(crate) fn is_any_running(&self) -> bool {
         self.0.values().any(|reread| reread.pause.is_none())
     }
