@@ -467,10 +467,37 @@ def test_table_with_an_unlogged_generated_column_needs_a_projection(create, mirr
 
 
 @nightly
-def test_table_with_a_new_key_pauses_until_its_target_is_dropped(create, mirror):
+@pytest.mark.parametrize(("origin", "destination"), [("postgres", "postgres"), ("postgres", "mysql"), ("mysql", "postgres"), ("mysql", "mysql")])
+def test_target_follows_a_new_key(create, mirror, origin, destination):
+    source, target = create(origin), create(destination)
+    source.run(table("t"))
+    mirror.define(source, target)
+    mirror.start()
+    mirror.await_copy(source, target, "t")
+    target.run("CREATE INDEX users_index ON t (n)")
+
+    drop_key = "DROP CONSTRAINT t_pkey" if origin == "postgres" else "DROP PRIMARY KEY"
+    for migration in [
+        f"ALTER TABLE t {drop_key}, ADD PRIMARY KEY (id, n); INSERT INTO t VALUES (1, 5, 'c')",
+        # The old rows have no value of this key, and a column of the old key is dropped.
+        f"""ALTER TABLE t ADD code varchar(9); UPDATE t SET code = CONCAT(v, n); ALTER TABLE t {drop_key}, ADD PRIMARY KEY (code);
+            ALTER TABLE t DROP id""",
+        f"ALTER TABLE t {'ALTER n DROP NOT NULL' if origin == 'postgres' else 'MODIFY n int'}; INSERT INTO t (v, code) VALUES ('d', 'd')",
+        f"UPDATE t SET code = UPPER(v); ALTER TABLE t {drop_key}, ADD PRIMARY KEY (v); UPDATE t SET code = 'same'",
+    ]:
+        source.run(migration)
+        mirror.await_copy(source, target, "t")
+    target.run("DROP INDEX users_index" + (" ON t" if destination == "mysql" else ""))
+
+
+@nightly
+@pytest.mark.parametrize("obstacle", ["lenient", "foreign table"])
+def test_table_with_a_new_key_pauses_until_its_target_is_dropped(create, mirror, obstacle):
     source, target = create("postgres"), create("postgres")
     source.run(table("t") + table("other"))
-    mirror.define(source, target)
+    if obstacle == "foreign table":
+        target.run("CREATE TABLE t (id int PRIMARY KEY, n int, v varchar(3))")
+    mirror.define(source, target, "lenient" if obstacle == "lenient" else "evolve")
     mirror.start()
     mirror.await_copy(source, target, "t")
 

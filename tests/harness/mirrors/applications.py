@@ -10,6 +10,7 @@ from harness.checks import check
 from harness.paths import FOREIGN
 
 MIGRATION_TIMEOUT_S = 1800
+CLIENT_MULTI_STATEMENTS = 1 << 16
 
 WAGTAIL_SETTINGS = """
 import pymysql
@@ -37,8 +38,11 @@ class Address:
     database: str
 
     def url(self) -> str:
-        scheme = "postgresql+psycopg2" if self.kind == "postgres" else "mysql+pymysql"
-        return f"{scheme}://{self.user}:{self.password}@127.0.0.1:{self.port}/{self.database}"
+        location = f"{self.user}:{self.password}@127.0.0.1:{self.port}/{self.database}"
+        if self.kind == "postgres":
+            return f"postgresql+psycopg2://{location}"
+        # Airflow's migrations send several statements at once, which mysqlclient permits by default.
+        return f"mysql+pymysql://{location}?client_flag={CLIENT_MULTI_STATEMENTS}"
 
 
 def run(application: str, program: str, arguments: list[str], directory: Path, **variables: str) -> None:

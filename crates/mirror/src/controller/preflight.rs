@@ -3,7 +3,7 @@
 use super::Rereads;
 use super::reconciliation::Reconciliation;
 use crate::error::{Error, ErrorKind, Result};
-use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::alteration::{Alteration, Permissions, StoredColumn, alterations};
 use crate::expansion::ownership::Claimant;
 use crate::expansion::target::{Target, targets};
 use crate::schema::{Column, SourceTable};
@@ -78,12 +78,23 @@ impl Reconciliation<'_> {
                 result => problems.extend(result.err()),
             }
 
-            let written = previous.map_or(&[][..], |previous| &previous.columns);
-            let drops_columns = self.definition.rules.behavior.drops_columns();
-            let storage_type = |column: &Column| self.system.storage_type(target, column);
-            problems.extend(alterations(target, stored, written, drops_columns, &storage_type).err());
+            problems.extend(self.needed_alterations(target, stored).err());
         }
         Ok(problems.into_iter().map(context).collect())
+    }
+
+    /// The alterations that make a `stored` table fit, as far as `schema.change.behavior` permits them.
+    pub(super) fn needed_alterations(
+        &self,
+        target: &Target<'_>,
+        stored: &[StoredColumn],
+    ) -> Result<Vec<Alteration>> {
+        let written = self.previous_state(target).map_or(&[][..], |previous| &previous.columns);
+        let drops_columns = self.definition.rules.behavior.drops_columns();
+        let permissions =
+            Permissions { drops_columns, replaces_key: drops_columns && self.system.can_replace_key() };
+        let storage_type = |column: &Column| self.system.storage_type(target, column);
+        alterations(target, stored, written, permissions, &storage_type)
     }
 
     /// Rejects an existing target of another writer. Returns whether it already names this pipeline as its owner.

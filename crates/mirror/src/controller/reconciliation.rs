@@ -11,7 +11,7 @@ use super::preflight::Plan;
 use super::{JobObservation, Rereads, Revision, describe, no_tables_error, short_name};
 use crate::definition::{Definition, SchemaChangeBehavior};
 use crate::error::{Error, ErrorKind, Result};
-use crate::expansion::alteration::{StoredColumn, alterations};
+use crate::expansion::alteration::{StoredColumn, has_key_of};
 use crate::expansion::interruptions::{Interruptions, MAX_INTERRUPTIONS};
 use crate::expansion::rereads::{PendingRereads, Queries};
 use crate::expansion::script::{Scan, Script};
@@ -36,7 +36,7 @@ pub(super) struct Reconciliation<'a> {
 
 #[expect(clippy::large_enum_variant, reason = "a step returns one")]
 pub(super) enum Outcome {
-    /// Nothing was changed, because the job still writes a column that has to be dropped or altered.
+    /// Nothing was changed, because the job still writes a column or a key that has to be dropped or altered.
     Waiting,
     Expanded {
         revision: Revision,
@@ -86,8 +86,10 @@ impl<'a> Reconciliation<'a> {
         planned.retain(|target| !deferred.contains(&target.id.to_string()));
         deferred.iter().for_each(|name| rereads.abandon(name));
 
-        if self.may_wait && planned.iter().any(|target| self.would_fail_writes(target)) {
-            return Ok(Outcome::Waiting);
+        for target in &planned {
+            if self.may_wait && self.would_fail_writes(target)? {
+                return Ok(Outcome::Waiting);
+            }
         }
 
         let mut script = Script::new(self.definition, &state.id);
@@ -338,20 +340,29 @@ impl<'a> Reconciliation<'a> {
             && failed_target.is_some_and(|failed| failed.reread_ms > previous.reread_ms)
     }
 
-    fn would_fail_writes(&self, target: &Target<'_>) -> bool {
-        let Some(TargetState { columns, query: Some(_), reread_ms, .. }) = self.previous_state(target) else {
-            return false;
+    fn would_fail_writes(&mut self, target: &Target<'_>) -> Result<bool> {
+        let Some(previous @ TargetState { query: Some(_), .. }) = self.previous_state(target) else {
+            return Ok(false);
         };
         // A table that is being read again is never suspended: the job restarts until its SQL fits.
-        if reread_ms.is_some() && target.table_names().any(|name| self.job.snapshot_tables.contains(&name)) {
-            return false;
+        let is_in_snapshot = target.table_names().any(|name| self.job.snapshot_tables.contains(&name));
+        if (previous.reread_ms.is_some() && is_in_snapshot) || self.is_suspended(target) {
+            return Ok(false);
         }
 
         let is_broken = |old: &Column| match find_column(&target.columns, &old.name) {
             Some(new) => !new.column_type.holds(&old.column_type),
             None => true,
         };
-        columns.iter().any(is_broken) && !self.is_suspended(target)
+        if previous.columns.iter().any(is_broken) {
+            return Ok(true);
+        }
+
+        // Only the target itself records the key by which the job writes it.
+        if !self.system.can_replace_key() || previous.has_rows_of(target, self.definition) {
+            return Ok(false);
+        }
+        Ok(self.system.describe(target)?.is_some_and(|stored| !has_key_of(target, &stored)))
     }
 
     /// Creates or alters a target, and returns its next state.
@@ -423,8 +434,7 @@ impl<'a> Reconciliation<'a> {
         problems: &mut Vec<Error>,
     ) -> Result<bool> {
         let behavior = self.definition.rules.behavior;
-        let storage_type = |column: &Column| self.system.storage_type(target, column);
-        let needed = alterations(target, stored, written, behavior.drops_columns(), &storage_type)?;
+        let needed = self.needed_alterations(target, stored)?;
 
         // A column that returns to the source still has its old values in the target.
         let mut has_lost_values = stored.iter().any(|column| {

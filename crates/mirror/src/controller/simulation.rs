@@ -72,6 +72,7 @@ impl TargetSystem for Warehouse {
             Alteration::Retype(column) => *self.column(&column.name) = self.declare(target, column),
             Alteration::Rename { from, to } => self.column(from).0.name.clone_from(to),
             Alteration::Drop(name) => self.columns.retain(|(column, _)| column.name != *name),
+            Alteration::ReplaceKey(_) => unreachable!("the shards keep their key"),
         }
         Ok(())
     }

@@ -43,8 +43,20 @@ impl StoredColumn {
 pub(crate) enum Alteration {
     Add(Column),
     Retype(Column),
-    Rename { from: String, to: String },
+    Rename {
+        from: String,
+        to: String,
+    },
     Drop(String),
+    /// Replaces the primary key, which has these columns, with the target's. It may delete the table's rows.
+    ReplaceKey(Vec<String>),
+}
+
+/// What [`alterations`] may do, besides adding columns and changing their types.
+#[derive(Clone, Copy)]
+pub(crate) struct Permissions {
+    pub(crate) drops_columns: bool,
+    pub(crate) replaces_key: bool,
 }
 
 impl Alteration {
@@ -52,8 +64,18 @@ impl Alteration {
     pub(crate) fn affects_values(&self, written: &[Column]) -> bool {
         match self {
             Self::Add(column) => find_column(written, &column.name).is_some(),
-            Self::Retype(_) | Self::Rename { .. } => true,
+            Self::Retype(_) | Self::Rename { .. } | Self::ReplaceKey(_) => true,
             Self::Drop(_) => false,
+        }
+    }
+
+    /// Whether this creates or changes a column of the target's key.
+    fn prepares_key(&self, target: &Target<'_>) -> bool {
+        match self {
+            Self::Add(Column { name, .. })
+            | Self::Retype(Column { name, .. })
+            | Self::Rename { to: name, .. } => target.key.contains(name),
+            Self::Drop(_) | Self::ReplaceKey(_) => false,
         }
     }
 
@@ -61,6 +83,7 @@ impl Alteration {
     pub(crate) fn revert(&self, target: &mut Target<'_>, written: &[Column]) -> bool {
         let (name, old_column) = match self {
             Self::Drop(_) => return true,
+            Self::ReplaceKey(_) => return false,
             Self::Add(Column { name, .. }) | Self::Rename { to: name, .. } => (name, None),
             Self::Retype(Column { name, .. }) => (name, find_column(written, name)),
         };
@@ -77,7 +100,7 @@ pub(crate) fn alterations(
     target: &Target<'_>,
     stored: &[StoredColumn],
     previous: &[Column],
-    drops_columns: bool,
+    Permissions { drops_columns, replaces_key }: Permissions,
     storage_type: &dyn Fn(&Column) -> String,
 ) -> Result<Vec<Alteration>> {
     let known_type = |column: &StoredColumn| match column.created_type() {
@@ -118,13 +141,33 @@ pub(crate) fn alterations(
             None => Alteration::Add(column.clone()),
         });
     }
-    check_key(target, &stored)?;
 
     // New types can make room for new columns, where a row's size is limited.
     alterations.sort_by_key(|alteration| !matches!(alteration, Alteration::Retype(_)));
     // Drops come first, because MySQL treats names that differ only in case as the same.
     let dropped = stored.iter().filter(|column| drops_columns && is_obsolete(column));
-    Ok(dropped.map(|column| Alteration::Drop(column.name.clone())).chain(alterations).collect())
+    alterations.splice(0..0, dropped.map(|column| Alteration::Drop(column.name.clone())));
+    if has_key_of(target, &stored) {
+        return Ok(alterations);
+    }
+
+    let key_columns = || stored.iter().filter(|column| column.is_key);
+    let old_key = Vec::from_iter(key_columns().map(|column| column.name.clone()));
+    let is_own_key = !old_key.is_empty() && key_columns().all(|column| column.owner() == Some(&target.owner));
+    if !replaces_key || !is_own_key {
+        return Err(Error::invalid(format!(
+            "its primary key is ({}), and the pipeline needs ({}). Drop the target, and it is created again",
+            old_key.join(", "),
+            target.key.join(", ")
+        )));
+    }
+
+    // The new key needs its columns, and those of the old key can change only once they have left it.
+    let (mut ordered, remaining): (Vec<_>, Vec<_>) =
+        alterations.into_iter().partition(|alteration| alteration.prepares_key(target));
+    ordered.push(Alteration::ReplaceKey(old_key));
+    ordered.extend(remaining);
+    Ok(ordered)
 }
 
 /// Whether a MySQL column has the mapped type, where a new one would get the source's. Both hold all its values.
@@ -133,14 +176,8 @@ fn still_fits(target: &Target<'_>, column: &Column, stored_type: &str) -> bool {
         && stored_type == column.column_type.to_mysql(None)
 }
 
-fn check_key(target: &Target<'_>, stored: &[StoredColumn]) -> Result<()> {
-    let key = Vec::from_iter(stored.iter().filter(|column| column.is_key).map(|column| column.name.clone()));
-    if key.len() == target.key.len() && key.iter().all(|name| target.key.contains(name)) {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "its primary key is ({}), and the pipeline needs ({}). Drop the target, and it is created again",
-        key.join(", "),
-        target.key.join(", ")
-    )))
+/// Whether the `stored` table has the key that the target needs.
+pub(crate) fn has_key_of(target: &Target<'_>, stored: &[StoredColumn]) -> bool {
+    let key = Vec::from_iter(stored.iter().filter(|column| column.is_key));
+    key.len() == target.key.len() && key.iter().all(|column| target.key.contains(&column.name))
 }

@@ -169,6 +169,10 @@ impl Database {
         format!("{}.{}", self.quoted(&target.id.schema), self.quoted(&target.id.name))
     }
 
+    fn key_list(&self, target: &Target<'_>) -> String {
+        Vec::from_iter(target.key.iter().map(|name| self.quoted(name))).join(", ")
+    }
+
     fn comment(&self, target: &Target<'_>, column: &Column) -> String {
         quote(&column_comment(target, &self.storage_type(target, column)))
     }
@@ -230,6 +234,64 @@ impl Database {
             }
             converted => converted,
         }
+    }
+
+    /// Whether each row of an existing table has a distinct value of the target's key.
+    fn rows_fit_key(&mut self, target: &Target<'_>) -> Result<bool> {
+        let null_tests = target.key.iter().map(|name| format!("{} IS NULL", self.quoted(name)));
+        let query = format!(
+            "SELECT 1 FROM {} GROUP BY {} HAVING COUNT(*) > 1 OR {} LIMIT 1",
+            self.table_name(target),
+            self.key_list(target),
+            Vec::from_iter(null_tests).join(" OR ")
+        );
+        Ok(self.connection.query::<1>(&query)?.is_empty())
+    }
+
+    /// Gives a table the target's key. If its rows do not fit that key, they are deleted, and the job's snapshot
+    /// restores them. The columns that leave the key become nullable in the same step.
+    fn replace_key(&mut self, target: &Target<'_>, old_key: &[String]) -> Result<()> {
+        if let Some(server) = &self.mysql
+            && let Some(problem) = server.layout(target).problems(target, server.limits).pop()
+        {
+            return Err(Error::invalid(problem));
+        }
+
+        let table = self.table_name(target);
+        let add_key = format!("ADD PRIMARY KEY ({})", self.key_list(target));
+        let keeps_rows = self.rows_fit_key(target)?;
+        let leaves_key =
+            |column: &&Column| old_key.contains(&column.name) && !target.key.contains(&column.name);
+        let former_key_columns = target.columns.iter().filter(leaves_key);
+
+        if self.engine == Engine::MySql {
+            let mut actions = vec!["DROP PRIMARY KEY".to_owned(), add_key];
+            actions.extend(
+                former_key_columns.map(|column| format!("MODIFY {}", self.declaration(target, column))),
+            );
+            if !keeps_rows {
+                self.connection.execute(&format!("DELETE FROM {table}"))?;
+            }
+            return self.run_ddl(&format!("ALTER TABLE {table} {}", actions.join(", ")), target, &[]);
+        }
+
+        let query = format!(
+            "SELECT conname FROM pg_constraint WHERE conrelid = {} AND contype = 'p'",
+            self.regclass(target)
+        );
+        let mut statements = Vec::new();
+        for [constraint] in self.connection.query(&query)? {
+            statements.push(format!("ALTER TABLE {table} DROP CONSTRAINT {}", self.quoted(&constraint)));
+        }
+        for column in former_key_columns {
+            statements.push(format!("ALTER TABLE {table} ALTER {} DROP NOT NULL", self.quoted(&column.name)));
+        }
+        if !keeps_rows {
+            // Unlike DELETE, this fires no row trigger.
+            statements.push(format!("TRUNCATE {table}"));
+        }
+        statements.push(format!("ALTER TABLE {table} {add_key}"));
+        self.run_ddl(&statements.join("; "), target, &[])
     }
 }
 
@@ -300,7 +362,7 @@ impl TargetSystem for Database {
 
         let columns =
             Vec::from_iter(target.columns.iter().map(|column| self.declaration(target, column))).join(", ");
-        let key = Vec::from_iter(target.key.iter().map(|name| self.quoted(name))).join(", ");
+        let key = self.key_list(target);
         let mut statement =
             format!("CREATE TABLE {} ({columns}, PRIMARY KEY ({key}))", self.table_name(target));
         if self.engine == Engine::MySql {
@@ -311,10 +373,15 @@ impl TargetSystem for Database {
         self.run_ddl(&statement, target, &target.columns)
     }
 
+    fn can_replace_key(&self) -> bool {
+        true
+    }
+
     fn alter(&mut self, target: &Target<'_>, alteration: &Alteration) -> Result<()> {
         let mut declared: &[Column] = &[];
         let action = match alteration {
             Alteration::Retype(column) => return self.retype(target, column),
+            Alteration::ReplaceKey(old_key) => return self.replace_key(target, old_key),
             Alteration::Rename { from, to } => {
                 format!("RENAME COLUMN {} TO {}", self.quoted(from), self.quoted(to))
             }

@@ -136,6 +136,7 @@ impl TargetSystem for Iceberg {
         let mut after = before.clone();
         match alteration {
             Alteration::Rename { from, to } => return self.apply(target, ColumnChange::Rename { from, to }),
+            Alteration::ReplaceKey(_) => return Err(Error::invalid("an Iceberg table's key cannot change")),
             Alteration::Drop(name) => after.columns.retain(|(field, _)| field.name != *name),
             Alteration::Add(column) => {
                 let index = target.column_before(column).and_then(position).map_or(0, |index| index + 1);

@@ -123,6 +123,7 @@ impl TargetSystem for Paimon {
             },
             Alteration::Retype(column) => ColumnChange::Retype(self.declaration(target, column)),
             Alteration::Rename { from, to } => ColumnChange::Rename { from, to },
+            Alteration::ReplaceKey(_) => return Err(Error::invalid("a Paimon table's key cannot change")),
             Alteration::Drop(name) => ColumnChange::Drop(name),
         };
         self.catalog()?.alter_column(&target.id.schema, &target.id.name, &change).map_err(catalog_error)
