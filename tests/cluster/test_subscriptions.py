@@ -368,5 +368,11 @@ def test_a_subscription_of_each_type_resumes_and_needs_the_right_to_read(host, d
         assert first_rows(reader, "kinds WITH (RESUMABLE) AFTER %s", position) == ([], position)
         assert first_rows(reader, "slow WITH (RESUMABLE) AFTER %s", position) == "42501"
 
+    db.execute('GRANT SELECT ON kinds TO "read"')
+    with connect(host.url("jm0", user="read")) as grantee:
+        assert first_rows(grantee, "kinds WITH (RESUMABLE) AFTER %s", position) == ([], position)
+        db.execute('REVOKE SELECT ON kinds FROM "read"')
+        assert first_rows(grantee, "kinds WITH (RESUMABLE) AFTER %s", position) == "42501"
+
     shell = host.command("jm0", "operate", "sql", "-e", f"SUBSCRIBE kinds WITH (RESUMABLE) AFTER '{position}'")
     assert "connect with a PostgreSQL client" in shell.stderr
