@@ -117,6 +117,10 @@ class PostgresDatabase(SqlTarget):
     def retype_clause(self, column: str, sql_type: str) -> str:
         return f"ALTER {column} TYPE {sql_type}"
 
+    def drop_key_clause(self, table: str) -> str:
+        (constraint,) = self.execute(f"SELECT conname FROM pg_constraint WHERE conrelid = '{table}'::regclass AND contype = 'p'")
+        return f"DROP CONSTRAINT {constraint['conname']}"
+
 
 class MySqlDatabase(SqlTarget):
     """Keeps one command-line client open, which costs much less than a process per statement."""
@@ -170,6 +174,9 @@ class MySqlDatabase(SqlTarget):
 
     def retype_clause(self, column: str, sql_type: str) -> str:
         return f"MODIFY {column} {sql_type}"
+
+    def drop_key_clause(self, table: str) -> str:
+        return "DROP PRIMARY KEY"
 
 
 class IcebergDatabase:

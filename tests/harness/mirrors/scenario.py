@@ -28,7 +28,7 @@ yaml = pytest.importorskip("yaml")
 
 # `rescale` and `kill` are operations. The others are methods of `Workload`.
 EVENT_WEIGHTS = {"add_column": 5, "drop_column": 2, "rename_column": 2, "widen_column": 3, "replace_column": 1, "new_table": 3, "new_shard": 1,
-                 "drop_table": 1, "recreate_table": 1, "rename_table": 1, "truncate": 2, "rescale": 3, "kill": 2}
+                 "drop_table": 1, "recreate_table": 1, "rename_table": 1, "replace_key": 2, "truncate": 2, "rescale": 3, "kill": 2}
 JOB_NAME = "mirror"
 MAX_PARALLELISM = 3
 TRANSACTION_INTERVAL_S = 0.15
@@ -68,6 +68,9 @@ class Scenario:
         rng = self.rng
         if "restored_target" in self.circumstances:
             self.target.restore_schema(self.source)
+        # Only a database table that the mirror has created follows a new key. Any other target pauses.
+        if "restored_target" in self.circumstances or self.target.kind in ("iceberg", "kafka"):
+            event_kinds = [kind for kind in event_kinds if kind != "replace_key"] or ["truncate"]
         with self.repeating(self.write, TRANSACTION_INTERVAL_S):
             self.cluster.await_leader()
             self.start_total()

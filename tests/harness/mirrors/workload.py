@@ -6,7 +6,7 @@ Invariant: between transactions, the `amount` columns of the ledger tables add u
 import itertools
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from harness.mirrors.circumstances import Circumstances
 from harness.mirrors.databases import Key, SqlDatabase
@@ -266,6 +266,24 @@ class Workload:
         name = self.new_name("t")
         self.run_ddl(f"ALTER TABLE {table.name} RENAME TO {name}")
         table.name = name
+
+    def replace_key(self) -> None:
+        """Adds and fills the columns of another key, switches to it, and drops those of the old one."""
+        table = self.draw_plain_table()
+        old_key = table.key
+        drawn = self.schema_rng.choice([key for key in self.keys if set(key) != set(old_key)])
+        rekeyed = replace(table, key={name: old_key.get(name, type_name) for name, type_name in drawn.items()})
+        for name, type_name in rekeyed.key.items():
+            if name not in old_key:
+                self.run_ddl(f"ALTER TABLE {table.name} ADD {name} {type_name}")
+
+        updates = [f"UPDATE {table.name} SET {rekeyed.key_sql(number, ', ')} WHERE {table.key_sql(number)}" for number in table.amounts]
+        self.source.execute("; ".join(["BEGIN", *updates, "COMMIT"]))
+        self.run_ddl(f"ALTER TABLE {table.name} {self.source.drop_key_clause(table.name)}, ADD PRIMARY KEY ({', '.join(rekeyed.key)})")
+        for name in old_key:
+            if name not in rekeyed.key:
+                self.run_ddl(f"ALTER TABLE {table.name} DROP {name}")
+        table.key = rekeyed.key
 
     def truncate(self) -> None:
         table = self.schema_rng.choice([self.draw_plain_table(), *self.shards()[:1]])
