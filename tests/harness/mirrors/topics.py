@@ -13,8 +13,8 @@ REQUEST_TIMEOUT_S = 60
 
 
 def encode(value: dict) -> bytes:
-    """Without spaces, as the mirror writes it. A repair rejects a topic with events in any other notation."""
-    return json.dumps(value, separators=(",", ":"), default=float).encode()
+    """Without spaces or escapes, as the mirror writes it. A repair rejects a topic with events in any other notation."""
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=float).encode()
 
 
 class KafkaTopics:
