@@ -89,6 +89,14 @@ impl ByteState {
         self.runs.flush();
     }
 
+    /// Starts merging all entries into one sorted run, as [`RunStore::merge_all`] does.
+    ///
+    /// # Errors
+    /// When the entries cannot be written, or `check_interrupt` fails.
+    pub fn merge_all(&mut self, check_interrupt: &dyn Fn() -> OperatorResult<()>) -> OperatorResult<()> {
+        self.runs.merge_all(check_interrupt)
+    }
+
     /// Drops all entries.
     pub fn clear(&mut self) {
         self.runs.clear();

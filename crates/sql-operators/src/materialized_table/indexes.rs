@@ -46,6 +46,9 @@ const MAX_READ_BYTES: usize = 32 << 20;
 /// The range of page sizes. A read starts with a small page, because it often needs only a few rows.
 const PAGE_BYTES: (usize, usize) = (1 << 10, 512 << 10);
 
+/// The assumed size of an entry. A read with a limit sizes its first page by it, so that it rarely needs a second.
+const TYPICAL_ENTRY_BYTES: usize = 128;
+
 /// Maximum number of indexes of a shard.
 const MAX_INDEXES: usize = 32;
 
@@ -368,11 +371,12 @@ impl IndexVersion {
         let mut decoder = RowDecoder::new(self.schema.fields().iter().map(|field| field.data_type()))?;
         let mut row_bytes = Vec::new();
         let mut total_bytes = 0;
+        let expected_bytes = query.limit.unwrap_or(0).saturating_mul(TYPICAL_ENTRY_BYTES);
 
         for range in &query.ranges {
             let mut range =
                 KeyRange { start: entry_key(&range.start).into(), end: entry_key(&range.end).into() };
-            let mut page_bytes = PAGE_BYTES.0;
+            let mut page_bytes = expected_bytes.clamp(PAGE_BYTES.0, PAGE_BYTES.1);
             while !range.is_empty() && row_bytes.len() < limit {
                 self.entries.scan(&mut range, page_bytes, |mut entry| {
                     if row_bytes.len() < limit {

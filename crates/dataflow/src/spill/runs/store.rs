@@ -154,6 +154,37 @@ impl RunStore {
         }
     }
 
+    /// Flushes the buffered batches, and starts merging all runs in the background. After a bulk load, this lets a
+    /// scan read one file instead of one per run.
+    ///
+    /// # Errors
+    /// When background work has failed, or `check_interrupt` fails while the flush is awaited.
+    pub fn merge_all(&mut self, check_interrupt: &dyn Fn() -> OperatorResult<()>) -> OperatorResult<()> {
+        self.seal();
+        let mut state = loop {
+            self.shared.schedule(Activity::Flush);
+            check_interrupt()?;
+            let state = self.shared.lock();
+            if let Some(error) = &state.failure {
+                return Err(error.clone());
+            }
+            if state.tree.sealed.is_empty() {
+                break state;
+            }
+            drop(self.shared.has_progressed.wait_timeout(state, INTERRUPT_CHECK_INTERVAL));
+        };
+
+        // Without a usable disk, the merged run would fill the memory.
+        if state.tree.runs.len() > 1 && self.shared.resources.check_disk().is_ok() {
+            state.tree.cancel_merges();
+            let run_count = state.tree.runs.len();
+            state.tree.start_merge(0..run_count);
+        }
+        drop(state);
+        self.shared.schedule(Activity::Merge);
+        Ok(())
+    }
+
     fn seal(&mut self) {
         if self.open.is_empty() {
             return;

@@ -86,7 +86,11 @@ impl Shard {
     }
 
     fn build_index(&self, layout: &Arc<IndexLayout>, rows: Snapshot) {
-        let built = layout.build(rows, &|| self.with_state(|_| Ok(()))).and_then(|mut entries| {
+        let check_is_needed = || self.with_state(|_| Ok(()));
+        let built = layout.build(rows, &check_is_needed).and_then(|mut entries| {
+            // The snapshot is not in the index's order, so its runs overlap, and each read would search them all.
+            entries.merge_all(&check_is_needed)?;
+
             // Catch up without the lock first, so that the stream pauses only for the changes since.
             let log = self.with_state(|state| state.indexes.take_log(layout))?;
             apply_log(&log, &mut entries).map(|()| entries)
