@@ -7,6 +7,7 @@ import socket
 import statistics
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -28,6 +29,8 @@ MIN_READS = 50
 LOAD_ROWS = 100_000
 ROWS_PER_CUSTOMER = 5
 LIST_KEYS = 10
+MAX_IDLE_CORES = 0.02
+IDLE_TIMEOUT_S = 900
 # The large table exceeds the default limit.
 KEYS = {"table.exec.plain-table.max-size": "4gb"}
 
@@ -50,6 +53,17 @@ class Server:
 
     def cpu_s(self) -> float:
         return sum(map(precise_cpu_s, self.pids))
+
+    def await_idle(self) -> None:
+        """Waits for the background work after a load, such as the build of an index, which is no part of a read's cost."""
+        from harness.checks import until
+
+        def is_idle() -> bool:
+            before = self.cpu_s()
+            time.sleep(1)
+            return self.cpu_s() - before < MAX_IDLE_CORES
+
+        until("the server is idle", is_idle, IDLE_TIMEOUT_S)
 
 
 def keys_from(row: int, rows: int) -> list[int]:
@@ -85,6 +99,9 @@ def compare(settings: Settings, name: str, rows: int, servers: list[Server]) -> 
     reads = max(round(READS * settings.scale), MIN_READS)
     warm_up = draw(reads // 10)
     for server in servers:
+        # The first read starts the build of its index.
+        run_reads(server, query, warm_up[:1])
+        server.await_idle()
         run_reads(server, query, warm_up)
 
     runs = [[run_reads(server, query, arguments) for server in servers] for arguments in (draw(reads) for _ in range(settings.runs))]
@@ -156,6 +173,7 @@ def describe(part: Part) -> list[str]:
         markdown.bullets(
             "The figures are the server's CPU time per read: that of a whole `standalone` process, and that of PostgreSQL's backend.",
             f"An index read returns {ROWS_PER_CUSTOMER} rows, a list or an array {LIST_KEYS}, and a range 20. One psycopg client sends them.",
+            "The reads are measured after the indexes are built. The build's CPU time is not included.",
             "The targets are at most twice PostgreSQL's CPU time, and at most 1.5 times that on the small table.",
         ),
     ]
