@@ -24,7 +24,8 @@ const USERS_FILE_KEY: &str = "security.rest.users";
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each role includes the permissions of the previous one:
-  see          view jobs, events, logs and settings
+  read         query the tables and views of its grants, on the PostgreSQL port
+  see          query all stored tables; view jobs, events, logs and settings
   operate      run, stop and change jobs and tables
   administer   change configuration documents
 

@@ -178,6 +178,7 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
         for operator in array_field(vertex, "operators") {
             lines.push_str(&format_operator(operator));
         }
+        lines.push_str(&format_dropped_rows(vertex));
         for (index, subtask) in array_field(vertex, "subtasks").enumerate() {
             let metric = |name: &str| subtask.get("metrics").map_or(0, |metrics| int_field(metrics, name));
             lines.push_str(&format!(
@@ -208,7 +209,7 @@ fn format_checkpoints(checkpoints: &Value) -> String {
         if retained.is_empty() {
             "none is retained".into()
         } else {
-            format!("there: {}", retained.join(", "))
+            format!("retained: {}", retained.join(", "))
         },
     );
     if let Some(line) = checkpoints.get("in_progress").and_then(describe_slow_checkpoint) {
@@ -220,6 +221,21 @@ fn format_checkpoints(checkpoints: &Value) -> String {
     }
     for path in array_field(checkpoints, "kept_paths").filter_map(Value::as_str) {
         lines.push_str(&format!("  {path} (kept: rows were lost after it)\n"));
+    }
+    lines
+}
+
+/// Counts the late and the malformed rows of a task, if it has any.
+fn format_dropped_rows(vertex: &Value) -> String {
+    let counters =
+        [("numLateRecordsDropped", "late rows dropped"), ("numRecordsInErrors", "malformed values ignored")];
+    let mut lines = String::new();
+    for (metric, label) in counters {
+        let count: i64 =
+            array_field(vertex, "subtasks").map(|subtask| int_field(&subtask["metrics"], metric)).sum();
+        if count > 0 {
+            lines.push_str(&format!("    {label}: {count}\n"));
+        }
     }
     lines
 }
