@@ -73,7 +73,7 @@ MUTATIONS = [
     ("any file is a log", "../../cluster-common/src/logs/read.rs", "!self.list().iter().any(|file| file.name == name)", "!self.directory.join(name).exists()"),
     ("secrets are shown", "rest/configuration.rs", "shown(key, value) }", "value }"),
     ("jobs that have ended are forgotten", "jobmanager/dispatcher/end.rs", "            self.archive.insert(id, job);", "            drop(job);"),
-    ("a checkpoint completes twice", "jobmanager/view/history.rs", "find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)", "find(|c| c.id == id)"),
+    ("a checkpoint completes twice", "jobmanager/view/checkpoint_stats.rs", "find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)", "find(|c| c.id == id)"),
     ("rates never fall", "jobmanager/job/execution.rs", "if now.saturating_sub(*at) > IDLE_TIMEOUT_MS { now } else { *at }", "*at"),
     ("a restart is not counted", "jobmanager/documents/mod.rs", "before.restarts + u32::from(has_started)", "before.restarts + u32::from(has_started) * 0"),
     ("old inventories are adopted", "jobmanager/dispatcher/reports.rs", "if task_manager.pending_inventories.get(&id) != Some(&request) {", "if !task_manager.pending_inventories.contains_key(&id) {"),

@@ -16,6 +16,7 @@ use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_diagnostics::warn;
 
 use super::connections::Connections;
+use super::depose::DeposePolicy;
 use super::dispatcher;
 use super::event::{Event, LeaderEpoch};
 use super::job_master::LeaderContext;
@@ -25,7 +26,6 @@ use super::overview::Overview;
 use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::standby::Standby;
-use super::takeover::Takeover;
 use super::watches::JobManagerWatches;
 use crate::planner::Planner;
 use crate::rpc::Heartbeat;
@@ -58,7 +58,7 @@ pub(super) struct MainThread {
     leader_epoch: LeaderEpoch,
     watches: JobManagerWatches,
     standby: Standby,
-    takeover: Takeover,
+    depose_policy: DeposePolicy,
     /// The leaders that this JobManager has deposed as dead, and has not reached since.
     presumed_dead: Vec<String>,
     /// Leadership that was granted, but is waiting for the first snapshots from ZooKeeper.
@@ -99,7 +99,7 @@ impl MainThread {
             leader_epoch,
             watches,
             standby,
-            takeover: Takeover::default(),
+            depose_policy: DeposePolicy::default(),
             presumed_dead: Vec::new(),
             pending_leadership: None,
             leader: None,
@@ -116,7 +116,7 @@ impl MainThread {
     pub(super) fn run(mut self, inbox: &Receiver<Event>) {
         loop {
             let leader_tick = self.leader.as_ref().and_then(Leader::next_tick);
-            let event = match leader_tick.into_iter().chain(self.takeover.next_tick()).min() {
+            let event = match leader_tick.into_iter().chain(self.depose_policy.next_tick()).min() {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(due) => inbox.recv_timeout(Duration::from_millis(due.saturating_sub(monotonic_ms()))),
             };
@@ -137,7 +137,7 @@ impl MainThread {
 
     /// Handles an event, or a timer tick for `None`.
     fn handle_event_or_tick(&mut self, event: Option<Event>) {
-        if self.takeover.end_cooldown(monotonic_ms()) {
+        if self.depose_policy.end_cooldown(monotonic_ms()) {
             self.depose_leader_if_needed();
         }
         let dispatcher_event = event.map_or(dispatcher::Event::Tick, |event| self.on_event(event));
@@ -250,9 +250,9 @@ impl MainThread {
     fn depose_leader_if_needed(&mut self) {
         let (Some(leader), Some(members)) = (&self.leader_document, &self.task_managers) else { return };
         if leader.leader == self.options.id {
-            self.takeover.observe_as_leader(leader.epoch, members);
+            self.depose_policy.observe_as_leader(leader.epoch, members);
         } else if let Some(reason) =
-            self.takeover.decide(&self.options.id, leader.epoch, members, monotonic_ms())
+            self.depose_policy.decide(&self.options.id, leader.epoch, members, monotonic_ms())
         {
             self.depose(leader, &reason);
         }

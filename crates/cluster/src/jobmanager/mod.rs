@@ -24,7 +24,7 @@
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
 //! - `pipeline_registry`: the state that a pipeline's checks share; [`abandoned`]: the checkpoints of a dead cluster
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
-//!   `takeover`: when a standby replaces a live leader
+//!   `depose`: when a standby deposes a live leader
 //! - `overview`: builds the cluster view from the main thread's state
 //! - `leader`: the state of a leading JobManager; executes the effects of `dispatcher`
 //! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services
@@ -43,6 +43,7 @@ mod catalog;
 mod claims;
 mod connections;
 mod default_interval;
+mod depose;
 mod dispatcher;
 pub(crate) mod documents;
 pub mod embedded;
@@ -84,7 +85,6 @@ mod table_status;
 mod table_supervisor;
 mod table_swap;
 mod tables;
-mod takeover;
 mod upgrades;
 pub mod view;
 mod watches;

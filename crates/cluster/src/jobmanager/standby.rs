@@ -1,7 +1,7 @@
 //! Leader failure detection by a standby, through a connection that breaks when the leader's process dies.
 //!
 //! Invariant: a leader is declared dead only if its host refuses connections to its port. A leader that does
-//! not respond at all may be alive, and is left to its session timeout, or to the TaskManagers' reports (`takeover`).
+//! not respond at all may be alive, and is left to its session timeout, or to the TaskManagers' reports (`depose`).
 
 use std::io::ErrorKind;
 use std::sync::Arc;

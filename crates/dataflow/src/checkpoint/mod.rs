@@ -5,7 +5,7 @@
 //! savepoint, and `event_time` lowers its watermarks. A `preparation` precedes a barrier with many changes.
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
-//! fenced by the `pointer`, and is succeeded through `takeover`. `liveness` watches a cluster's job from
+//! fenced by the `pointer`, and is succeeded through `resume`. `liveness` watches a cluster's job from
 //! outside. `references` checks the files that a checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
 //! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.
 //! `shared_files` uploads the files of state stores, and `stored_file` reads them back by range.
@@ -38,10 +38,10 @@ mod pointer;
 mod preparation;
 pub(crate) mod references;
 pub mod requests;
+pub(crate) mod resume;
 pub mod savepoint;
 pub(crate) mod shared_files;
 mod state_object;
 pub mod storage;
 mod stored_file;
-pub(crate) mod takeover;
 pub mod undo_log;

@@ -18,7 +18,7 @@
 //! - [`cancellation`]: cancelled tasks that do not stop
 //! - `activity`: idle detection, for the jobs of materialized tables
 //! - `deploy`: starting tasks, with their channels and threads
-//! - `peer_histories`: the channels on which dead letters find their source positions
+//! - `peer_batches`: the channels on which dead letters find their source positions
 //! - `reassign`: matching paused tasks to new subtasks in a rescale
 //! - `hosted`: the record of a local task
 //! - `snapshots`: combining task snapshots into one object per checkpoint
@@ -32,7 +32,7 @@ mod deploy;
 mod fences;
 mod hosted;
 pub mod order;
-mod peer_histories;
+mod peer_batches;
 mod reassign;
 mod snapshots;
 mod stall_reports;

@@ -6,7 +6,7 @@ use arrow::array::RecordBatch;
 
 use super::{JobGraph, Port, Vertex, VertexPort};
 use crate::api::bad_rows::monitor::ErrorMonitor;
-use crate::api::bad_rows::peers::PeerHistories;
+use crate::api::bad_rows::peers::PeerBatches;
 use crate::api::bad_rows::{BadRowPolicy, Disposal};
 use crate::base::ids::VertexId;
 use crate::processing::output::dead_letter_port;
@@ -49,7 +49,7 @@ impl Vertex {
         &self,
         lineage: &str,
         manifest: Option<&Manifest>,
-        peers: Option<Arc<PeerHistories>>,
+        peers: Option<Arc<PeerBatches>>,
     ) -> ErrorMonitor {
         let had_dead_letters = manifest.is_some_and(|manifest| manifest.names.contains_key(SKIPPED_ROWS_KEY));
         let mut monitor = ErrorMonitor::new(had_dead_letters || self.dead_letter_port.is_some());

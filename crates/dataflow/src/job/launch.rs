@@ -17,8 +17,8 @@ use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
 use crate::checkpoint::liveness::is_alive_elsewhere;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
+use crate::checkpoint::resume::{ResumeOutcome, ResumePoint};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
-use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::checkpoint::undo_log::{find_stale_sinks, find_stale_sinks_on_resume};
 use crate::config::JobSettings;
 use crate::data::live_config::ConfigSnapshot;
@@ -148,8 +148,8 @@ fn resume_or_fork(
         true => ResumePoint::Named { checkpoint: location.checkpoint, keep: !settings.claim },
         false => ResumePoint::Latest,
     };
-    let reason = match storage.take_over(resume)? {
-        Takeover::Owned(manifest) => {
+    let reason = match storage.claim(resume)? {
+        ResumeOutcome::Owned(manifest) => {
             let find_stale = |plan: &_| find_stale_sinks_on_resume(plan, &storage, &manifest);
             let decision = local.with_state(&manifest, false, find_stale)?;
             let lineage = location.lineage;
@@ -157,7 +157,7 @@ fn resume_or_fork(
             let restore = Some(RestoredCheckpoint { manifest: *manifest, segments: Arc::default() });
             return Ok(StartingPoint { storage, lineage, restore, decision });
         }
-        Takeover::Fork(reason) => reason,
+        ResumeOutcome::Fork(reason) => reason,
     };
     if settings.claim && storage.has_live_owner()? {
         return Err(Error::InvalidJob(format!(

@@ -11,8 +11,8 @@ use super::{JobConfig, JobHandle, MasterSetup, StartMode, running, start_on_thre
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, VertexId, WorkerId};
 use crate::base::time::SystemClock;
+use crate::checkpoint::resume::{ResumeOutcome, ResumePoint};
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, RestoredCheckpoint};
-use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::executor::order::{Order, Report, Worker};
 use crate::executor::{ExecutorSetup, TaskExecutor, metrics_of};
 use crate::graph::JobGraph;
@@ -50,7 +50,7 @@ fn local_worker() -> Worker {
 }
 
 /// Takes over a lineage that another run has written, unless the caller has done so.
-fn take_over_lineage(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
+fn claim_chain(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
     if !storage.is_durable() || storage.is_owner() {
         return Ok(());
     }
@@ -59,9 +59,9 @@ fn take_over_lineage(storage: &CheckpointStorage, checkpoint: CheckpointId) -> R
         return Ok(());
     }
 
-    match storage.take_over(ResumePoint::Named { checkpoint, keep: false })? {
-        Takeover::Owned(_) => Ok(()),
-        Takeover::Fork(reason) => {
+    match storage.claim(ResumePoint::Named { checkpoint, keep: false })? {
+        ResumeOutcome::Owned(_) => Ok(()),
+        ResumeOutcome::Fork(reason) => {
             Err(unreadable(format!("{reason}; import it into a new lineage, as `launch` does")))
         }
     }
@@ -80,7 +80,7 @@ pub fn start(
 ) -> Result<JobHandle, Error> {
     graph.validate()?;
     if let Some(restored) = &restore {
-        take_over_lineage(&storage, restored.manifest.checkpoint)?;
+        claim_chain(&storage, restored.manifest.checkpoint)?;
     }
     if config.checkpointing.interval_ms.is_some() {
         storage.probe_conditional_writes()?;

@@ -5,7 +5,7 @@ use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as 
 use streamkeeper_keeper_database::txns::Txns;
 use streamkeeper_keeper_database::zxid;
 
-use super::history::History;
+use super::committed_log::CommittedLog;
 use super::members::{Configuration, Members, ServerId};
 use super::{Effect, Settings};
 
@@ -19,7 +19,7 @@ pub(super) struct CommonPeerState {
     pub settings: Settings,
     pub servers: Configuration,
     pub epochs: Epochs,
-    pub history: History,
+    pub history: CommittedLog,
     /// The log is durable up to this zxid.
     pub durable: i64,
     /// Whether a TRUNC was rejected, so that the leader must send a snapshot.
@@ -62,7 +62,7 @@ impl CommonPeerState {
 
     /// Advances the history to `zxid` without logging. Like a snapshot, such state cannot be truncated.
     fn advance_in_memory(&mut self, zxid: i64) {
-        self.history = History::new(zxid, Vec::new());
+        self.history = CommittedLog::new(zxid, Vec::new());
         self.durable = zxid;
         self.unpersisted_epoch.get_or_insert(self.epochs.current);
     }
@@ -104,7 +104,7 @@ impl CommonPeerState {
             self.advance_in_memory(zxid);
             return self.effects.push(Effect::Adopt(snapshot));
         }
-        self.history = History::new(zxid, Vec::new());
+        self.history = CommittedLog::new(zxid, Vec::new());
         self.durable = zxid;
         self.is_installing = true;
         self.effects.push(Effect::Install(snapshot));

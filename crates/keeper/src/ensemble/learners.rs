@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::txns::Txns;
 
+use super::committed_log::SyncPlan;
 use super::common::CommonPeerState;
-use super::history::SyncPlan;
 use super::members::ServerId;
 use super::packet::Packet;
 use super::{Effect, LinkId};

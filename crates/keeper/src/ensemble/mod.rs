@@ -34,7 +34,7 @@
 //! 1. **Election** (`election`): every server votes for the one with the newest history.
 //! 2. **Discovery** (`leader`, `learner`): the elected server gets a quorum to promise that they follow no
 //!    older epoch, and starts the next epoch.
-//! 3. **Synchronization**: each learner receives the transactions that it is missing (`history`), and
+//! 3. **Synchronization**: each learner receives the transactions that it is missing (`committed_log`), and
 //!    truncates those that were never committed.
 //! 4. **Broadcast**: the leader proposes, each server acknowledges a proposal once it is on disk, and a
 //!    quorum of acknowledgements commits it.
@@ -84,9 +84,9 @@
 //! - A transaction is committed only once it is on the disks of a quorum, and every committed transaction is
 //!   in the history of every later leader.
 
+mod committed_log;
 mod common;
 mod election;
-mod history;
 mod leader;
 mod learner;
 mod learners;

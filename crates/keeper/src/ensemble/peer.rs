@@ -9,9 +9,9 @@ use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::epochs::Epochs;
 
 use self::unreachable::LeaderDials;
+use super::committed_log::CommittedLog;
 use super::common::{CommonPeerState, Reason};
 use super::election::Election;
-use super::history::History;
 use super::leader::Leader;
 use super::learner::Learner;
 use super::learners::{LearnerInfo, Step};
@@ -69,7 +69,7 @@ pub struct Peer {
 impl Peer {
     /// Creates a peer, which is idle until [`Event::Start`].
     pub fn new(id: ServerId, members: Members, settings: Settings, stored: Stored) -> Self {
-        let history = History::new(stored.since, stored.ranges);
+        let history = CommittedLog::new(stored.since, stored.ranges);
         Peer {
             common: CommonPeerState {
                 id,
@@ -366,7 +366,7 @@ impl Peer {
                 self.common.effects.push(Effect::Role(Role::Looking));
                 if was_installing {
                     // The disk still holds the old history, which may not contain the snapshot's zxid.
-                    self.common.history = History::new(zxid, Vec::new());
+                    self.common.history = CommittedLog::new(zxid, Vec::new());
                 }
 
                 // Cut the history back to what was logged. This also repeats a truncation that failed for

@@ -1,6 +1,6 @@
 //! Materialized tables: the result of a query, stored as queryable keyed state, and the ways to read it.
 //!
-//! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
+//! - [`rows`]: one row per key, in memory or on disk; [`row_versions`]: the rows as of the latest complete
 //!   checkpoint, which [`replaced_index`] finds by key in memory, and [`spilled_version`] on disk
 //! - [`shard`]: the rows and the history under a lock; [`writer`]: the operator that writes them
 //! - [`indexes`]: sorted copies of a shard's rows; [`index_keys`]: their keys; [`index_read`]: the ranges to read
@@ -17,7 +17,6 @@ mod alignment;
 mod change_counter;
 mod first_write;
 mod follow;
-mod history;
 mod increments;
 mod index_keys;
 mod index_read;
@@ -27,6 +26,7 @@ mod plain;
 mod reader;
 mod replaced_index;
 mod resumable;
+mod row_versions;
 pub(crate) mod rows;
 mod shard;
 mod snapshot;

@@ -26,9 +26,9 @@ use streamkeeper_sql_expr::shape::Shape;
 
 pub(super) use self::handle::ShardHandle;
 use super::change_counter::ChangeCounter;
-use super::history::{Barrier, History};
 use super::indexes::Indexes;
 use super::plain::{PreparedWrite, Sequences, WriteQueue};
+use super::row_versions::{Barrier, RowVersions};
 use super::rows::{Epoch, TableRows, counts_and_epochs};
 use crate::keyed::KeyedOperator;
 
@@ -38,7 +38,7 @@ const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 /// The state that the shard's lock protects.
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
-    pub(super) history: History,
+    pub(super) history: RowVersions,
     indexes: Indexes,
     /// The write lock and the recent writes. Empty unless this is a plain table.
     pub(super) writes: WriteQueue,
@@ -53,7 +53,7 @@ impl ShardState {
             KeyedOperator::open_and_restore(&shape.columns, shape.kept_by(), shape.key.is_empty(), context)?;
         Ok(Self {
             rows,
-            history: History::new(shape.kept_by(), context),
+            history: RowVersions::new(shape.kept_by(), context),
             indexes: Indexes::new(context.memory.clone()),
             writes: WriteQueue::default(),
             sequences: Sequences::default(),
@@ -276,7 +276,7 @@ impl Shard {
         }
     }
 
-    fn details(&self, history: &History) -> ShardDetails {
+    fn details(&self, history: &RowVersions) -> ShardDetails {
         let caught_up_at = self.progress().0.caught_up_at;
         ShardDetails {
             lineage: self.lineage.clone(),

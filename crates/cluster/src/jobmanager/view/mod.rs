@@ -1,15 +1,15 @@
 //! Read-only views of a cluster, which the REST API and the CLI display.
 //!
 //! - `vertices`, `metrics`: a job's graph, and its tasks' metrics
-//! - `history`, `notices`: its bounded history of checkpoints, failures and warnings; `checkpointing`: its
+//! - `checkpoint_stats`, `notices`: its bounded history of checkpoints, failures and warnings; `checkpointing`: its
 //!   checkpoint settings
 //! - `lag`: its event-time lag; `calls`: the call in which a task is stuck
 //! - `scaling`: the slots that jobs want, and their autoscalers
 //! - `placement`: the TaskManagers' zones, load and drains
 
 mod calls;
+mod checkpoint_stats;
 mod checkpointing;
-mod history;
 pub(crate) mod lag;
 pub(crate) mod metrics;
 mod notices;
@@ -31,11 +31,11 @@ use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
 use streamkeeper_diagnostics::CodedError;
 
 pub use self::calls::CallView;
-pub use self::checkpointing::CheckpointSettingsView;
-pub use self::history::{
+pub use self::checkpoint_stats::{
     BarrierPassage, CheckpointAck, CheckpointHistory, CheckpointOutcome, CheckpointTimings, CheckpointView,
     CheckpointedSize, Failure, Failures, RestoredCheckpoint,
 };
+pub use self::checkpointing::CheckpointSettingsView;
 pub use self::metrics::OperatorView;
 pub use self::notices::{NoticeHistory, NoticeView};
 pub use self::vertices::{OperatorDescription, VertexDescription};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask};
 
-use super::history::MAX_CHECKPOINTS;
+use super::checkpoint_stats::MAX_CHECKPOINTS;
 
 /// The leader's statistics of a job's unaligned checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

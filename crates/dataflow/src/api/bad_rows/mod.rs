@@ -11,19 +11,19 @@
 //! - [`collector`]: the bad rows of a reader outside a task
 //! - [`queue`]: the dead-letter queue of a single source table
 //! - [`letter`]: the columns of a dead letter
-//! - [`position`], [`history`], [`peers`]: the source position of a row
+//! - [`position`], [`recent_batches`], [`peers`]: the source position of a row
 //!
 //! Invariants: a task with a pending error declines checkpoints, so pending errors are never stored. A dead
 //! letter precedes the barrier of the first completed checkpoint that covers its row.
 
 mod collector;
-mod history;
 mod ledger;
 mod letter;
 pub(crate) mod monitor;
 pub(crate) mod peers;
 mod position;
 mod queue;
+mod recent_batches;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,6 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, RecordBatch};
 
 pub use self::collector::CollectedLetter;
-pub use self::history::CopiedSource;
 use self::ledger::Ledger;
 use self::letter::DeadLetter;
 pub use self::letter::{BadRow, DEAD_LETTER_COLUMNS, Stage};
@@ -39,6 +38,7 @@ use self::monitor::OperatorErrors;
 pub use self::position::{NumberedRows, RowNumbers, SourcePosition};
 use self::position::{Position, PositionedBatch};
 pub use self::queue::{DeadLetterQueue, TableDeadLetters};
+pub use self::recent_batches::CopiedSource;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 

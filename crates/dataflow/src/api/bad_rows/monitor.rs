@@ -8,11 +8,11 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_diagnostics::WarningKind;
 
-use super::history::{self, SourceHistory};
 use super::ledger::Ledger;
 use super::letter::{Origin, to_batch};
-use super::peers::PeerHistories;
+use super::peers::PeerBatches;
 use super::position::{Position, SourceBatch};
+use super::recent_batches::{self, RecentBatches};
 use super::{BadRowPolicy, BadRows, CopiedSource, DEAD_LETTER_TABLE, Disposal};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice;
@@ -38,8 +38,8 @@ pub(super) struct OperatorErrors {
     pub(super) may_have_skipped_rows: bool,
     pub(super) source_batch: SourceBatch,
     /// The history of each of the policy's copied sources.
-    pub(super) histories: Vec<Arc<SourceHistory>>,
-    peers: Option<Arc<PeerHistories>>,
+    pub(super) histories: Vec<Arc<RecentBatches>>,
+    peers: Option<Arc<PeerBatches>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
     /// The number of dead letters that the task has emitted for the operator.
@@ -76,7 +76,7 @@ impl OperatorErrors {
             Some(peers) => peers.candidates(source, copy),
             None => Some(Vec::new()),
         };
-        let in_history = || history::locate(sources, values, of_peers);
+        let in_history = || recent_batches::locate(sources, values, of_peers);
         self.source_batch.locate(values).or_else(in_history).unwrap_or_else(|| self.source_batch.end())
     }
 
@@ -170,7 +170,7 @@ pub(crate) struct ErrorMonitor {
     /// Whether other subtasks use this monitor too, and can cancel its errors.
     pub(crate) is_shared: bool,
     /// The job's other processes, for the operators that are added later.
-    pub(crate) peers: Option<Arc<PeerHistories>>,
+    pub(crate) peers: Option<Arc<PeerBatches>>,
 }
 
 impl ErrorMonitor {
@@ -187,7 +187,7 @@ impl ErrorMonitor {
             pending_duration: Duration::ZERO,
             has_warned: false,
         };
-        let history_of = |source: &CopiedSource| SourceHistory::shared(lineage, &source.uid);
+        let history_of = |source: &CopiedSource| RecentBatches::shared(lineage, &source.uid);
         self.operators.push(Arc::new(OperatorErrors {
             uid: uid.to_owned(),
             name: name.to_owned(),

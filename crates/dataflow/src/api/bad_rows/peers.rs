@@ -16,7 +16,7 @@ use arrow::buffer::Buffer;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::warn;
 
-use super::history::{Candidate, CopiedSource, SourceHistory};
+use super::recent_batches::{Candidate, CopiedSource, RecentBatches};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
 use crate::data::arrow_codec::ArrowCodec;
@@ -116,7 +116,7 @@ impl Connection {
 }
 
 /// The other processes of a deployment. This process responds to them until the value is dropped.
-pub(crate) struct PeerHistories {
+pub(crate) struct PeerBatches {
     source_parallelisms: BTreeMap<String, usize>,
     connections: Mutex<Vec<Connection>>,
     on_response: Arc<Signal>,
@@ -124,13 +124,13 @@ pub(crate) struct PeerHistories {
     server: Arc<Server>,
 }
 
-impl PeerHistories {
+impl PeerBatches {
     pub(crate) fn start(setup: PeerSetup<'_>) -> std::io::Result<Self> {
         let request_edge = setup.edge.index;
         let response_edge = request_edge + 1;
 
         let histories =
-            setup.sources.keys().map(|uid| (uid.clone(), SourceHistory::shared(setup.lineage, uid)));
+            setup.sources.keys().map(|uid| (uid.clone(), RecentBatches::shared(setup.lineage, uid)));
         let server = Arc::new(Server { histories: histories.collect(), ..Server::default() });
         let clients = setup.connect(response_edge, request_edge, &server.signal);
         let running = Arc::clone(&server);
@@ -181,7 +181,7 @@ impl PeerHistories {
     }
 }
 
-impl Drop for PeerHistories {
+impl Drop for PeerBatches {
     fn drop(&mut self) {
         self.server.is_stopped.store(true, Ordering::Release);
         self.server.signal.notify();
@@ -190,7 +190,7 @@ impl Drop for PeerHistories {
 
 #[derive(Default)]
 struct Server {
-    histories: BTreeMap<String, Arc<SourceHistory>>,
+    histories: BTreeMap<String, Arc<RecentBatches>>,
     signal: Arc<Signal>,
     is_stopped: AtomicBool,
 }

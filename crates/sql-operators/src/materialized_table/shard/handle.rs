@@ -18,9 +18,9 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use super::Shard;
 use super::index_reads::PendingIndexRead;
 use crate::materialized_table::BATCH_ROWS;
-use crate::materialized_table::history::{Barrier, FollowerStep};
 use crate::materialized_table::increments::{SeenKeys, to_increments};
 use crate::materialized_table::plain::ShardWriteSession;
+use crate::materialized_table::row_versions::{Barrier, FollowerStep};
 use crate::materialized_table::rows::{Epoch, Snapshot, counts_and_epochs};
 
 /// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.

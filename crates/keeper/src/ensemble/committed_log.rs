@@ -25,7 +25,7 @@ pub(super) enum SyncPlan {
 
 /// The zxid ranges in a server's log, and a cache of its most recent transactions.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct CommittedLog {
     /// The log holds all transactions after this zxid.
     base_zxid: i64,
     /// The first and last zxid of each epoch in the log.
@@ -35,10 +35,10 @@ pub(super) struct History {
     recent_bytes: usize,
 }
 
-impl History {
+impl CommittedLog {
     /// Describes a log that starts after `since`. `epochs` holds the first and last zxid of each epoch.
     pub(super) fn new(since: i64, epochs: Vec<(i64, i64)>) -> Self {
-        History { base_zxid: since, epoch_ranges: epochs, recent_txns: VecDeque::new(), recent_bytes: 0 }
+        CommittedLog { base_zxid: since, epoch_ranges: epochs, recent_txns: VecDeque::new(), recent_bytes: 0 }
     }
 
     pub(super) fn last_zxid(&self) -> i64 {
@@ -185,9 +185,9 @@ mod tests {
         (epoch << 32) + counter
     }
 
-    fn history() -> History {
+    fn history() -> CommittedLog {
         // A snapshot at (1, 5), then transactions up to (1, 9), and two of epoch 3.
-        let mut history = History::new(zxid(1, 5), vec![(zxid(1, 6), zxid(1, 8))]);
+        let mut history = CommittedLog::new(zxid(1, 5), vec![(zxid(1, 6), zxid(1, 8))]);
         history.add(&txns(&[zxid(1, 9), zxid(3, 1), zxid(3, 2)]), 0);
         history
     }
@@ -217,9 +217,9 @@ mod tests {
             [zxid(3, 0), zxid(3, 1), zxid(4, 0), 7].map(|limit| history.last_zxid_up_to(limit)),
             [zxid(1, 9), zxid(3, 1), zxid(3, 2), zxid(1, 5)]
         );
-        assert_eq!(History::new(0, vec![]).plan(0, 0, 1), SyncPlan::Diff(0));
+        assert_eq!(CommittedLog::new(0, vec![]).plan(0, 0, 1), SyncPlan::Diff(0));
         assert_eq!(
-            History::new(zxid(1, 5), vec![]).plan(zxid(1, 7), zxid(1, 5), 2),
+            CommittedLog::new(zxid(1, 5), vec![]).plan(zxid(1, 7), zxid(1, 5), 2),
             SyncPlan::Trunc(zxid(1, 5))
         );
     }
@@ -236,7 +236,7 @@ mod tests {
 
             for purged_count in 0..zxids.len() {
                 let (purged, log) = zxids.split_at(purged_count);
-                let mut history = History::new(purged.last().copied().unwrap_or(0), vec![]);
+                let mut history = CommittedLog::new(purged.last().copied().unwrap_or(0), vec![]);
                 history.add(&txns(log), 0);
                 for committed in log {
                     assert_plans_are_safe(&history, log, *committed);
@@ -245,7 +245,7 @@ mod tests {
         }
     }
 
-    fn assert_plans_are_safe(history: &History, log: &[i64], committed: i64) {
+    fn assert_plans_are_safe(history: &CommittedLog, log: &[i64], committed: i64) {
         for learner in (1..=4).flat_map(|epoch| (1..=3).map(move |counter| zxid(epoch, counter))) {
             let plan = history.plan(learner, committed, 5);
             let is_safe = match plan {
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_except_for_transactions_not_yet_durable() {
-        let mut history = History::new(0, vec![]);
+        let mut history = CommittedLog::new(0, vec![]);
         let last = 3 * MAX_RECENT_BYTES as i64 / 100;
         (1..=last).for_each(|counter| history.add(&txns(&[counter]), last / 2));
         assert!(history.recent_bytes > MAX_RECENT_BYTES);

@@ -23,7 +23,7 @@ const MIN_ROW_BYTES: usize = 128;
 const MIN_BATCH_BYTES: usize = 16 << 10;
 
 /// The histories of this process, by lineage and source uid.
-static HISTORIES: Mutex<BTreeMap<(String, String), Weak<SourceHistory>>> = Mutex::new(BTreeMap::new());
+static HISTORIES: Mutex<BTreeMap<(String, String), Weak<RecentBatches>>> = Mutex::new(BTreeMap::new());
 
 /// Relates the rows of an operator to the source that they copy.
 #[derive(Debug, Clone)]
@@ -57,7 +57,7 @@ pub(super) struct Candidate {
 
 /// The latest batches of a source's subtasks in this process.
 #[derive(Default)]
-pub(super) struct SourceHistory(Mutex<RetainedBatches>);
+pub(super) struct RecentBatches(Mutex<RetainedBatches>);
 
 #[derive(Default)]
 struct RetainedBatches {
@@ -72,7 +72,7 @@ struct RetainedBatch {
     read_at: Instant,
 }
 
-impl SourceHistory {
+impl RecentBatches {
     pub(super) fn shared(lineage: &str, source_uid: &str) -> Arc<Self> {
         let mut histories = lock(&HISTORIES);
         histories.retain(|_, history| history.strong_count() > 0);
@@ -114,7 +114,7 @@ impl SourceHistory {
 /// The position of the source row of which `values` are a copy, unless it is ambiguous. `of_peers` returns the
 /// candidates of the other processes, if they are known.
 pub(super) fn locate<'a>(
-    sources: impl Iterator<Item = (&'a Arc<SourceHistory>, &'a CopiedSource)>,
+    sources: impl Iterator<Item = (&'a Arc<RecentBatches>, &'a CopiedSource)>,
     values: &[ArrayRef],
     of_peers: impl Fn(&CopiedSource, &RecordBatch) -> Option<Vec<Candidate>>,
 ) -> Option<Position> {

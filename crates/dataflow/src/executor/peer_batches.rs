@@ -7,7 +7,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::ExecutorLoop;
 use super::order::Deployment;
-use crate::api::bad_rows::peers::{PeerHistories, PeerSetup};
+use crate::api::bad_rows::peers::{PeerBatches, PeerSetup};
 use crate::transport::network::EdgeId;
 
 /// The indices of a graph's own edges are below this one.
@@ -15,8 +15,8 @@ const FIRST_EDGE_INDEX: u32 = 1 << 31;
 
 impl ExecutorLoop {
     /// Returns `None` unless the deployment has a dead-letter table and several processes.
-    pub(super) fn connect_histories(&self, deployment: &Deployment) -> Option<Arc<PeerHistories>> {
-        let started = PeerHistories::start(self.peer_setup(deployment)?);
+    pub(super) fn connect_histories(&self, deployment: &Deployment) -> Option<Arc<PeerBatches>> {
+        let started = PeerBatches::start(self.peer_setup(deployment)?);
         if let Err(error) = &started {
             warn!(NoEffect, "dead letters may lack their source positions: cannot start a thread: {error}");
         }

@@ -132,7 +132,7 @@ impl EpochLog {
 }
 
 /// The replaced rows and changed keys of a shard, by epoch.
-pub(super) struct History {
+pub(super) struct RowVersions {
     /// The key columns of the rows.
     key: Vec<usize>,
     memory: MemoryShare,
@@ -161,7 +161,7 @@ pub(super) struct History {
     resumable_left_at: Option<Instant>,
 }
 
-impl History {
+impl RowVersions {
     pub(super) fn new(key: Vec<usize>, context: &OperatorContext) -> Self {
         let retention_bytes = context.memory.limit() / RETENTION_MEMORY_DIVISOR;
         let key_log_bytes = context.memory.limit() / KEY_LOG_MEMORY_DIVISOR / context.parallelism;

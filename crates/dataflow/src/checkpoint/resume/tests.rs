@@ -55,10 +55,10 @@ fn named_resume_point(checkpoint: CheckpointId) -> ResumePoint {
     ResumePoint::Named { checkpoint, keep: false }
 }
 
-fn takeover_outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<CheckpointId, String> {
-    match storage.take_over(resume).expect("the takeover succeeds") {
-        Takeover::Owned(manifest) => Ok(manifest.checkpoint),
-        Takeover::Fork(reason) => Err(reason),
+fn claim_outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<CheckpointId, String> {
+    match storage.claim(resume).expect("the claim succeeds") {
+        ResumeOutcome::Owned(manifest) => Ok(manifest.checkpoint),
+        ResumeOutcome::Fork(reason) => Err(reason),
     }
 }
 
@@ -72,20 +72,20 @@ fn lineage_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
             (named_resume_point(2), "alive"),
             (named_resume_point(1), "newer"),
         ] {
-            let forked = takeover_outcome(&backend.open(), resume);
+            let forked = claim_outcome(&backend.open(), resume);
             assert!(forked.as_ref().is_err_and(|why| why.contains(reason)), "{resume:?}: {forked:?}");
         }
         owner.publish(&pointer(&[2, 3])).expect("the storage is still the owner");
         owner.release();
         assert!(
-            takeover_outcome(&backend.open(), named_resume_point(2)).is_err_and(|why| why.contains("newer"))
+            claim_outcome(&backend.open(), named_resume_point(2)).is_err_and(|why| why.contains("newer"))
         );
         assert_eq!(owner.checkpoint_ids().expect("the lineage is listed"), [1, 2, 3].into());
     }
 }
 
 #[test]
-fn takeover_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
+fn claim_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
     for backend in Backend::all() {
         let owner = owner_with_checkpoints(&backend);
         // The owner dies before it deletes checkpoint 1.
@@ -94,7 +94,7 @@ fn takeover_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
         // Take over twice. The first successor dies before it completes a checkpoint.
         for _ in 0..2 {
             let successor = backend.open();
-            assert_eq!(takeover_outcome(&successor, ResumePoint::Latest), Ok(2));
+            assert_eq!(claim_outcome(&successor, ResumePoint::Latest), Ok(2));
             assert_eq!(successor.checkpoint_ids().expect("the lineage is listed"), [2].into());
             assert_eq!(successor.last_checkpoint_id().expect("the lineage is listed"), 3);
         }
@@ -106,7 +106,7 @@ fn specified_checkpoint_newer_than_the_pointer_becomes_the_latest() {
     let backend = Backend::Directory(tempfile::tempdir().expect("temp dir"));
     owner_with_checkpoints(&backend).release();
     let successor = backend.open();
-    assert_eq!(takeover_outcome(&successor, ResumePoint::Named { checkpoint: 3, keep: true }), Ok(3));
+    assert_eq!(claim_outcome(&successor, ResumePoint::Named { checkpoint: 3, keep: true }), Ok(3));
     assert_eq!(successor.load(), Ok(Some(Pointer { kept: vec![3], ..pointer(&[1, 2, 3]) })));
 }
 
@@ -116,7 +116,7 @@ fn an_owner_that_lost_its_lease_is_fenced() {
         let old = owner_with_checkpoints(&backend);
         old.ownership.drop_lease();
         let new = backend.open();
-        assert_eq!(takeover_outcome(&new, ResumePoint::Latest), Ok(2));
+        assert_eq!(claim_outcome(&new, ResumePoint::Latest), Ok(2));
         write(&new, 4, "new").expect("the storage is the owner");
         new.publish(&pointer(&[4])).expect("the storage is the owner");
 

@@ -1,20 +1,20 @@
 //! Decides when a standby replaces a leader that is alive, but that the TaskManagers cannot work with. Performs
 //! no I/O.
 //!
-//! Invariant: leadership settles under any lasting fault. A takeover for reachability strictly increases the slots
+//! Invariant: leadership settles under any lasting fault. Deposing a leader for reachability strictly increases the slots
 //! that reach the leader, and each JobManager takes over at most once for unshared storage.
 
 use streamkeeper_coordination::membership::TaskManagers;
 
 use crate::leader_report::{Reachability, UNSHARED_STORAGE_KEY};
 
-/// The minimum time between a JobManager's takeovers from leaders that some TaskManagers still reach. It limits
+/// The minimum time between a JobManager's depositions of leaders that some TaskManagers still reach. It limits
 /// the leader changes that an intermittent fault causes.
 const COOLDOWN_MS: u64 = 60_000;
 
-/// One JobManager's record of its takeovers. Times are milliseconds of a monotonic clock.
+/// One JobManager's record of the leaders that it has deposed. Times are milliseconds of a monotonic clock.
 #[derive(Debug, Default)]
-pub(super) struct Takeover {
+pub(super) struct DeposePolicy {
     deposed_epoch: u64,
     cooldown_until: Option<u64>,
     /// Whether this JobManager has already led with unshared storage, or has deposed a leader for that
@@ -22,7 +22,7 @@ pub(super) struct Takeover {
     has_tried_storage: bool,
 }
 
-impl Takeover {
+impl DeposePolicy {
     /// Records whether most TaskManagers lack this JobManager's storage while it is the leader.
     pub(super) fn observe_as_leader(&mut self, epoch: u64, members: &TaskManagers) {
         self.has_tried_storage |= majority_lacks_storage(epoch, members);
@@ -38,7 +38,7 @@ impl Takeover {
         self.cooldown_until.take_if(|until| *until <= now).is_some()
     }
 
-    /// Returns the reason if `standby` should now depose the leader of `epoch`, and records that takeover.
+    /// Returns the reason if `standby` should now depose the leader of `epoch`, and records that.
     pub(super) fn decide(
         &mut self,
         standby: &str,
@@ -62,8 +62,8 @@ impl Takeover {
             }
         }
 
-        let may_take_over = leader_slots == 0 || self.cooldown_until.is_none();
-        let reason = if standby_slots > leader_slots && may_take_over {
+        let may_depose = leader_slots == 0 || self.cooldown_until.is_none();
+        let reason = if standby_slots > leader_slots && may_depose {
             self.cooldown_until = Some(now + COOLDOWN_MS);
             format!(
                 "TaskManagers with {leader_slots} slots reach its RPC port, and {standby_slots} reach this standby's"
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn leadership_settles_on_the_most_reachable_job_manager_in_every_network() {
         for paths in 0..1_u32 << 9 {
-            let mut job_managers: [Takeover; 3] = Default::default();
+            let mut job_managers: [DeposePolicy; 3] = Default::default();
             let mut leader = 0;
             let mut epoch = 1;
             for turn in 0..30 {
@@ -135,21 +135,21 @@ mod tests {
 
     #[test]
     fn cooldown_applies_unless_no_task_manager_reaches_the_leader() {
-        let mut takeover = Takeover::default();
-        assert!(takeover.decide("1", 2, &reports(0b111_011, 0, 1), 0).is_none(), "the reports are outdated");
-        assert!(takeover.decide("1", 2, &reports(0b111_011, 0, 2), 0).is_some());
-        assert!(takeover.decide("1", 4, &reports(0b111_011, 0, 4), 1).is_none());
-        assert!(takeover.decide("1", 4, &reports(0b111_000, 0, 4), 1).is_some());
+        let mut policy = DeposePolicy::default();
+        assert!(policy.decide("1", 2, &reports(0b111_011, 0, 1), 0).is_none(), "the reports are outdated");
+        assert!(policy.decide("1", 2, &reports(0b111_011, 0, 2), 0).is_some());
+        assert!(policy.decide("1", 4, &reports(0b111_011, 0, 4), 1).is_none());
+        assert!(policy.decide("1", 4, &reports(0b111_000, 0, 4), 1).is_some());
     }
 
     #[test]
-    fn unshared_checkpoint_storage_causes_only_one_takeover() {
+    fn unshared_checkpoint_storage_causes_only_one_deposition() {
         let lacking = |count: usize, epoch: u64| {
             members(|n| json!({ UNSHARED_STORAGE_KEY: (n < count).then_some(epoch) }))
         };
-        let mut takeover = Takeover::default();
-        assert!(takeover.decide("1", 1, &lacking(1, 1), 0).is_none());
-        assert!(takeover.decide("1", 1, &lacking(2, 1), 0).is_some());
-        assert!(takeover.decide("1", 3, &lacking(3, 3), 0).is_none());
+        let mut policy = DeposePolicy::default();
+        assert!(policy.decide("1", 1, &lacking(1, 1), 0).is_none());
+        assert!(policy.decide("1", 1, &lacking(2, 1), 0).is_some());
+        assert!(policy.decide("1", 3, &lacking(3, 3), 0).is_none());
     }
 }

@@ -39,9 +39,9 @@ pub(crate) enum ResumePoint {
     },
 }
 
-/// The result of [`CheckpointStorage::take_over`].
+/// The result of [`CheckpointStorage::claim`].
 #[derive(Debug)]
-pub(crate) enum Takeover {
+pub(crate) enum ResumeOutcome {
     /// The storage now owns the lineage. Holds the manifest of the verified checkpoint to resume from.
     Owned(Box<Manifest>),
     /// The lineage is unchanged, and the run has to fork for this reason.
@@ -54,7 +54,7 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing or corrupt, or the pointer cannot be read or replaced.
-    pub(crate) fn take_over(&self, resume: ResumePoint) -> Result<Takeover, Error> {
+    pub(crate) fn claim(&self, resume: ResumePoint) -> Result<ResumeOutcome, Error> {
         let failed = |reason: String| self.read_error(POINTER_FILE, reason);
         let named = match resume {
             ResumePoint::Latest => None,
@@ -62,13 +62,13 @@ impl CheckpointStorage {
         };
         let superseded = |file: &PointerFile| {
             let latest = file.latest().filter(|latest| named.is_some_and(|named| named < *latest))?;
-            Some(Takeover::Fork(format!("its run has a newer checkpoint, {latest}")))
+            Some(ResumeOutcome::Fork(format!("its run has a newer checkpoint, {latest}")))
         };
 
         let seen = match self.read_pointer() {
             Ok(seen) => seen.ok_or_else(|| failed("the file is missing".into()))?,
             // Fork from the specified checkpoint, which needs no readable pointer file.
-            Err(reason) if named.is_some() => return Ok(Takeover::Fork(reason)),
+            Err(reason) if named.is_some() => return Ok(ResumeOutcome::Fork(reason)),
             Err(reason) => return Err(failed(reason)),
         };
         if let Some(fork) = superseded(&seen) {
@@ -78,7 +78,7 @@ impl CheckpointStorage {
         // Do not wait for the lock if the user specified the checkpoint. A live owner may delete that
         // checkpoint at any moment, so the fork must start at once.
         let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
-        let alive = || Takeover::Fork("its run is still alive".into());
+        let alive = || ResumeOutcome::Fork("its run is still alive".into());
         let Some(lease) = self.acquire_lease_from(&seen, timeout).map_err(failed)? else {
             return Ok(alive());
         };
@@ -114,7 +114,7 @@ impl CheckpointStorage {
 
         self.become_owner(lease, file).map_err(failed)?;
         self.delete_garbage(&garbage, &needed);
-        Ok(Takeover::Owned(Box::new(manifest)))
+        Ok(ResumeOutcome::Owned(Box::new(manifest)))
     }
 
     /// Whether a run without a cluster is using this lineage. In S3 the check may take a few seconds.
