@@ -233,10 +233,10 @@ def test_indexed_reads_and_unique_checks_do_not_grow_with_the_table(db, paramete
             f"SELECT * FROM {table} WHERE email = 'user{{}}'",
             f"SELECT * FROM {table} WHERE score < {{}} ORDER BY score DESC LIMIT 5",
             f"SELECT * FROM {table} WHERE id > {{}} ORDER BY id LIMIT 5",
-            f"INSERT INTO {table} VALUES (-{{0}}, 'new{{0}}', 0)",
+            f"INSERT INTO {table} VALUES (-{{1}}, 'new{{1}}', 0)",
         ]
         for statement in statements:
-            db.execute(statement.format(999))
+            db.execute(statement.format(999, 0))
 
         def is_idle() -> bool:
             before = cpu_seconds()
@@ -246,10 +246,13 @@ def test_indexed_reads_and_unique_checks_do_not_grow_with_the_table(db, paramete
         until("the indexes are built", is_idle, 180)
         measured = {}
         for statement in statements:
-            before = cpu_seconds()
-            for number in range(500, 530):
-                db.execute(statement.format(number))
-            measured[statement.replace(table, "users")] = cpu_seconds() - before
+            # CPU time is counted in ticks of 10 ms, in which an optimized build runs dozens of reads.
+            before, count = cpu_seconds(), 0
+            while (elapsed := cpu_seconds() - before) < 0.3:
+                for number in range(500, 530):
+                    count += 1
+                    db.execute(statement.format(number, count))
+            measured[statement.replace(table, "users")] = elapsed / count
         return measured
 
     small, large = costs(2000), costs(parameters(rows=(200_000, 1_000_000)).rows)
