@@ -237,36 +237,36 @@ def test_a_replica_equals_its_table_while_memory_is_too_short_for_the_history(pa
     assert any(replica.rejection_count > 0 for replica in replicas)
 
 
-def first_rows(db: Any, statement: str, *parameters: Any, position_count: int = 1) -> Any:
-    """The changes up to a position and that position, or the SQLSTATE."""
-    changes, positions = [], []
+def first_rows(db: Any, statement: str, *parameters: Any, awaits_change: bool = False) -> Any:
+    """The changes up to a position and that position, or the SQLSTATE. A checkpoint without changes has a position too."""
+    changes, position = [], None
     try:
         with db.transaction():
             db.execute(f"DECLARE c CURSOR FOR SUBSCRIBE {statement}", parameters or None)
-            while len(positions) < position_count:
+            while position is None or (awaits_change and not changes):
                 _, diff, position, *row = db.execute("FETCH 1 c").fetchone()
-                if position:
-                    positions.append(position)
-                else:
+                if position is None:
                     changes.append((diff, *row))
     except psycopg.Error as error:
         return error.sqlstate
-    return sorted(changes), positions[-1]
+    return sorted(changes), position
 
 
 def test_a_position_that_does_not_fit_is_rejected(db):
     db.execute("CREATE TABLE a (id int PRIMARY KEY, n int); CREATE VIEW v AS SELECT id, n FROM a")
     _, unwritten = first_rows(db, "a WITH (RESUMABLE) AFTER NULL")
     db.execute("INSERT INTO a VALUES (1, 10), (2, 20)")
-    changes, position = first_rows(db, "a WITH (RESUMABLE) AFTER %s", unwritten, position_count=2)
+    changes, position = first_rows(db, "a WITH (RESUMABLE) AFTER %s", unwritten, awaits_change=True)
     assert changes == [(1, 1, 10), (1, 2, 20)]
-    assert first_rows(db, "a WITH (RESUMABLE, SNAPSHOT = false)") == ([], position)
+    changes, position = first_rows(db, "a WITH (RESUMABLE, SNAPSHOT = false)")
+    assert changes == []
+    assert first_rows(db, "a WITH (RESUMABLE) AFTER %s", position) == ([], position)
 
     by_id = "(SELECT n FROM a WHERE id = %s) WITH (RESUMABLE) AFTER %s"
     _, of_id = first_rows(db, by_id, 1, None)
     _, of_view = first_rows(db, "v WITH (RESUMABLE)")
     db.execute("UPDATE a SET n = 11 WHERE id = 1")
-    assert first_rows(db, by_id, 1, of_id, position_count=2)[0] == [(-1, 10), (1, 11)]
+    assert first_rows(db, by_id, 1, of_id, awaits_change=True)[0] == [(-1, 10), (1, 11)]
     assert first_rows(db, by_id, 2, of_id) == CANNOT_RESUME
 
     # The values only change their rows, which a checksum of each column would miss.
@@ -304,7 +304,7 @@ def test_a_position_expires_when_its_changes_exceed_the_memory_limit(binary, dir
         query = "(SELECT id FROM wide WHERE s < 'b') WITH (RESUMABLE, SNAPSHOT = false) AFTER %s"
         _, position = first_rows(db, query, None)
         db.execute("UPDATE wide SET s = repeat('b', 4000)")
-        assert len(first_rows(db, query, position, position_count=2)[0]) == 1000
+        assert len(first_rows(db, query, position, awaits_change=True)[0]) == 1000
 
         for letter in "cde":
             db.execute(f"UPDATE wide SET s = repeat('{letter}', 4000)")
@@ -326,7 +326,7 @@ def test_a_version_that_was_retained_for_another_reader_resumes_without_a_gap(ho
         attempt, latest, query_hash, _, lineage = first_rows(db, query, None)[1].split("-", 4)
         empty_results = [f"{attempt}-{checkpoint:x}-{query_hash}-{0:016x}-{lineage}" for checkpoint in range(int(latest, 16))]
         position = next(position for position in empty_results if first_rows(db, query, position) != CANNOT_RESUME)
-        assert first_rows(db, query, position, position_count=2)[0] == [(1, id) for id in range(1, 5)]
+        assert first_rows(db, query, position, awaits_change=True)[0] == [(1, id) for id in range(1, 5)]
 
 
 @pytest.mark.nightly
