@@ -154,6 +154,10 @@ impl SinkWriter<RecordBatch> for UpsertWriter {
         self.inner.prepare_commit(checkpoint)
     }
 
+    fn deliver(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        self.inner.deliver(checkpoint)
+    }
+
     fn on_committed(&mut self, checkpoint: CheckpointId) {
         self.inner.on_committed(checkpoint);
     }
@@ -172,6 +176,14 @@ impl SinkWriter<RecordBatch> for UpsertWriter {
 
     fn is_drained(&self) -> bool {
         self.inner.is_drained()
+    }
+
+    fn is_full(&self) -> bool {
+        self.inner.is_full()
+    }
+
+    fn delays_end_of_input(&self) -> bool {
+        self.inner.delays_end_of_input()
     }
 
     fn before_finish(&mut self) -> OperatorResult<()> {

@@ -282,6 +282,14 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.inner.is_drained()
     }
 
+    fn is_full(&self) -> bool {
+        self.inner.is_full()
+    }
+
+    fn delays_end_of_input(&self) -> bool {
+        self.inner.delays_end_of_input()
+    }
+
     fn take_watermark(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
         // The task asks after every batch, so the call must not end a mini-batch.
         if self.gathered_due_at().is_some() {
