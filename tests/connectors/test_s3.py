@@ -326,8 +326,13 @@ def test_replaced_process_is_fenced(runner):
         while not latest() and time.monotonic() < end:
             time.sleep(0.05)
         old.send_signal(signal.SIGSTOP)
+        # The store may still be applying a write of the old process, which the new one would take for a sign of life.
+        settled = None
+        while (current := latest()) != settled:
+            settled = current
+            time.sleep(1)
+        before = settled[0]["writer"]
         new = subprocess.Popen(runner.command("sql", "--quiet", "-e", script, "--from-checkpoint", place, **keys))
-        before = latest()[0]["writer"]
         while latest()[0]["writer"] == before and time.monotonic() < end:
             time.sleep(0.05)
         after = latest()[0]

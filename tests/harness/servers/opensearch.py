@@ -6,10 +6,14 @@ import os
 import shutil
 import subprocess
 import time
+import urllib.error
 import urllib.request
+from http import HTTPStatus
 
 from harness.checks import check
 from server import free_port
+
+SEARCH_TIMEOUT_S = 60
 
 
 class OpenSearch:
@@ -59,7 +63,14 @@ class OpenSearch:
 
     def documents(self, index: str) -> dict[str, dict]:
         """By index and id."""
-        # The shards of an index that a job has just created cannot be searched until they have started.
-        self.ask("GET", "/_cluster/health?wait_for_status=yellow&wait_for_no_initializing_shards=true&timeout=60s")
-        self.ask("POST", f"/{index}/_refresh")
-        return {f"{hit['_index']}/{hit['_id']}": hit["_source"] for hit in self.ask("GET", f"/{index}/_search?size=10000")["hits"]["hits"]}
+        deadline = time.monotonic() + SEARCH_TIMEOUT_S
+        while True:
+            try:
+                self.ask("GET", "/_cluster/health?wait_for_status=yellow&wait_for_no_initializing_shards=true&timeout=60s")
+                self.ask("POST", f"/{index}/_refresh")
+                hits = self.ask("GET", f"/{index}/_search?size=10000")["hits"]["hits"]
+                return {f"{hit['_index']}/{hit['_id']}": hit["_source"] for hit in hits}
+            except urllib.error.HTTPError as error:
+                # A job may create an index after the health check. Its shards cannot be searched until they have started.
+                if error.code != HTTPStatus.SERVICE_UNAVAILABLE or time.monotonic() > deadline:
+                    raise
