@@ -40,8 +40,9 @@ pub fn resolve_jar(name: &str) -> ResolvedConnector {
 /// connector's name. The result must never change, because stored jobs depend on it.
 pub fn assume_legacy_capabilities(name: &str, is_jar: bool, capabilities: &mut Capabilities) {
     capabilities.replays_changes = name != "zookeeper";
-    capabilities.is_remote = is_jar || name.starts_with("jdbc") || elasticsearch::is_family_name(name);
-    capabilities.needs_every_change = is_jar || name == "upsert-kafka";
+    capabilities.is_remote =
+        is_jar || name == "http" || name.starts_with("jdbc") || elasticsearch::is_family_name(name);
+    capabilities.needs_every_change = is_jar || matches!(name, "http" | "upsert-kafka");
     capabilities.ignores_insert_order = matches!(name, "filesystem" | "jdbc" | "blackhole");
 }
 
