@@ -142,12 +142,13 @@ proptest! {
     }
 
     #[test]
-    fn running_lag_matches_full_recomputation(mut batches in batches(), arguments in 1..4usize, rows: bool, drift in 0..4u8) {
+    fn running_lag_matches_full_recomputation(mut batches in batches(), arguments in 1..4usize, rows: bool, drift in 0..4u8, least in 0..3i8) {
         // With a drift, most rows arrive near the end of their partition, and some are appended.
         for (number, (changes, _)) in (0u8..).zip(&mut batches) {
             for (_, order, _, offset, _) in changes {
                 *order = if drift > 0 { number * drift + *order % 5 } else { *order };
-                *offset = offset.map(i8::abs);
+                // An offset that grows by more than 1 is an error. NULL stands for 1.
+                *offset = offset.map(|offset| least + offset.rem_euclid(2)).or((least > 1).then_some(least));
             }
         }
         let spec = spec(Frame { rows, ..RUNNING_FRAME }, vec![call(F::Lag, &[INTEGER_COLUMN, OFFSET_COLUMN, INTEGER_COLUMN][..arguments])]);
