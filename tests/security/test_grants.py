@@ -56,7 +56,8 @@ def random_statement(draw):
     table, view = f"{schema}.{draw.choice('ab')}", f"{schema}.{draw.choice('vw')}"
     relation = draw.choice([table, view])
     return draw.choice([
-        f"CREATE TABLE {table} (n int)",
+        # Unlike PostgreSQL, a cluster accepts the repeated definition of an existing table.
+        f"CREATE TABLE IF NOT EXISTS {table} (n int)",
         f"CREATE OR REPLACE VIEW {view} AS SELECT n FROM {other_schema}.{draw.choice('ab')}",
         f"CREATE OR REPLACE VIEW {view} AS SELECT 1 AS n",
         f"DROP TABLE {table} CASCADE",
@@ -101,18 +102,18 @@ def test_grants_follow_random_ddl_as_in_postgres(owner, app, postgres, parameter
             connection.execute("CREATE SCHEMA one; CREATE SCHEMA two; GRANT USAGE ON SCHEMA one, two TO read")
             connection.execute("CREATE TABLE one.a (n int); CREATE TABLE two.b (n int); CREATE VIEW one.v AS SELECT n FROM two.b")
 
-        history = []
         for _ in range(settings.transactions):
             statements = [random_statement(draw) for _ in range(draw.choice([1, 1, 1, 2, 3]))]
             ending = draw.choice(["COMMIT", "COMMIT", "COMMIT", "ROLLBACK"])
-            history.append((statements, ending))
-            assert run_transaction(owner, statements, ending) == run_transaction(oracle, statements, ending), history
+            print(statements, ending)
+            assert run_transaction(owner, statements, ending) == run_transaction(oracle, statements, ending)
+            assert outcome(owner, listed) == outcome(oracle, listed)
 
             readable = [name for name in relations if outcome(oracle_app, f"SELECT n FROM {name} WHERE n = 0") == []]
-            assert outcome(app, listed) == [(name,) for name in readable], history
+            assert outcome(app, listed) == [(name,) for name in readable]
             for name in relations:
                 found = outcome(app, f"SELECT n FROM {name} WHERE n = 0", prepare=True)
-                assert found == ([] if name in readable else DENIED), (name, history)
+                assert found == ([] if name in readable else DENIED), name
             readable_sets.add(tuple(readable))
     assert len(readable_sets) > 1
 
@@ -133,6 +134,18 @@ def test_grant_on_a_schema_covers_later_relations_but_no_connector(owner, app):
     assert outcome(owner, "SHOW GRANTS") == [("read", "one", "*")]
     owner.execute("GRANT SELECT ON one.later TO read; REVOKE SELECT ON SCHEMA one FROM read")
     assert outcome(app, "SELECT n FROM one.later") == DENIED
+
+
+def test_too_many_grants_are_rejected_and_change_nothing(owner, app):
+    def users(count):
+        return ", ".join(f"application_{number}" for number in range(count))
+
+    owner.execute("CREATE VIEW v AS SELECT 1 AS n")
+    owner.execute(f"GRANT SELECT ON v TO read, {users(5_000)}")
+    with pytest.raises(psycopg.Error, match="bytes"):
+        owner.execute(f"GRANT SELECT ON SCHEMA public TO {users(9_000)}")
+    assert len(outcome(owner, "SHOW GRANTS")) == 5_001
+    assert outcome(app, "SELECT n FROM v") == [(1,)]
 
 
 def test_catalog_names_only_granted_relations(cluster, owner, app):
