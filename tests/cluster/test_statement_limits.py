@@ -5,6 +5,7 @@ import json
 import resource
 import subprocess
 import urllib.error
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -149,6 +150,20 @@ def test_large_files_are_read(binary, directory):
 
     (home / "equal.csv").write_text(f"{joined(50_000, 'a', ',')}\n{joined(50_000, '{n}', ',')}\n")
     assert ask_cli(binary, directory, "SELECT a_49999 FROM 'equal.csv'") == 49_999
+
+
+@pytest.mark.nightly
+def test_shared_strings_beyond_the_limit_are_rejected(binary, directory):
+    path = Path(directory, "strings.xlsx")
+    write_xlsx(path, {(0, 0): 1})
+    megabyte = b"<si><t>" + b"x" * (1 << 20) + b"</t></si>"
+    with zipfile.ZipFile(path, "a", zipfile.ZIP_DEFLATED) as book, book.open("xl/sharedStrings.xml", "w") as strings:
+        strings.write(b"<sst>")
+        for _ in range(600):
+            strings.write(megabyte)
+        strings.write(b"</sst>")
+    with pytest.raises(RejectedError, match="more than 512 MiB"):
+        ask_cli(binary, directory, "SELECT COUNT(*) FROM 'strings.xlsx'")
 
 
 def test_files_beyond_a_limit_are_rejected(binary, directory):

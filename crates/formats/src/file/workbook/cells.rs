@@ -1,7 +1,7 @@
 //! Parses a workbook, selects a sheet and converts its cells to CSV.
 
 use std::fmt::Display;
-use std::io::{self, Cursor, ErrorKind};
+use std::io::{self, Cursor, ErrorKind, Read};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -15,6 +15,9 @@ use super::grid::{Bounds, Grid, Position};
 use super::{Sheet, SheetName};
 
 type Book<'a> = Sheets<Cursor<&'a [u8]>>;
+
+/// Maximum uncompressed size of the shared strings of an `.xlsx` or `.xlsb` file, which the library loads whole.
+const MAX_SHARED_STRING_BYTES: u64 = 512 << 20;
 
 fn invalid_workbook(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
@@ -36,16 +39,38 @@ fn open(bytes: &[u8]) -> io::Result<Book<'_>> {
         };
     }
 
+    let mut archive = zip::ZipArchive::new(Cursor::new(bytes)).map_err(unreadable)?;
+    check_shared_strings(&mut archive)?;
     if let Ok(book) = Xlsx::new(Cursor::new(bytes)) {
         return Ok(Sheets::Xlsx(book));
     }
     if let Ok(book) = Xlsb::new(Cursor::new(bytes)) {
         return Ok(Sheets::Xlsb(book));
     }
-    let mut archive = zip::ZipArchive::new(Cursor::new(bytes)).map_err(unreadable)?;
     let content = archive.by_name("content.xml").map_err(|_| unreadable("its format is unknown"))?;
     dense::check_ods(io::BufReader::new(content))?;
     Ods::new(Cursor::new(bytes)).map(Sheets::Ods).map_err(unreadable)
+}
+
+/// Measures the shared strings by decompressing them, because an archive can understate their size.
+fn check_shared_strings(archive: &mut zip::ZipArchive<Cursor<&[u8]>>) -> io::Result<()> {
+    for index in 0..archive.len() {
+        let entry = archive.by_index(index).map_err(unreadable)?;
+        if !String::from_utf8_lossy(entry.name_raw()).to_lowercase().contains("sharedstrings") {
+            continue;
+        }
+
+        let size =
+            io::copy(&mut entry.take(MAX_SHARED_STRING_BYTES + 1), &mut io::sink()).map_err(unreadable)?;
+        if size > MAX_SHARED_STRING_BYTES {
+            let reason = format!(
+                "its distinct texts take more than {} MiB: save it as CSV",
+                MAX_SHARED_STRING_BYTES >> 20
+            );
+            return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn read(bytes: &[u8], requested: Option<SheetName>) -> io::Result<Sheet> {
