@@ -361,7 +361,7 @@ impl RowVersions {
     /// Drops the changed keys that no present or returning follower needs.
     fn drop_unneeded_keys(&mut self, latest: Epoch) {
         let oldest_start =
-            self.completed.front().filter(|_| self.may_be_resumed()).map(|oldest| oldest.epoch);
+            if self.may_be_resumed() { self.completed.front().map(|oldest| oldest.epoch) } else { None };
         let positions = self.followers.values().map(|follower| follower.position);
         let unneeded_through = positions.chain(oldest_start).fold(latest, Epoch::min);
 

@@ -102,7 +102,7 @@ impl PhysicalPlan {
                 && !node.pacing.reads_config
         };
         let is_one_chain = self.tasks.len() == 1 && self.nodes.iter().all(is_direct);
-        self.followed_tables.clone().filter(|_| is_one_chain)
+        if is_one_chain { self.followed_tables.clone() } else { None }
     }
 
     /// Adds a node, and completes the properties that it takes from its inputs.

@@ -143,7 +143,8 @@ pub(crate) fn current_spec(job: &Job) -> Option<JobSpec> {
 /// A message for each invalid document of a job.
 pub(crate) fn document_problems(job: &Job) -> Vec<String> {
     let unreadable = job.problems.iter().map(|(part, reason)| unreadable_document_message(*part, reason));
-    let request_error = desired::check(job).err().filter(|_| !job.problems.contains_key(&JobPart::Desired));
+    let request_error =
+        if job.problems.contains_key(&JobPart::Desired) { None } else { desired::check(job).err() };
     unreadable
         .chain(request_error.map(|reason| unreadable_document_message(JobPart::Desired, &reason)))
         .collect()

@@ -146,7 +146,10 @@ impl Charset {
     pub(crate) fn decode_label(&self, label: &[u8]) -> String {
         let mut scratch = Vec::new();
         let decoded = self.decode(label, &mut scratch);
-        str::from_utf8(decoded.text).ok().filter(|_| !decoded.is_lossy).unwrap_or(UNKNOWN_LABEL).to_owned()
+        match str::from_utf8(decoded.text) {
+            Ok(label) if !decoded.is_lossy => label.to_owned(),
+            _ => UNKNOWN_LABEL.to_owned(),
+        }
     }
 
     /// Converts a string to UTF-8, using `scratch` if necessary.
