@@ -43,7 +43,7 @@ SYSTEM_TESTS = {
     "openai/": "sql/test_ml_predict.py",
     "cluster-access/": "security",
     "cluster-alerts/": "cluster/test_alerts.py",
-    "cluster/src/rest/": "interop/test_rest_clients.py interop/test_sql_gateway.py interop/test_web_ui.py security",
+    "cluster/src/rest/": "interop/test_rest_clients.py interop/test_sql_gateway.py interop/test_web_ui* security",
     "cluster": "cluster",
     "coordination/": "cluster",
     "flink-": "interop/test_flink_* interop/test_pyflink_*",
