@@ -235,7 +235,7 @@ def test_later_apply_takes_over_from_one_in_progress(cluster, small):
     small.await_rows("waits", ["1"])
 
     projects = {project["name"]: project["version"] for project in cluster.ask("/v1/streamkeeper/projects")["projects"]}
-    with pytest.raises(SystemExit, match=r"409.*has taken over"):
+    with pytest.raises(SystemExit, match=r"409.*another apply of the project"):
         cluster.ask(f"/v1/streamkeeper/config/late?apply={small.name}:{projects[small.name] - 1}", "PUT", {"data": 1})
 
 

@@ -10,7 +10,7 @@ MUTATIONS = [
     ("a member sees its table's earlier shapes", "router.rs", "commit < progress.next", "commit < progress.next / 2"),
     ("a member that is ahead takes the stream's position", "shared_progress.rs", "progress.within.max(self.within)", "self.within"),
     ("members at different positions count as consistent", "shared_progress.rs", " && self.next >= self.consistent_at", ""),
-    ("a key that is taken over counts as removed", "rewind.rs", "if !has_new_row {", "if true {"),
+    ("a key that is reused counts as removed", "rewind.rs", "if !has_new_row {", "if true {"),
     ("a new key is not hidden from the scan", "rewind.rs", "if is_insert || removes_key {", "if is_insert {"),
 ]
 

@@ -71,7 +71,7 @@ pub(crate) fn remove_checkpoints(run: &Path) {
     if let Err(error) = removed {
         tracing::debug!("cannot delete the checkpoints in {}: {error}", run.display());
     }
-    if let (Some(directory), Some(lineage)) = (run.parent(), run.file_name()) {
-        prune_archive(directory, &lineage.to_string_lossy());
+    if let (Some(directory), Some(chain_id)) = (run.parent(), run.file_name()) {
+        prune_archive(directory, &chain_id.to_string_lossy());
     }
 }

@@ -475,7 +475,7 @@ pub const ZOOKEEPER_LOST: Rule = Rule {
     when: "the leading JobManager has no connection to ZooKeeper",
     threshold: None,
     time: RuleTiming::For(10 * SECOND),
-    means: "jobs keep running, but no checkpoint completes, and no standby can take over",
+    means: "jobs keep running, but no checkpoint completes, and no standby can become the leader",
     change: "check that a majority of the ZooKeeper servers is running and reachable: streamkeeper doctor",
     follows: &[],
 };

@@ -1,5 +1,5 @@
 //! The reports that a TaskManager publishes in its znode when it cannot reach the leader or share its
-//! storage. Standbys use them to decide whether to take over.
+//! storage. Standbys use them to decide whether to become the leader.
 
 use std::collections::BTreeSet;
 

@@ -9,7 +9,7 @@
 //! - [`jobmanager`], [`taskmanager`]: the two roles; one process may host any number of each
 //! - [`alerts`]: alert rules and notifications
 //! - [`config`]: the cluster's configuration keys
-//! - [`gc`]: garbage collection of orphaned checkpoints; `lineage_owner`: which job owns a checkpoint
+//! - [`gc`]: garbage collection of orphaned checkpoints; `chain_owner`: which job owns a checkpoint
 //!   directory
 //! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
@@ -29,6 +29,7 @@
 //! - [`streamkeeper_cluster_common`]: errors, the event journal and a process's log files
 
 pub mod alerts;
+mod chain_owner;
 mod cluster_key;
 pub mod config;
 pub mod console;
@@ -38,7 +39,6 @@ mod isolated_planning;
 pub mod job_files;
 pub mod jobmanager;
 mod leader_report;
-mod lineage_owner;
 pub mod peer;
 mod pending_output;
 pub mod pipeline;

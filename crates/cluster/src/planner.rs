@@ -322,11 +322,11 @@ pub trait Planner: Send + Sync {
     }
 }
 
-/// The directory and lineage of a job's checkpoints.
+/// The directory and chain id of a job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JobCheckpointLocation {
     /// `execution.checkpointing.dir`.
     pub(crate) directory: PathBuf,
     /// The job's subdirectory of `directory`.
-    pub(crate) lineage: String,
+    pub(crate) chain_id: String,
 }

@@ -91,7 +91,7 @@ MUTATIONS = [
     ("a deposed leader marks its checkpoint", "jobmanager/job_master/workers.rs", "        match self.store.complete_checkpoint(", "        marker.write(&self.storage)?;\n        match self.store.complete_checkpoint("),
     ("attempts are reused after a rollback", "jobmanager/job_master/roll_forward.rs", "marker.attempt.saturating_add(SKIPPED_ATTEMPTS)", "0"),
     ("a new master commits an unmarked checkpoint", "jobmanager/job_master/roll_forward.rs", "    if exists {", "    if false {"),
-    ("a job takes another cluster's lineage", "lineage_owner.rs", "Ok(found?.as_ref() == Some(self))", "Ok(found?.is_some())"),
+    ("a job takes another cluster's checkpoint chain", "chain_owner.rs", "Ok(found?.as_ref() == Some(self))", "Ok(found?.is_some())"),
     ("a job takes over while its shadow job runs", "jobmanager/backfill/phases.rs", "is_shadow_live && takeover == Takeover::Graft", "is_shadow_live && takeover == Takeover::Graft && *phase != Phase::CaughtUp"),
     ("a shadow job takes over before it has caught up", "jobmanager/backfill/observation.rs", "is_caught_up(&latest)", "(is_caught_up(&latest) || true)"),
     ("the gate forgets its objections", "jobmanager/backfill/gate.rs", "(!self.objections.is_empty()).then_some(Shadow::Disputed)", "(!self.objections.is_empty()).then_some(Shadow::CaughtUp)"),

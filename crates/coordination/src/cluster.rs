@@ -137,7 +137,7 @@ impl Cluster {
         Err(Error::Contended { scope: self.layout.base().to_owned(), attempts: MAX_OPEN_ATTEMPTS })
     }
 
-    /// Takes over a stopped cluster with an older layout, which the older release cannot open afterwards. The
+    /// Upgrades a stopped cluster with an older layout, which the older release cannot open afterwards. The
     /// caller must read `meta` again, because another process may have written it first.
     async fn raise_layout_version(&self, metadata: ClusterMetadata, znode_version: i32) -> Result<()> {
         self.sync().await?;

@@ -338,34 +338,34 @@ pub fn directory() -> Result<Arc<dyn Directory>, ShardError> {
     lock(&DIRECTORIES).iter().find_map(Weak::upgrade).ok_or_else(not_connected)
 }
 
-/// The registered shards, by lineage and subtask.
+/// The registered shards, by checkpoint chain and subtask.
 type Shards = BTreeMap<String, BTreeMap<usize, Arc<dyn Shard>>>;
 
 static SERVED_SHARDS: Mutex<Shards> = Mutex::new(BTreeMap::new());
 
 /// A guard that keeps a shard served by this process until it is dropped.
 pub struct ShardRegistration {
-    lineage: String,
+    chain_id: String,
     subtask: usize,
     shard: Arc<dyn Shard>,
 }
 
 /// Registers the shard of a subtask, replacing the shard of an earlier attempt.
-pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegistration {
-    lock(&SERVED_SHARDS).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
-    ShardRegistration { lineage: lineage.to_owned(), subtask, shard }
+pub fn serve(chain_id: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegistration {
+    lock(&SERVED_SHARDS).entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
+    ShardRegistration { chain_id: chain_id.to_owned(), subtask, shard }
 }
 
 /// Looks up a subtask's shard in this process. While the job restarts, that is its standby shard.
 ///
 /// # Errors
 /// When this process does not serve the shard.
-pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardError> {
-    standby::find(lineage, subtask).or_else(|| task_shard(lineage, subtask)).ok_or_else(restoring_error)
+pub fn served(chain_id: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardError> {
+    standby::find(chain_id, subtask).or_else(|| task_shard(chain_id, subtask)).ok_or_else(restoring_error)
 }
 
-fn task_shard(lineage: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
-    lock(&SERVED_SHARDS).get(lineage)?.get(&subtask).cloned()
+fn task_shard(chain_id: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
+    lock(&SERVED_SHARDS).get(chain_id)?.get(&subtask).cloned()
 }
 
 fn restoring_error() -> ShardError {
@@ -375,12 +375,12 @@ fn restoring_error() -> ShardError {
 impl Drop for ShardRegistration {
     fn drop(&mut self) {
         let mut served_shards = lock(&SERVED_SHARDS);
-        let Some(shards) = served_shards.get_mut(&self.lineage) else { return };
+        let Some(shards) = served_shards.get_mut(&self.chain_id) else { return };
         if shards.get(&self.subtask).is_some_and(|shard| Arc::ptr_eq(shard, &self.shard)) {
             shards.remove(&self.subtask);
         }
         if shards.is_empty() {
-            served_shards.remove(&self.lineage);
+            served_shards.remove(&self.chain_id);
         }
     }
 }

@@ -121,7 +121,7 @@
 //!
 //! impl Sink<Records<String>> for Files {
 //!     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Records<String>>>> {
-//!         // Include the lineage and attempt, so that file names differ between runs and restarts.
+//!         // Include the checkpoint chain and attempt, so that file names differ between runs and restarts.
 //!         let name = format!("{}-{}-{}", context.lineage, context.subtask, context.attempt);
 //!         Ok(Box::new(Lines { directory: self.0.clone(), name, lines: String::new() }))
 //!     }
@@ -172,11 +172,11 @@
 //!         }
 //!         Ok(())
 //!     }
-//!     fn recover(&self, lineage: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
+//!     fn recover(&self, chain_id: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
 //!         self.commit(committables)?;
 //!         // Delete the remaining hidden files: their checkpoints never completed.
 //!         for entry in std::fs::read_dir(&self.0).map_err(|e| cannot("list", &self.0, &e))?.flatten() {
-//!             if entry.file_name().to_string_lossy().starts_with(&format!(".{lineage}-")) {
+//!             if entry.file_name().to_string_lossy().starts_with(&format!(".{chain_id}-")) {
 //!                 std::fs::remove_file(entry.path()).map_err(|e| cannot("remove", &entry.path(), &e))?;
 //!             }
 //!         }

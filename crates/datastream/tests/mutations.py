@@ -45,7 +45,7 @@ MUTATIONS = [
     ("output is committed before the pointer is written", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if let Some(committer) = self.sink.committer() { committer.commit(&committables)?; }\n        if !committables.is_empty() {\n"),
     ("output is not in the checkpoint", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        if false {\n"),
     ("what an aborted checkpoint held is forgotten", "dataflow/src/api/sink.rs", "        if !committables.is_empty() {\n", "        self.pending.clear();\n        if !committables.is_empty() {\n"),
-    ("a restart commits nothing", "dataflow/src/job/master/deploy.rs", "committer.recover(&lineage, before_attempt, &committables)", "committer.recover(&lineage, before_attempt, &[])"),
+    ("a restart commits nothing", "dataflow/src/job/master/deploy.rs", "committer.recover(&chain_id, before_attempt, &committables)", "committer.recover(&chain_id, before_attempt, &[])"),
     ("positions of splits are not restored", "dataflow/src/job/master/deploy.rs", "enumerator.add_splits_back(splits);", "let reset = |s: crate::source::Split| crate::source::Split { payload: vec![0; s.payload.len()], ..s }; enumerator.add_splits_back(splits.into_iter().map(reset).collect());"),
     ("splits that readers had are lost", "dataflow/src/job/master/deploy.rs", "enumerator.add_splits_back(splits);", "restored_split_count = 0; drop(splits);"),
     ("a restart goes on from the checkpoint before the latest", "dataflow/src/job/master/checkpoints.rs", "self.latest = Some(checkpoint);", "if checkpoint % 2 == 0 || self.latest.is_none() { self.latest = Some(checkpoint); }"),

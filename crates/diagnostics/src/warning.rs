@@ -13,7 +13,7 @@ pub enum WarningKind {
     Speed,
     /// State, files or logs grow, or are left behind.
     Growth,
-    /// An operation failed or waits. It is repeated, or another process, server or copy takes over.
+    /// An operation failed or waits. It is repeated, or another process, server or copy stands in.
     Retry,
     /// A setting, a statement or a request changed nothing, and no result depends on it.
     NoEffect,

@@ -120,7 +120,7 @@ pub struct JarConnectors {
 /// threads.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct SharedJvmKey {
-    pub(crate) lineage: String,
+    pub(crate) chain_id: String,
     pub(crate) attempt: usize,
     /// The maximum heap, as a multiple of the default.
     pub(crate) heap_shares: usize,

@@ -142,7 +142,7 @@ impl Sink<RecordBatch> for JarSink {
             committer: Arc::clone(&self.committer),
             settings: SinkSettings { replaces_contents, ..self.settings },
             waker: context.waker.clone(),
-            lineage: context.lineage.clone(),
+            chain_id: context.lineage.clone(),
             task: task.count(context.max_parallelism.into()),
             restored,
             attempt: context.attempt as usize,
@@ -194,7 +194,7 @@ struct WriterLauncher {
     committer: Arc<JarCommitter>,
     settings: SinkSettings,
     waker: Arc<Signal>,
-    lineage: String,
+    chain_id: String,
     /// The fields of the JVM's `TaskContext` that precede the attempt number.
     task: Payload,
     restored: Vec<WriterState>,
@@ -204,12 +204,12 @@ struct WriterLauncher {
 
 impl WriterLauncher {
     fn start(&self, checkpoint: i64) -> OperatorResult<Connection> {
-        let Self { committer, settings, waker, lineage, task, restored, attempt } = self;
+        let Self { committer, settings, waker, chain_id, task, restored, attempt } = self;
         let writer_count = settings.writer_count();
         let connectors = &committer.spec.connectors;
         let worker = if settings.is_lake_table {
             let heap_shares = writer_count + settings.hosted_sink_count.min(MAX_TABLE_HEAP_SHARES);
-            let key = SharedJvmKey { lineage: lineage.clone(), attempt: *attempt, heap_shares };
+            let key = SharedJvmKey { chain_id: chain_id.clone(), attempt: *attempt, heap_shares };
             connectors.join_shared(key, waker.clone())?
         } else {
             connectors.start_with_heap(writer_count, waker.clone())?

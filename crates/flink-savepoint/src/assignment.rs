@@ -3,7 +3,7 @@
 //! Flink's operator IDs depend on its planner, so sources are matched by topic. If several sources read one
 //! topic, they are matched by name.
 //!
-//! Invariant: the matching never guesses between different offsets. Offsets that no source takes over are
+//! Invariant: the matching never guesses between different offsets. Offsets that no source inherits are
 //! reported.
 
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ fn table_name(operator: &str) -> &str {
     name.strip_suffix(']').and_then(|name| name.rsplit_once('[')).map_or(name, |(table, _)| table)
 }
 
-/// The offsets that a job takes over from a Flink savepoint, and the state that it loses.
+/// The offsets that a job inherits from a Flink savepoint, and the state that it loses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetAssignment {
     /// The offsets of each of the job's sources, in their order. Empty for a source that Flink did not have.
@@ -57,7 +57,7 @@ pub struct OffsetAssignment {
 struct Candidate<'a> {
     operator: &'a OperatorName,
     partitions: &'a [PartitionOffset],
-    /// Whether one of the job's sources has taken over these offsets.
+    /// Whether one of the job's sources has inherited these offsets.
     is_taken: bool,
 }
 

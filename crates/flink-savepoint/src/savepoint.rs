@@ -77,7 +77,7 @@ pub enum StateContent {
     /// The final offsets of a `FlinkKafkaConsumer` that was already closed when the snapshot was taken. A
     /// closed consumer stores only the offsets of its previous snapshot, or no offsets.
     FinalOffsets,
-    /// The offsets in a topic that no source of the job takes over.
+    /// The offsets in a topic that no source of the job inherits.
     Offsets(String),
 }
 

@@ -20,7 +20,7 @@ use crate::proto::{
 };
 
 const CREATE_FLAG: u32 = 1;
-/// Another client may take over a lease that has not been renewed for a minute.
+/// Another client may acquire a lease that has not been renewed for a minute.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 const COMPLETE_BACKOFF: Backoff = Backoff::from_millis(5, 1000);
 

@@ -118,7 +118,7 @@ impl Code {
     pub(crate) const OPERATION_NOT_ATTEMPTED: Self = Self(55);
     pub(crate) const INVALID_RECORD: Self = Self(87);
 
-    /// Whether a newer producer has taken over the transactional id, or the broker has ended or expired the
+    /// Whether a newer producer has acquired the transactional id, or the broker has ended or expired the
     /// transaction.
     pub fn is_fenced(self) -> bool {
         matches!(self.0, 47 | 48 | 49 | 59 | 90 | 105)

@@ -47,7 +47,7 @@ enum Step {
     Reconnect,
     /// The session is closed, and a new one takes its place.
     Close,
-    /// Another connection takes the session over and ends it.
+    /// Another connection resumes the session and ends it.
     Expire,
     /// The session's client is silent until it expires.
     Silence,
@@ -298,7 +298,7 @@ impl Server {
                 "closed".into()
             }
             Step::Expire => {
-                let mut takeover = Client::connect_with(
+                let mut successor = Client::connect_with(
                     &self.address,
                     Options {
                         session: Some(self.clients[session_index].session().clone()),
@@ -306,7 +306,7 @@ impl Server {
                         ..Options::default()
                     },
                 )?;
-                takeover.request(&Request::CloseSession)?;
+                successor.request(&Request::CloseSession)?;
                 let resumed = self.clients[session_index].reconnect().map_err(|error| error.to_string());
                 self.clients[session_index] = self.open()?;
                 format!("{resumed:?}")

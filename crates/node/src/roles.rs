@@ -268,8 +268,8 @@ impl ClusterProcess {
                         .map_or_else(|| address.to_string(), |hosts| hosts.keeper_address(address.port()));
                     let owner = ZnodeOwner::new(&config, server, keeper.superuser_credentials.clone())?;
                     match hosts {
-                        None => owner.take_over(&keeper.liveness_token)?,
-                        Some(_) => owner.take_over_later(Arc::downgrade(&keeper.liveness_token))?,
+                        None => owner.apply_acl(&keeper.liveness_token)?,
+                        Some(_) => owner.apply_acl_later(Arc::downgrade(&keeper.liveness_token))?,
                     }
                 }
                 keeper_note = format!("; ZooKeeper on {address}");

@@ -3,7 +3,7 @@
 //!
 //! The cluster generates its own credentials, stores them in a file in its data directory, and uses them as
 //! if they were configured. Znodes that it creates from then on belong to those credentials. At startup, the
-//! cluster takes over existing znodes by replacing their ACLs. It does so with the server's superuser
+//! cluster replaces the ACLs of its existing znodes. It does so with the server's superuser
 //! credentials, which only this process knows.
 //!
 //! Invariants: znodes that do not belong to the cluster are left unchanged, and so are permissions that an
@@ -34,7 +34,7 @@ const CREDENTIALS_FILE_NAME: &str = "zookeeper-login";
 /// Number of znode requests that are sent before their responses are read.
 const PIPELINE_DEPTH: usize = 500;
 
-/// Delay between attempts to take over the znodes.
+/// Delay between attempts to replace the znodes' ACLs.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Whether ZooKeeper credentials or ACLs are configured explicitly.
@@ -43,7 +43,7 @@ pub(crate) fn is_configured_explicitly(config: &Config) -> bool {
 }
 
 /// Sets up keeper credentials if the cluster has or had users, unless they are configured explicitly. Returns
-/// whether the znodes must be [taken over](ZnodeOwner::take_over).
+/// whether the ACL must be [applied](ZnodeOwner::apply_acl).
 pub(crate) fn configure_credentials(config: &mut Config, directory: &Path) -> Result<bool, Error> {
     let path = directory.join(CREDENTIALS_FILE_NAME);
     let is_explicit = is_configured_explicitly(config);
@@ -123,16 +123,16 @@ impl ZnodeOwner {
     }
 
     /// Applies the ACL to the cluster's znodes. On failure, retries for as long as the keeper runs.
-    pub(crate) fn take_over(self, alive: &Arc<()>) -> Result<(), Error> {
+    pub(crate) fn apply_acl(self, alive: &Arc<()>) -> Result<(), Error> {
         if self.try_update_acls() {
             return Ok(());
         }
         let alive = Arc::downgrade(alive);
-        self.take_over_later(alive)
+        self.apply_acl_later(alive)
     }
 
-    /// Takes over the znodes in the background, because the ensemble may have no quorum yet.
-    pub(crate) fn take_over_later(self, alive: Weak<()>) -> Result<(), Error> {
+    /// Applies the ACL in the background, because the ensemble may have no quorum yet.
+    pub(crate) fn apply_acl_later(self, alive: Weak<()>) -> Result<(), Error> {
         let retry = move || {
             while alive.upgrade().is_some() && !self.try_update_acls() {
                 std::thread::sleep(RETRY_DELAY);

@@ -47,10 +47,10 @@ pub(crate) struct Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { query_hash, checksum, version: TableVersion { lineage, version } } = self;
+        let Self { query_hash, checksum, version: TableVersion { chain_id, version } } = self;
         write!(
             f,
-            "{:x}-{:x}-{query_hash:016x}-{checksum:016x}-{lineage}",
+            "{:x}-{:x}-{query_hash:016x}-{checksum:016x}-{chain_id}",
             version.attempt, version.checkpoint
         )
     }
@@ -66,8 +66,8 @@ impl Position {
         let version = Version { attempt: u32::try_from(next_number()?).ok()?, checkpoint: next_number()? };
         let query_hash = next_number()?;
         let checksum = next_number()?;
-        let lineage = parts.next()?.to_owned();
-        Some(Self { query_hash, checksum, version: TableVersion { lineage, version } })
+        let chain_id = parts.next()?.to_owned();
+        Some(Self { query_hash, checksum, version: TableVersion { chain_id, version } })
     }
 }
 

@@ -98,8 +98,8 @@ pub struct AggregateCall {
     pub data_type: DataType,
     /// The result's name.
     pub name: String,
-    /// Identifies the function and the lineage of its arguments, so that a restore can match its state. Empty
-    /// if unknown.
+    /// Identifies the function and the checkpoint chain of its arguments, so that a restore can match its
+    /// state. Empty if unknown.
     pub origin: String,
     /// For `SUM(CAST(x AS BIGINT))`, the origin of `SUM(x)`, whose state it can continue.
     pub narrower_origin: Option<String>,

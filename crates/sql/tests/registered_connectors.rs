@@ -21,7 +21,7 @@ use streamkeeper_connectors::resolution::{assume_legacy_capabilities, resolve};
 use streamkeeper_connectors::table::create_source;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::sink::Sink;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{JobConfig, JobStatus, start};
@@ -174,11 +174,11 @@ impl Fixture {
     /// Runs the script's job, and returns the contents of `sink`.
     fn run(&mut self, script: &str) -> String {
         let job = self.plan(script);
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).unwrap();
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).unwrap();
         let config = JobConfig {
             name: job.name,
-            lineage,
+            chain_id,
             config: Arc::default(),
             allow_non_restored_state: false,
             checkpointing: CoordinatorConfig {

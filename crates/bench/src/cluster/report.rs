@@ -177,7 +177,7 @@ pub(super) struct FaultRecord {
     pub(super) at_s: f64,
     /// The time of the process's restart, in seconds since the start of the measurement.
     pub(super) back_s: Option<f64>,
-    /// The seconds until a new leader took over, if the leader was killed.
+    /// The seconds until a new leader was elected, if the leader was killed.
     pub(super) new_leader_s: Option<f64>,
     /// The longest gap between rows at the sink, in seconds, from this fault to the next one.
     pub(super) gap_s: Option<f64>,

@@ -85,7 +85,7 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
             world_writable.len(),
             abbreviated_list(world_writable.iter().cloned())
         );
-        let impact = "anyone who can reach the port can cancel jobs, change queries and take over leadership";
+        let impact = "anyone who can reach the port can cancel jobs, change queries and seize the leadership";
         let remedy = "set high-availability.zookeeper.client.acl: creator, with credentials, before the cluster's \
          first start; or use a firewall that lets only the cluster's hosts reach the servers' ports";
         findings.push(Finding::warn("acl", observation, impact, remedy));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use streamkeeper_dataflow::Error;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
 /// Maximum number of ended jobs that are listed.
@@ -47,7 +47,7 @@ impl Jobs {
         {
             self.0.remove(oldest);
         }
-        let id = new_lineage();
+        let id = new_chain_id();
         self.0.push(Job { id: id.clone(), name, started_at: started, state });
         id
     }

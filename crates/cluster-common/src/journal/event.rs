@@ -39,7 +39,8 @@ pub enum Kind {
     /// A job was submitted.
     JobSubmitted,
     /// A leader recovered an existing job, possibly one of its own.
-    JobTakenOver,
+    #[serde(rename = "job-taken-over")]
+    JobAdopted,
     /// A job's document is ignored, because it is invalid or must not be changed.
     JobDocumentRefused,
     /// All tasks of a job run.

@@ -2,14 +2,14 @@
 //!
 //! Invariant: a checkpoint is not an orphan if a job's checkpoint pointer (its ZooKeeper record of retained
 //! checkpoints) names it, references its files, or may still name it later. Neither is a checkpoint that
-//! belongs to no job of this cluster, unless the user names its lineage.
+//! belongs to no job of this cluster, unless the user names its checkpoint chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use streamkeeper_dataflow::checkpoint::storage::shared_file_name;
 
-use super::claims::{LineageClaim, LineageLocation};
+use super::claims::{ChainClaim, ChainLocation};
 use super::files::CheckpointListing;
 
 /// A running job's checkpoint that is newer than its latest completed one counts as in progress, up to this
@@ -30,11 +30,11 @@ pub enum GcVerdict {
 /// The files of a checkpoint that no job needs, or that belongs to an unknown run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GcFinding {
-    /// The checkpoint's lineage.
-    pub lineage: String,
+    /// The checkpoint's chain.
+    pub chain_id: String,
     /// The checkpoint's id, or 0 for the files of a retained undo log.
     pub checkpoint: u64,
-    /// A job that uses the lineage; empty if none is known.
+    /// A job that uses the chain; empty if none is known.
     pub job: String,
     /// The checkpoint's directory.
     pub path: PathBuf,
@@ -51,24 +51,24 @@ pub struct GcFinding {
 /// Classifies the listed checkpoints.
 pub(super) fn decide(
     found: &[CheckpointListing],
-    claims: &BTreeMap<LineageLocation, LineageClaim>,
-    named_lineages: &BTreeSet<String>,
+    claims: &BTreeMap<ChainLocation, ChainClaim>,
+    named_chains: &BTreeSet<String>,
     now_ms: i64,
 ) -> Vec<GcFinding> {
-    found.iter().filter_map(|found| classify_checkpoint(found, claims, named_lineages, now_ms)).collect()
+    found.iter().filter_map(|found| classify_checkpoint(found, claims, named_chains, now_ms)).collect()
 }
 
 fn classify_checkpoint(
     listing: &CheckpointListing,
-    claims: &BTreeMap<LineageLocation, LineageClaim>,
-    named_lineages: &BTreeSet<String>,
+    claims: &BTreeMap<ChainLocation, ChainClaim>,
+    named_chains: &BTreeSet<String>,
     now_ms: i64,
 ) -> Option<GcFinding> {
-    let anywhere = LineageLocation { directory: PathBuf::new(), lineage: listing.location.lineage.clone() };
+    let anywhere = ChainLocation { directory: PathBuf::new(), chain_id: listing.location.chain_id.clone() };
     let wildcard_claim = claims.get(&anywhere);
     let claim = claims.get(&listing.location).or(wildcard_claim);
     let (verdict, reason) = match claim {
-        None if named_lineages.contains(&listing.location.lineage) => {
+        None if named_chains.contains(&listing.location.chain_id) => {
             (GcVerdict::Orphan, "named by --lineage".to_owned())
         }
         None => (GcVerdict::Unknown, "belongs to no job of this cluster".to_owned()),
@@ -87,7 +87,7 @@ fn classify_checkpoint(
     }
 
     Some(GcFinding {
-        lineage: listing.location.lineage.clone(),
+        chain_id: listing.location.chain_id.clone(),
         checkpoint: listing.checkpoint,
         job: claim.map(|claim| claim.job.clone()).unwrap_or_default(),
         path: listing.path.clone(),
@@ -98,11 +98,11 @@ fn classify_checkpoint(
     })
 }
 
-/// Classifies a checkpoint of a known lineage. Returns `None` if it is needed.
+/// Classifies a checkpoint of a known chain. Returns `None` if it is needed.
 fn classify_claimed(
     listing: &CheckpointListing,
-    claim: &LineageClaim,
-    wildcard_claim: Option<&LineageClaim>,
+    claim: &ChainClaim,
+    wildcard_claim: Option<&ChainClaim>,
     now_ms: i64,
 ) -> Option<(GcVerdict, String)> {
     if claim.retained_checkpoints.contains(&listing.checkpoint) {
@@ -140,24 +140,24 @@ mod tests {
 
     const NOW: i64 = 10 * MAX_IN_PROGRESS_AGE_MS;
 
-    fn location(lineage: &str) -> LineageLocation {
-        LineageLocation { directory: "/c".into(), lineage: lineage.into() }
+    fn location(chain_id: &str) -> ChainLocation {
+        ChainLocation { directory: "/c".into(), chain_id: chain_id.into() }
     }
 
-    fn listing(lineage: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> CheckpointListing {
+    fn listing(chain_id: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> CheckpointListing {
         let modified_ms = NOW - age_ms;
         let file = |name: &&str| CheckpointFile { name: (*name).to_owned(), bytes: 10, modified_ms };
         CheckpointListing {
-            location: location(lineage),
+            location: location(chain_id),
             checkpoint,
-            path: format!("/c/{lineage}/chk-{checkpoint}").into(),
+            path: format!("/c/{chain_id}/chk-{checkpoint}").into(),
             files: files.iter().map(file).collect(),
             modified_ms,
         }
     }
 
-    fn claim(retained: &[u64], files: &[&str], in_progress_after: Option<u64>) -> LineageClaim {
-        LineageClaim {
+    fn claim(retained: &[u64], files: &[&str], in_progress_after: Option<u64>) -> ChainClaim {
+        ChainClaim {
             job: "j".into(),
             retained_checkpoints: retained.iter().copied().collect(),
             files: files.iter().map(|&file| file.to_owned()).collect(),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     /// The checkpoint id and verdict of each finding.
-    fn verdicts(found: &[CheckpointListing], claim: LineageClaim, named: &[&str]) -> Vec<(u64, GcVerdict)> {
+    fn verdicts(found: &[CheckpointListing], claim: ChainClaim, named: &[&str]) -> Vec<(u64, GcVerdict)> {
         let claims = BTreeMap::from([(location("a"), claim)]);
         let named = named.iter().map(|&name| name.to_owned()).collect();
         decide(found, &claims, &named, NOW).iter().map(|f| (f.checkpoint, f.verdict)).collect()
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_lineage_is_retained_unless_the_user_names_it() {
+    fn unknown_chain_is_retained_unless_the_user_names_it() {
         let all = [listing("b", 1, COMPLETE_FILES, 0)];
         let none = claim(&[], &[], None);
         assert_eq!(verdicts(&all, none.clone(), &[]), [(1, GcVerdict::Unknown)]);
@@ -218,13 +218,13 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_with_an_unreadable_claim_is_retained_even_if_the_user_names_its_lineage() {
-        let unclear = LineageClaim { protection_reason: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
+    fn checkpoint_with_an_unreadable_claim_is_retained_even_if_the_user_names_its_chain() {
+        let unclear = ChainClaim { protection_reason: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
         assert_eq!(
             verdicts(&[listing("a", 1, COMPLETE_FILES, 0)], unclear.clone(), &["a"]),
             [(1, GcVerdict::Unclear)]
         );
-        let anywhere = LineageLocation { directory: PathBuf::new(), lineage: "a".into() };
+        let anywhere = ChainLocation { directory: PathBuf::new(), chain_id: "a".into() };
         let claims = BTreeMap::from([(anywhere, unclear), (location("a"), claim(&[5], &[], None))]);
         let verdict =
             decide(&[listing("a", 1, COMPLETE_FILES, 0)], &claims, &BTreeSet::new(), NOW)[0].verdict;

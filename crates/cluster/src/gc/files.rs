@@ -1,4 +1,4 @@
-//! Lists and deletes the files of checkpoint directories: `<directory>/<lineage>/chk-<id>/<file>`. Anything
+//! Lists and deletes the files of checkpoint directories: `<directory>/<chain>/chk-<id>/<file>`. Anything
 //! else in them is ignored.
 
 use std::collections::BTreeSet;
@@ -12,12 +12,12 @@ use streamkeeper_files::disk;
 use streamkeeper_files::metadata::{Kind, PathMetadata};
 use streamkeeper_files::path::is_remote;
 
-use super::claims::LineageLocation;
+use super::claims::ChainLocation;
 
 /// The files found for one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CheckpointListing {
-    pub(super) location: LineageLocation,
+    pub(super) location: ChainLocation,
     pub(super) checkpoint: u64,
     pub(super) path: PathBuf,
     pub(super) files: Vec<CheckpointFile>,
@@ -42,21 +42,21 @@ pub(super) struct CheckpointFile {
 /// Lists all checkpoints in a directory, complete or not. A missing directory has none.
 pub(super) fn list(directory: &Path) -> io::Result<Vec<CheckpointListing>> {
     let mut found = Vec::new();
-    for (lineage, metadata) in entries(directory)? {
-        let is_lineage = lineage.len() == 32 && lineage.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_lineage || metadata.kind != Kind::Directory {
+    for (chain_id, metadata) in entries(directory)? {
+        let is_chain = chain_id.len() == 32 && chain_id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_chain || metadata.kind != Kind::Directory {
             continue;
         }
 
-        let lineage_directory = directory.join(&lineage);
-        for (name, metadata) in entries(&lineage_directory)? {
+        let chain_directory = directory.join(&chain_id);
+        for (name, metadata) in entries(&chain_directory)? {
             let checkpoint = name.strip_prefix("chk-").and_then(|n| n.parse().ok());
             if let Some(checkpoint) = checkpoint
                 && metadata.kind == Kind::Directory
             {
                 let location =
-                    LineageLocation { directory: directory.to_path_buf(), lineage: lineage.clone() };
-                found.push(list_checkpoint(location, checkpoint, lineage_directory.join(name), &metadata)?);
+                    ChainLocation { directory: directory.to_path_buf(), chain_id: chain_id.clone() };
+                found.push(list_checkpoint(location, checkpoint, chain_directory.join(name), &metadata)?);
             }
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<CheckpointListing>> {
 }
 
 fn list_checkpoint(
-    location: LineageLocation,
+    location: ChainLocation,
     checkpoint: u64,
     path: PathBuf,
     metadata: &PathMetadata,
@@ -98,17 +98,17 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)
     }
 }
 
-/// Returns the paths of a checkpoint's manifest and of the files that it protects, relative to the lineage.
-/// Returns `None` if the checkpoint does not exist.
+/// Returns the paths of a checkpoint's manifest and of the files that it protects, relative to the checkpoint
+/// chain. Returns `None` if the checkpoint does not exist.
 ///
 /// # Errors
 /// When the manifest cannot be read.
 pub(super) fn referenced_files(
-    location: &LineageLocation,
+    location: &ChainLocation,
     checkpoint: u64,
 ) -> Result<Option<BTreeSet<String>>, String> {
     let name = format!("chk-{checkpoint}/_metadata");
-    let path = location.directory.join(&location.lineage).join(&name);
+    let path = location.directory.join(&location.chain_id).join(&name);
     let text = match disk::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| format!("{}: {error}", path.display()))?,

@@ -7,7 +7,7 @@
 //!
 //! - `files`: lists and deletes files
 //! - `claims`: what the jobs still need, according to their documents
-//! - `owners`: lineages of ended jobs that another cluster has claimed since
+//! - `owners`: checkpoint chains of ended jobs that another cluster has claimed since
 //! - `decide`: which checkpoints are orphans (no I/O); `expired`: those of cancelled jobs
 //! - `restorable`: checkpoints and savepoints from which a new job can start
 //! - `sweep`: the leader's periodic collection
@@ -45,8 +45,8 @@ const MAX_READ_ATTEMPTS: usize = 5;
 pub struct GcOptions {
     /// Checkpoint directories to scan in addition to those that the jobs' documents name.
     pub directories: Vec<PathBuf>,
-    /// Lineages that may be deleted although they belong to no job of this cluster.
-    pub lineages: BTreeSet<String>,
+    /// Chains that may be deleted although they belong to no job of this cluster.
+    pub chain_ids: BTreeSet<String>,
     /// Retains all checkpoints after a running job's latest completed one, however old: a large one may take
     /// hours to write.
     pub spares_in_progress: bool,
@@ -66,7 +66,7 @@ pub fn needs(cluster: &Cluster) -> Result<Vec<NeededCheckpoints>> {
     Ok(claims.into_iter().map(NeededCheckpoints::from).collect())
 }
 
-/// Finds orphaned checkpoints, and those of unknown lineages. Deletes nothing.
+/// Finds orphaned checkpoints, and those of unknown chains. Deletes nothing.
 ///
 /// # Errors
 /// [`Error::Gc`] when a directory cannot be read; [`Error::Coordination`] when the jobs are not known.
@@ -100,7 +100,7 @@ pub fn find_by<E: From<Error>>(
         claims = needs()?.into_iter().map(NeededCheckpoints::into_claim).collect();
         let mut all_read = true;
         for (location, claim) in &mut claims {
-            if claim.in_progress_after.is_some() || !options.lineages.contains(&location.lineage) {
+            if claim.in_progress_after.is_some() || !options.chain_ids.contains(&location.chain_id) {
                 let with_manifest =
                     found.iter().filter(|found| found.location == *location && found.has_manifest());
                 claim.retain_newer_checkpoints(with_manifest.map(|found| found.checkpoint));
@@ -115,7 +115,7 @@ pub fn find_by<E: From<Error>>(
 
     // With `i64::MIN` as the current time, no in-progress checkpoint exceeds the age limit.
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
-    let mut findings = decide::decide(&found, &claims, &options.lineages, now);
+    let mut findings = decide::decide(&found, &claims, &options.chain_ids, now);
     expired::classify(&mut findings);
     for directory in &directories {
         let garbage = undo_log::find_garbage(directory).map_err(|reason| gc_error(directory, reason))?;
@@ -126,7 +126,7 @@ pub fn find_by<E: From<Error>>(
 
 fn unneeded_undo_log(garbage: undo_log::Garbage) -> GcFinding {
     GcFinding {
-        lineage: garbage.lineage,
+        chain_id: garbage.chain_id,
         checkpoint: 0,
         job: String::new(),
         path: garbage.directory,
@@ -153,26 +153,26 @@ pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
         }
         // Remove the directories if they are empty. Otherwise the removal fails, which is ignored.
         let _ = remove_directory(&orphan.path);
-        let Some(lineage) = orphan.path.parent() else { continue };
+        let Some(chain_directory) = orphan.path.parent() else { continue };
         if orphan.files.iter().any(|file| file.ends_with("_metadata"))
-            && let Err(error) = discard_unused_undo_log(lineage)
+            && let Err(error) = discard_unused_undo_log(chain_directory)
         {
-            failed.insert(lineage.to_path_buf(), error.to_string());
+            failed.insert(chain_directory.to_path_buf(), error.to_string());
         }
-        let _ = remove_directory(lineage);
+        let _ = remove_directory(chain_directory);
     }
     expired::release(findings);
     failed
 }
 
-/// Deletes the undo log of a lineage whose last checkpoint is gone.
-fn discard_unused_undo_log(lineage: &Path) -> std::io::Result<()> {
-    for (name, _) in files::entries(lineage)? {
-        if name.starts_with("chk-") && try_is_file(&lineage.join(name).join("_metadata"))? {
+/// Deletes the undo log of a chain whose last checkpoint is gone.
+fn discard_unused_undo_log(chain_directory: &Path) -> std::io::Result<()> {
+    for (name, _) in files::entries(chain_directory)? {
+        if name.starts_with("chk-") && try_is_file(&chain_directory.join(name).join("_metadata"))? {
             return Ok(());
         }
     }
-    undo_log::discard(lineage)
+    undo_log::discard(chain_directory)
 }
 
 fn absolute(path: &Path) -> PathBuf {

@@ -69,10 +69,10 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let checkpoints = directory.path().join("c");
         let savepoints = directory.path().join("s");
-        let lineage = checkpoints.join("0123456789abcdef0123456789abcdef");
+        let chain_directory = checkpoints.join("0123456789abcdef0123456789abcdef");
         let all = [
-            lineage.join("chk-1"),
-            lineage.join("chk-2"),
+            chain_directory.join("chk-1"),
+            chain_directory.join("chk-2"),
             savepoints.join("savepoint-a"),
             savepoints.join("b"),
         ];

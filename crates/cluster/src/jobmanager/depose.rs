@@ -2,7 +2,7 @@
 //! no I/O.
 //!
 //! Invariant: leadership settles under any lasting fault. Deposing a leader for reachability strictly increases the slots
-//! that reach the leader, and each JobManager takes over at most once for unshared storage.
+//! that reach the leader, and each JobManager becomes the leader at most once for unshared storage.
 
 use streamkeeper_coordination::membership::TaskManagers;
 

@@ -42,7 +42,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// As [`Self::submit`].
-    pub fn submit_taking_over(&self, job: JobId, spec: JobSpec) -> Result<()> {
+    pub fn submit_after_abandoned(&self, job: JobId, spec: JobSpec) -> Result<()> {
         self.submit_job(job, spec, Sinks::Abandoned).map(drop)
     }
 

@@ -102,7 +102,7 @@ impl JobManagerHandle {
             let (latest, _) = self.latest_version(source, is_retry)?;
             // Versions are comparable only within one attempt of one job. A later attempt has all earlier writes.
             let is_comparable = |recorded: &TableVersion| {
-                recorded.lineage == latest.lineage && recorded.version.attempt == latest.version.attempt
+                recorded.chain_id == latest.chain_id && recorded.version.attempt == latest.version.attempt
             };
             if !required.get(source).is_some_and(is_comparable) {
                 required.insert(source.clone(), latest);
@@ -113,7 +113,7 @@ impl JobManagerHandle {
         let is_reflected =
             |(input, version): &(TableName, Option<TableVersion>)| match (version, required.get(input)) {
                 (Some(reflected), Some(required)) => {
-                    reflected.lineage == required.lineage && reflected.version >= required.version
+                    reflected.chain_id == required.chain_id && reflected.version >= required.version
                 }
                 (Some(_), None) => true,
                 // The table is between two versions of this input, so it has not caught up. In that case the
@@ -147,6 +147,6 @@ impl JobManagerHandle {
             .into_iter()
             .next()
             .ok_or_else(|| ShardError::Passing("it has no version yet".into()))?;
-        Ok((TableVersion { lineage: details.lineage, version: latest.version }, latest.inputs))
+        Ok((TableVersion { chain_id: details.chain_id, version: latest.version }, latest.inputs))
     }
 }

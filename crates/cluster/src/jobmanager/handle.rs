@@ -43,8 +43,8 @@ use super::pipeline_registry::PipelineRegistry;
 use super::view::placement::PlacementView;
 use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};
+use crate::chain_owner::ChainOwner;
 use crate::job_files::ChunkStore;
-use crate::lineage_owner::LineageOwner;
 use crate::plan_version;
 use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
@@ -230,7 +230,7 @@ impl JobManagerHandle {
         }
 
         if let (Sinks::Abandoned, Some(path)) = (sinks, &settings.recovery_path) {
-            abandoned::take_over(graph, path).map_err(|error| fail(error.to_string()))?;
+            abandoned::end_job(graph, path).map_err(|error| fail(error.to_string()))?;
         }
 
         // The decision on a restored job has the more precise refusal: it names the sink that is still written.
@@ -573,7 +573,7 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
     };
 
     if checkpoint.is_of_a_run() {
-        let is_alive = CheckpointStorage::directory(&checkpoint.directory, &checkpoint.lineage)
+        let is_alive = CheckpointStorage::directory(&checkpoint.directory, &checkpoint.chain_id)
             .and_then(|run| run.has_live_owner());
         return if is_alive.map_err(|error| error.to_string())? {
             in_use("the run that wrote it")
@@ -582,11 +582,11 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
         };
     }
 
-    let location = JobCheckpointLocation { directory: checkpoint.directory, lineage: checkpoint.lineage };
-    let owner = LineageOwner::read(&location)
+    let location = JobCheckpointLocation { directory: checkpoint.directory, chain_id: checkpoint.chain_id };
+    let owner = ChainOwner::read(&location)
         .map_err(|error| format!("cannot read the owner of {}: {error}", path.display()))?;
-    // Earlier releases wrote no owner file, and named each lineage after its job.
-    let Ok(id) = owner.as_ref().map_or(&location.lineage, |owner| &owner.job).parse::<JobId>() else {
+    // Earlier releases wrote no owner file, and named each checkpoint chain after its job.
+    let Ok(id) = owner.as_ref().map_or(&location.chain_id, |owner| &owner.job).parse::<JobId>() else {
         return Ok(());
     };
 
@@ -599,9 +599,8 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
 
     // Also check the job's result, because the owner file is marked as ended only after the result is
     // written.
-    let has_result = |owner: &LineageOwner| {
-        result.as_ref().is_some_and(|result| result.submitted_ms == owner.submitted_ms)
-    };
+    let has_result =
+        |owner: &ChainOwner| result.as_ref().is_some_and(|result| result.submitted_ms == owner.submitted_ms);
     match owner {
         Some(owner) if !owner.has_ended && !has_result(&owner) => {
             in_use(&format!("job {id} of the cluster at {}", owner.cluster))

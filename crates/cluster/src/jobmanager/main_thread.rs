@@ -297,7 +297,7 @@ impl MainThread {
             }
             ElectionEvent::Revoked => {
                 self.step_down(
-                    "leadership was revoked: the ZooKeeper session ended, or another JobManager took over",
+                    "leadership was revoked: the ZooKeeper session ended, or another JobManager became the leader",
                 );
             }
         }

@@ -369,7 +369,7 @@ impl JobManager {
         self.handle.clone()
     }
 
-    /// Leaves the cluster. A standby, if any, takes over immediately, and tasks keep running.
+    /// Leaves the cluster. A standby, if any, becomes the leader immediately, and tasks keep running.
     pub fn stop(mut self) {
         self.stop_and_join();
         block_on(self.zookeeper.close());

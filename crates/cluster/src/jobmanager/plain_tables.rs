@@ -149,7 +149,7 @@ impl JobManagerHandle {
 
         let pointer = &result.checkpoint;
         let latest =
-            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
+            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.chain_id));
         // Fail if there is neither a checkpoint nor a retained spec: the job may have started from restored
         // rows, which would be lost.
         let Some(restore_path) = latest

@@ -132,7 +132,7 @@ impl JobManagerHandle {
         let Successor { spec, current, point, graph } = self.plan_successor(job, &id.to_string(), wanted)?;
         if let (Some(current), Some(point), Some(graph)) = (&current, &point, &graph) {
             let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
-            let storage = CheckpointStorage::directory(&point.directory, &point.lineage);
+            let storage = CheckpointStorage::directory(&point.directory, &point.chain_id);
             let storage = storage.map_err(|error| fail(error.to_string()))?;
             let plan_current = || Ok(self.planner.plan(current)?.graph);
             pending_output::commit(&storage, point.checkpoint, graph, &plan_current, FirstCommitter::Next)
@@ -216,8 +216,8 @@ impl JobManagerHandle {
         job: JobId,
         reset: Option<EventTimeReset>,
     ) -> Result<Option<String>> {
-        let read = |directory: &Path, lineage: &str, checkpoint| {
-            let storage = CheckpointStorage::directory(directory, lineage)?;
+        let read = |directory: &Path, chain_id: &str, checkpoint| {
+            let storage = CheckpointStorage::directory(directory, chain_id)?;
             storage.event_time_warning(checkpoint, reset, now_ms())
         };
         let warning =

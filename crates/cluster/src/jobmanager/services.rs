@@ -11,7 +11,7 @@ use streamkeeper_dataflow::job::{JobHandle, MasterSetup, start_master};
 use streamkeeper_files::path::is_remote;
 
 use super::io_executor::IoExecutor;
-use crate::lineage_owner::LineageOwner;
+use crate::chain_owner::ChainOwner;
 use crate::planner::JobCheckpointLocation;
 
 /// The threads and checkpoint storage that a leader uses.
@@ -34,22 +34,22 @@ pub(crate) trait Services: Send + Sync {
     /// Whether the given checkpoint exists and is complete.
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
 
-    /// Whether a lineage (a job's directory of checkpoints) may exist. Unlike opening its storage, this check
+    /// Whether a checkpoint chain may exist. Unlike opening its storage, this check
     /// does not create the directory.
     fn may_exist(&self, location: &JobCheckpointLocation) -> bool;
 
-    /// The owner of a lineage; `None` if its owner file is missing or unreadable.
-    fn owner(&self, location: &JobCheckpointLocation) -> Option<LineageOwner>;
+    /// The owner of a chain; `None` if its owner file is missing or unreadable.
+    fn owner(&self, location: &JobCheckpointLocation) -> Option<ChainOwner>;
 
-    /// Claims a new lineage for `owner`; see [`LineageOwner::claim_new`].
-    fn claim_new(&self, location: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool>;
+    /// Claims a new chain for `owner`; see [`ChainOwner::claim_new`].
+    fn claim_new(&self, location: &JobCheckpointLocation, owner: &ChainOwner) -> io::Result<bool>;
 
-    /// Claims an existing lineage for `owner`; see [`LineageOwner::claim_existing`].
+    /// Claims an existing chain for `owner`; see [`ChainOwner::claim_existing`].
     fn claim_existing(
         &self,
         location: &JobCheckpointLocation,
-        owner: &LineageOwner,
-    ) -> io::Result<Option<LineageOwner>>;
+        owner: &ChainOwner,
+    ) -> io::Result<Option<ChainOwner>>;
 
     /// Whether the leader probes that TaskManagers share its checkpoint directories.
     fn probes_storage(&self) -> bool {
@@ -76,38 +76,38 @@ impl Services for SystemServices {
         &self,
         location: &JobCheckpointLocation,
     ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
-        CheckpointStorage::directory(&location.directory, &location.lineage).map(Arc::new)
+        CheckpointStorage::directory(&location.directory, &location.chain_id).map(Arc::new)
     }
 
     fn unchecked_storage(
         &self,
         location: &JobCheckpointLocation,
     ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
-        CheckpointStorage::unchecked(&location.directory, &location.lineage).map(Arc::new)
+        CheckpointStorage::unchecked(&location.directory, &location.chain_id).map(Arc::new)
     }
 
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
         let directory = location.directory.clone();
-        CheckpointLocation { directory, lineage: location.lineage.clone(), checkpoint }.is_complete()
+        CheckpointLocation { directory, chain_id: location.chain_id.clone(), checkpoint }.is_complete()
     }
 
     fn may_exist(&self, location: &JobCheckpointLocation) -> bool {
-        is_remote(&location.directory) || location.directory.join(&location.lineage).is_dir()
+        is_remote(&location.directory) || location.directory.join(&location.chain_id).is_dir()
     }
 
-    fn owner(&self, location: &JobCheckpointLocation) -> Option<LineageOwner> {
-        LineageOwner::read(location).ok().flatten()
+    fn owner(&self, location: &JobCheckpointLocation) -> Option<ChainOwner> {
+        ChainOwner::read(location).ok().flatten()
     }
 
-    fn claim_new(&self, location: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool> {
+    fn claim_new(&self, location: &JobCheckpointLocation, owner: &ChainOwner) -> io::Result<bool> {
         owner.claim_new(location)
     }
 
     fn claim_existing(
         &self,
         location: &JobCheckpointLocation,
-        owner: &LineageOwner,
-    ) -> io::Result<Option<LineageOwner>> {
+        owner: &ChainOwner,
+    ) -> io::Result<Option<ChainOwner>> {
         owner.claim_existing(location)
     }
 

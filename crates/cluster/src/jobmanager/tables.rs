@@ -491,7 +491,7 @@ impl JobManagerHandle {
 
         let pointer = &result.checkpoint;
         let latest_path =
-            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
+            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.chain_id));
         let original_path =
             retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(RECOVERY_PATH));
         Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(

@@ -216,8 +216,8 @@ impl JobManagerHandle {
 
         let mut record = plan_record(current);
         if !plan_version::is_versioned(current) {
-            let read = |directory: &Path, lineage: &str, checkpoint| {
-                CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
+            let read = |directory: &Path, chain_id: &str, checkpoint| {
+                CheckpointStorage::directory(directory, chain_id)?.manifest(checkpoint)
             };
             // An unreadable checkpoint is ignored here, because the state compatibility check reports it.
             if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
@@ -245,8 +245,8 @@ impl JobManagerHandle {
         graph: &JobGraph,
         allow_non_restored_state: bool,
     ) -> Result<std::result::Result<(), String>> {
-        let check = |directory: &Path, lineage: &str, checkpoint| {
-            check_next_version(graph, directory, lineage, checkpoint, allow_non_restored_state)
+        let check = |directory: &Path, chain_id: &str, checkpoint| {
+            check_next_version(graph, directory, chain_id, checkpoint, allow_non_restored_state)
         };
         Ok(self.read_latest_checkpoint(store, id, check)?.map(drop))
     }
@@ -276,8 +276,8 @@ impl JobManagerHandle {
         graph: &JobGraph,
     ) -> Result<std::result::Result<StateCompatibility, String>> {
         let store = JobStore::new(self.cluster().clone());
-        let fit = |directory: &Path, lineage: &str, checkpoint| {
-            fit_next_version(graph, directory, lineage, checkpoint)
+        let fit = |directory: &Path, chain_id: &str, checkpoint| {
+            fit_next_version(graph, directory, chain_id, checkpoint)
         };
         Ok(self.read_latest_checkpoint(&store, &job.to_string(), fit)?.map(Option::unwrap_or_default))
     }
@@ -298,7 +298,7 @@ impl JobManagerHandle {
             let Some(point) = &current else {
                 return Ok(Ok(None));
             };
-            let error = match read(&point.directory, &point.lineage, point.checkpoint) {
+            let error = match read(&point.directory, &point.chain_id, point.checkpoint) {
                 Ok(value) => return Ok(Ok(Some(value))),
                 Err(error) => error,
             };

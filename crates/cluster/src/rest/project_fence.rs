@@ -1,7 +1,7 @@
 //! The fence that keeps two applies of a project apart.
 //!
 //! An apply begins by writing its project's record, and names the record's new version in each further request. The
-//! next apply writes the record again, so it needs no lease to take over from a client that was killed.
+//! next apply writes the record again, so it needs no lease to supersede a client that was killed.
 //! Invariant: on one leader, that write waits for the step in progress, and no step of the earlier apply follows it.
 
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ impl ProjectLocks {
         let _step_guard = lock(&project_lock);
         if block_on(handle.cluster().project_version(project)).map_err(Error::from)? != Some(version) {
             let message =
-                format!("another apply of the project `{project}` has taken over, so this one ends here");
+                format!("another apply of the project `{project}` has started, so this one ends here");
             return Err(RestError::new(StatusCode::CONFLICT, message));
         }
         step()

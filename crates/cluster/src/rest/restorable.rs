@@ -13,7 +13,7 @@ use crate::gc::{RestorePoint, needs, restorable};
 /// Maximum number of entries in a response.
 const MAX_LISTED: usize = 50;
 
-/// Lists the checkpoints that jobs need, by lineage (a job's checkpoint subdirectory).
+/// Lists the checkpoints that jobs need, by checkpoint chain.
 pub(super) fn list_needed_checkpoints(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "needed": needs(api.handle.cluster())? }).into())
 }

@@ -119,7 +119,8 @@ pub(crate) struct OpenJob {
     /// The job's checkpoint directory.
     pub(crate) checkpoint_directory: PathBuf,
     /// The job's subdirectory of the checkpoint directory.
-    pub(crate) lineage: String,
+    #[serde(rename = "lineage")]
+    pub(crate) chain_id: String,
     /// The fingerprint of the leader's plan, which the TaskManager's plan must match.
     pub(crate) fingerprint: u64,
 }

@@ -53,11 +53,11 @@ pub(crate) fn register_local_task_manager(worker: &str) {
     lock(&LOCAL_TASK_MANAGERS).insert(worker.to_owned());
 }
 
-/// Where a table's shards run: the job's lineage id, under which TaskManagers serve the shards, and the
-/// TaskManager of each subtask.
+/// Where a table's shards run: the job's checkpoint chain id, under which TaskManagers serve the shards, and
+/// the TaskManager of each subtask.
 #[derive(Default, PartialEq)]
 struct ShardAssignment {
-    lineage: String,
+    chain_id: String,
     workers: Vec<Worker>,
     /// The number under which each of `workers` serves its shard: that of a subtask, or of a shared reader's copy.
     numbers: Vec<usize>,
@@ -208,29 +208,29 @@ impl TableDirectory {
         job: &Job,
         first_shard: usize,
     ) -> Result<TableLocation, ShardError> {
-        let lineage = shard_assignment(&id.to_string(), job)?.lineage;
+        let chain_id = shard_assignment(&id.to_string(), job)?.chain_id;
         let details = job
             .assignment
             .as_ref()
             .and_then(|found| AssignmentDetails::from_assignment(&found.value).ok()?);
         let workers = details.map(|details| details.workers()).unwrap_or_default();
         let numbers = Vec::from_iter(first_shard..first_shard + workers.len());
-        Ok(self.locate(&ShardAssignment { lineage, workers, numbers }))
+        Ok(self.locate(&ShardAssignment { chain_id, workers, numbers }))
     }
 
     fn locate(&self, assignment: &ShardAssignment) -> TableLocation {
         let mut peers = lock(&self.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);
         let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
-            let lineage = assignment.lineage.clone();
+            let chain_id = assignment.chain_id.clone();
             let address = &worker.exchange_address;
             if lock(&LOCAL_TASK_MANAGERS).contains(&worker.id) {
-                return Arc::new(LocalShard { lineage, subtask });
+                return Arc::new(LocalShard { chain_id, subtask });
             }
             let peer = peers.get(address).and_then(Weak::upgrade);
             let peer = peer.unwrap_or_else(|| Arc::new(Peer::new(address.clone(), self.credentials.clone())));
             peers.insert(address.clone(), Arc::downgrade(&peer));
-            Arc::new(RemoteShard { peer, lineage, subtask })
+            Arc::new(RemoteShard { peer, chain_id, subtask })
         };
         TableLocation::new(assignment.numbers.iter().copied().zip(&assignment.workers).map(shard).collect())
     }
@@ -332,25 +332,25 @@ fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> 
     if workers.is_empty() {
         return Err(not_started());
     }
-    Ok(ShardAssignment { lineage: details.lineage, numbers: Vec::from_iter(0..workers.len()), workers })
+    Ok(ShardAssignment { chain_id: details.chain_id, numbers: Vec::from_iter(0..workers.len()), workers })
 }
 
 /// Where a shared reader serves these copies. Any error is transient, because the leader replaces an ended reader.
 fn copy_assignment(id: JobId, job: &Job, copies: Vec<usize>) -> Result<ShardAssignment, ShardError> {
-    let ShardAssignment { lineage, workers, .. } =
+    let ShardAssignment { chain_id, workers, .. } =
         shard_assignment(&id.to_string(), job).map_err(|error| ShardError::Passing(error.into()))?;
-    Ok(ShardAssignment { lineage, workers: vec![workers[0].clone(); copies.len()], numbers: copies })
+    Ok(ShardAssignment { chain_id, workers: vec![workers[0].clone(); copies.len()], numbers: copies })
 }
 
 /// A shard in this process. Each request goes to the shard's current attempt.
 struct LocalShard {
-    lineage: String,
+    chain_id: String,
     subtask: usize,
 }
 
 impl Shard for LocalShard {
     fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
-        queryable::served(&self.lineage, self.subtask)?.open_write(id, schema)
+        queryable::served(&self.chain_id, self.subtask)?.open_write(id, schema)
     }
 
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
@@ -362,6 +362,6 @@ impl Shard for LocalShard {
         request: &Request<'_>,
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn ShardResponse>, ShardError> {
-        queryable::served(&self.lineage, self.subtask)?.ask_at(request, version)
+        queryable::served(&self.chain_id, self.subtask)?.ask_at(request, version)
     }
 }

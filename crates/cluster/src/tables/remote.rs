@@ -113,7 +113,7 @@ impl Peer {
 /// A shard of a materialized table in another process.
 pub(super) struct RemoteShard {
     pub(super) peer: Arc<Peer>,
-    pub(super) lineage: String,
+    pub(super) chain_id: String,
     pub(super) subtask: usize,
 }
 
@@ -123,7 +123,7 @@ impl Shard for RemoteShard {
             let mut connection = self.peer.acquire_connection()?;
             connection.set_timeout(READ_TIMEOUT)?;
             connection.write_message(&Message::OpenWrite {
-                lineage: self.lineage.clone(),
+                chain_id: self.chain_id.clone(),
                 id,
                 schema: schema.clone(),
             })?;
@@ -154,7 +154,7 @@ impl Shard for RemoteShard {
             connection.set_timeout(timeout)?;
 
             let ask = Message::Ask {
-                lineage: self.lineage.clone(),
+                chain_id: self.chain_id.clone(),
                 subtask: self.subtask,
                 wanted: (*wanted).clone(),
                 seen: *seen,

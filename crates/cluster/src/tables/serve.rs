@@ -75,11 +75,11 @@ fn authenticate(connection: &mut TableConnection, key: &ClusterKey) -> io::Resul
 fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
     loop {
         let message = connection.read_message()?;
-        if let Message::OpenWrite { lineage, id, schema } = message {
-            serve_write(connection, served(&lineage, 0).and_then(|shard| shard.open_write(id, &schema)))?;
+        if let Message::OpenWrite { chain_id, id, schema } = message {
+            serve_write(connection, served(&chain_id, 0).and_then(|shard| shard.open_write(id, &schema)))?;
             continue;
         }
-        let Message::Ask { lineage, subtask, wanted, seen, what, version } = message else {
+        let Message::Ask { chain_id, subtask, wanted, seen, what, version } = message else {
             return Err(protocol_error("unexpected request message"));
         };
 
@@ -92,7 +92,7 @@ fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
         };
         let result = serve_request(
             connection,
-            &lineage,
+            &chain_id,
             subtask,
             &Request { wanted: &wanted, seen, question },
             version.as_ref(),
@@ -129,12 +129,12 @@ fn serve_write(
 
 fn serve_request(
     connection: &mut TableConnection,
-    lineage: &str,
+    chain_id: &str,
     subtask: usize,
     request: &Request<'_>,
     version: Option<&TableVersion>,
 ) -> io::Result<Result<(), ShardError>> {
-    let started = served(lineage, subtask)
+    let started = served(chain_id, subtask)
         .and_then(|shard| shard.ask_at(request, version))
         .and_then(|mut response| Ok((response.head()?, response)));
     let (head, response) = match started {

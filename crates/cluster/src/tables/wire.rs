@@ -36,7 +36,8 @@ pub(super) enum Message {
     /// The nonce, signed with the cluster key; empty if there is no key.
     Proof(String),
     Ask {
-        lineage: String,
+        #[serde(rename = "lineage")]
+        chain_id: String,
         subtask: usize,
         wanted: ExpectedSchema,
         seen: Option<Version>,
@@ -52,7 +53,8 @@ pub(super) enum Message {
     End(Result<(), ShardError>),
     /// Opens the connection's write session. An error is reported in response to the next `Write`.
     OpenWrite {
-        lineage: String,
+        #[serde(rename = "lineage")]
+        chain_id: String,
         id: WriteId,
         schema: ExpectedSchema,
     },

@@ -88,7 +88,7 @@ impl HostedJob {
         let planned = plan(&open, &worker, planner)?;
         let graph = Arc::new(planned.graph);
 
-        let storage = CheckpointStorage::directory(&open.checkpoint_directory, &open.lineage);
+        let storage = CheckpointStorage::directory(&open.checkpoint_directory, &open.chain_id);
         let mut storage = storage.map_err(OperatorError::from)?;
         let local_copies =
             local_state.and_then(|local| local.directory(open.job, &open.checkpoint_directory));
@@ -97,13 +97,13 @@ impl HostedJob {
         }
 
         let metrics = metrics_of(&graph);
-        let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
+        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, planned.config);
         let job = open.job;
         let sender = events.clone();
         let setup = ExecutorSetup {
             graph: graph.clone(),
             job: job.0,
-            lineage: open.lineage.clone(),
+            chain_id: open.chain_id.clone(),
             worker,
             storage: Arc::new(storage),
             network,
@@ -140,7 +140,7 @@ impl HostedJob {
 
     /// Whether `open` is for the same run and version of the job, ignoring parallelism.
     pub(super) fn is_replanned_by(&self, open: &OpenJob) -> bool {
-        let storage_location = |open: &OpenJob| (open.checkpoint_directory.clone(), open.lineage.clone());
+        let storage_location = |open: &OpenJob| (open.checkpoint_directory.clone(), open.chain_id.clone());
         let spec_without_parallelism = |open: &OpenJob| {
             let spec = serde_json::from_str::<JobSpec>(&open.spec).ok()?;
             Some(JobSpec { parallelism: 0, ..spec })
@@ -151,7 +151,7 @@ impl HostedJob {
 
     /// Switches to a new plan. Paused tasks are reused when the new plan is deployed; all others are stopped.
     pub(super) fn replan(&mut self, open: OpenJob, planned: JobPlan) {
-        let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
+        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, planned.config);
         self.graph = Arc::new(planned.graph);
         self.metrics = metrics_of(&self.graph);
         self.executor.replan(ExecutionPlan {

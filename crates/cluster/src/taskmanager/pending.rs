@@ -63,7 +63,7 @@ mod tests {
             job: JOB,
             spec: String::new(),
             checkpoint_directory: "/c".into(),
-            lineage: String::new(),
+            chain_id: String::new(),
             fingerprint: 1,
         }))
     }

@@ -10,8 +10,8 @@ use crate::leader_report::Reachability;
 use crate::rpc::server::responds_to_handshake;
 use crate::rpc::stream::RpcTls;
 
-/// A survey starts once connecting has failed for this long. If the leader has died, a standby takes over
-/// within this time.
+/// A survey starts once connecting has failed for this long. If the leader has died, a standby becomes the
+/// leader within this time.
 const CONNECT_GRACE_MS: u64 = 2_000;
 
 /// The minimum time between two surveys.

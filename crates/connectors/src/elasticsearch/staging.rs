@@ -79,9 +79,9 @@ impl Staging {
         self.request(&Method::PUT, &self.index, endpoint, &definition.to_string()).map(drop)
     }
 
-    /// The label by which the chunks of this sink in one lineage are found.
-    fn label(&self, lineage: &str) -> String {
-        format!("{lineage} {}", self.uid)
+    /// The label by which the chunks of this sink in one checkpoint chain are found.
+    fn label(&self, chain_id: &str) -> String {
+        format!("{chain_id} {}", self.uid)
     }
 
     /// Commits the chunk `INDEX/ID`. Returns false if it is missing.
@@ -124,9 +124,9 @@ impl Staging {
     }
 
     /// Replaces the chunks of attempts before `attempt`, or of all attempts, by markers.
-    fn abort_stale_chunks(&self, lineage: &str, attempt: Option<u32>) -> OperatorResult<()> {
+    fn abort_stale_chunks(&self, chain_id: &str, attempt: Option<u32>) -> OperatorResult<()> {
         let filters = json!([
-            {"term": {"sink": self.label(lineage)}},
+            {"term": {"sink": self.label(chain_id)}},
             {"range": {"attempt": {"lt": attempt.unwrap_or(u32::MAX)}}},
         ]);
         let search =
@@ -188,12 +188,12 @@ impl Committer for Staging {
 
     fn recover(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
         self.commit_restored(committables)?;
-        if attempt == Some(0) { Ok(()) } else { self.abort_stale_chunks(lineage, attempt) }
+        if attempt == Some(0) { Ok(()) } else { self.abort_stale_chunks(chain_id, attempt) }
     }
 
     /// A user can delete the staging index.
@@ -207,13 +207,13 @@ impl Committer for Staging {
 
     fn conclude(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: u32,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
         match held {
-            [] => self.recover(lineage, Some(attempt), committables),
+            [] => self.recover(chain_id, Some(attempt), committables),
             _ => self.commit_restored(committables),
         }
     }

@@ -19,12 +19,12 @@ pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
     });
 }
 
-/// The sort key of a file named `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`, as the file sink writes it.
+/// The sort key of a file named `part-CHAIN-SINK-SUBTASK-CHECKPOINT-NUMBER`, as the file sink writes it.
 /// The key omits the subtask and the partition, because a rescale or an update moves a row between them.
 fn sink_file_key(path: &Path) -> Option<String> {
     let parts: Vec<&str> = path.file_name()?.to_str()?.split('-').collect();
-    let ["part", lineage, _, _, checkpoint, number] = parts.as_slice() else { return None };
-    Some(format!("part-{lineage}-{checkpoint}-{number}"))
+    let ["part", chain_id, _, _, checkpoint, number] = parts.as_slice() else { return None };
+    Some(format!("part-{chain_id}-{checkpoint}-{number}"))
 }
 
 fn with_padded_numbers(text: &str) -> String {

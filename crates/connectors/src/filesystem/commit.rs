@@ -45,10 +45,9 @@ pub(super) struct FileCommitter {
     pub(super) uid_hash: String,
 }
 
-/// The first 16 characters of the lineage (the id that a job keeps across restores), which suffice to
-/// distinguish jobs in file names.
-pub(super) fn short_lineage(lineage: &str) -> &str {
-    lineage.get(..16).unwrap_or(lineage)
+/// The first 16 characters of the checkpoint chain's id, which suffice to distinguish jobs in file names.
+pub(super) fn short_chain_id(chain_id: &str) -> &str {
+    chain_id.get(..16).unwrap_or(chain_id)
 }
 
 pub(super) fn file_error(action: &str, path: &Path, error: &io::Error) -> OperatorError {
@@ -225,7 +224,7 @@ impl FileCommitter {
     /// Commits files, and removes the other hidden files of earlier attempts, except for those in `held`.
     pub(super) fn commit_and_clean_up(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
@@ -239,7 +238,7 @@ impl FileCommitter {
             }
         }
 
-        let prefix = format!(".part-{}-{}-", short_lineage(lineage), self.uid_hash);
+        let prefix = format!(".part-{}-{}-", short_chain_id(chain_id), self.uid_hash);
         let is_leftover = |name: &str| is_stale_part(name, &prefix, attempt) && !held_names.contains(name);
         remove_leftovers(&self.directory, &is_leftover)?;
 
@@ -362,14 +361,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let other = directory.path().join("other.csv");
         let file = PendingFile {
-            pending: directory.path().join(".part-lineage-uid-0-1-0"),
-            visible: directory.path().join("part-lineage-uid-0-1-0"),
+            pending: directory.path().join(".part-chain-uid-0-1-0"),
+            visible: directory.path().join("part-chain-uid-0-1-0"),
             marked: true,
             last: true,
             replaces: true,
         };
         let committables = [serde_json::to_vec(&file).unwrap()];
-        create_marker(directory.path(), "lineage-uid-0").unwrap();
+        create_marker(directory.path(), "chain-uid-0").unwrap();
         std::fs::write(&file.visible, "new").unwrap();
         std::fs::write(&other, "old").unwrap();
 

@@ -289,7 +289,7 @@ mod tests {
             clock: clock.clone(),
             is_partitioned: true,
         };
-        let pending = PendingFiles::new("lineage-uid-0".into(), format!("a{attempt}"), false);
+        let pending = PendingFiles::new("chain-uid-0".into(), format!("a{attempt}"), false);
         PartitionedWriter::new(table.to_owned(), partitions, Arc::new(options), pending, None, BUDGET_BYTES)
     }
 
@@ -355,9 +355,7 @@ mod tests {
                 }
                 if checkpoint == 4 {
                     // A crash, after checkpoint 3 was completed but not committed.
-                    committer
-                        .commit_and_clean_up("lineage", Some(1), &std::mem::take(&mut held), &[])
-                        .unwrap();
+                    committer.commit_and_clean_up("chain", Some(1), &std::mem::take(&mut held), &[]).unwrap();
                     sink = writer(table.path(), format.clone(), 1, &clock);
                     continue;
                 }

@@ -32,7 +32,7 @@ pub(super) struct Overwrite {
 
 /// The files that a subtask has closed since the last checkpoint.
 pub(super) struct PendingFiles {
-    /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
+    /// The writer's name: `<chain>-<uid hash>-<subtask>`.
     pub(super) writer: String,
     /// Distinguishes this writer's files from the files of a zombie writer of the same subtask.
     incarnation: String,

@@ -2,8 +2,8 @@
 //!
 //! A writer fills a hidden file. At a barrier, or when the file is large enough, it is synced and closed; the
 //! committable holds its current and its final name. The commit renames it (see `commit`). So every visible
-//! file is complete and belongs to a durable checkpoint. Names contain the lineage, operator, subtask,
-//! checkpoint and a sequence number, so no two attempts share one.
+//! file is complete and belongs to a durable checkpoint. Names contain the checkpoint chain, operator,
+//! subtask, checkpoint and a sequence number, so no two attempts share one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use streamkeeper_formats::avro::AvroCodec;
 use streamkeeper_formats::format::FileFormat;
 use streamkeeper_types::schema::Field;
 
-use super::commit::{FileCommitter, short_lineage};
+use super::commit::{FileCommitter, short_chain_id};
 use super::contents::{DirectoryContents, StaleFiles};
 use super::partition_commit::PartitionCommitTracker;
 use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
@@ -100,7 +100,7 @@ impl FileSink {
             context.clock.now_ms().unsigned_abs()
         );
 
-        let sink_name = format!("{}-{}", short_lineage(&context.lineage), uid_hash(&self.uid));
+        let sink_name = format!("{}-{}", short_chain_id(&context.lineage), uid_hash(&self.uid));
         let name = format!("{sink_name}-{}", context.subtask);
         let mut pending = PendingFiles::new(name, incarnation, self.overwrites);
         pending.stale_files = stale_files;

@@ -19,7 +19,7 @@ use streamkeeper_files::metadata::Kind;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
-use super::commit::{FileCommitter, file_error, is_stale_part, marker_path, short_lineage};
+use super::commit::{FileCommitter, file_error, is_stale_part, marker_path, short_chain_id};
 use super::upload_markers::{CommitMarker, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.
@@ -27,7 +27,7 @@ use super::upload_markers::{CommitMarker, ensure_marker};
 pub(super) struct PendingObject {
     pub(super) object: PendingUpload,
     pub(super) checkpoint: CheckpointId,
-    /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
+    /// The writer's name: `<chain>-<uid hash>-<subtask>`.
     pub(super) writer: String,
     /// Whether the object belongs to the writer's last commit, which removes the commit marker.
     pub(super) last: bool,
@@ -82,21 +82,21 @@ impl Committer for TableCommitter {
 
     fn recover(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_clean_up(lineage, attempt, committables, &[])
+        self.commit_and_clean_up(chain_id, attempt, committables, &[])
     }
 
     fn conclude(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: u32,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_clean_up(lineage, Some(attempt), committables, held)
+        self.commit_and_clean_up(chain_id, Some(attempt), committables, held)
     }
 }
 
@@ -105,7 +105,7 @@ impl TableCommitter {
     /// `held`.
     fn commit_and_clean_up(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
@@ -115,14 +115,14 @@ impl TableCommitter {
         commit_objects(&objects)?;
 
         if !is_remote(&self.files.directory) {
-            return self.files.commit_and_clean_up(lineage, attempt, &files, &held_files);
+            return self.files.commit_and_clean_up(chain_id, attempt, &files, &held_files);
         }
         if !files.is_empty() {
             self.files.commit(&files)?;
         }
 
         let directory = &self.files.directory;
-        let prefix = format!("part-{}-{}-", short_lineage(lineage), self.files.uid_hash);
+        let prefix = format!("part-{}-{}-", short_chain_id(chain_id), self.files.uid_hash);
         let is_leftover = |path: &Path| {
             let name = path.file_name().and_then(|name| name.to_str());
             name.is_some_and(|name| is_stale_part(name, &prefix, attempt))

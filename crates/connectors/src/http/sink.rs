@@ -162,14 +162,14 @@ impl Committer for FinalCommitter {
 
     fn recover(
         &self,
-        _lineage: &str,
+        _chain_id: &str,
         _attempt: Option<u32>,
         _committables: &[Committable],
     ) -> OperatorResult<()> {
         Ok(())
     }
 
-    fn commit_last(&self, _lineage: &str, committables: &[Committable]) -> OperatorResult<()> {
+    fn commit_last(&self, _chain_id: &str, committables: &[Committable]) -> OperatorResult<()> {
         committables.iter().try_for_each(|committable| self.sender.deliver(decode(committable)?, None))
     }
 

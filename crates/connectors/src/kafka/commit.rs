@@ -160,21 +160,21 @@ impl Committer for KafkaCommitter {
 
     fn recover(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, attempt, committables, &[])
+        self.commit_and_abort_lingering(chain_id, attempt, committables, &[])
     }
 
     fn output_namespace(&self) -> Option<&str> {
         Some(&self.namespace)
     }
 
-    fn abort_stale_output(&self, lineage: &str, attempt: Option<u32>) -> OperatorResult<()> {
-        let lineage_prefix = ids::lineage_prefix(&self.prefix, lineage);
+    fn abort_stale_output(&self, chain_id: &str, attempt: Option<u32>) -> OperatorResult<()> {
+        let chain_prefix = ids::chain_prefix(&self.prefix, chain_id);
         self.abort_open_transactions(|id| {
-            id.starts_with(&lineage_prefix) && is_stale_output(ids::parse_attempt(id), attempt)
+            id.starts_with(&chain_prefix) && is_stale_output(ids::parse_attempt(id), attempt)
         })
     }
 
@@ -189,12 +189,12 @@ impl Committer for KafkaCommitter {
 
     fn conclude(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: u32,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held)
+        self.commit_and_abort_lingering(chain_id, Some(attempt), committables, held)
     }
 }
 
@@ -202,7 +202,7 @@ impl KafkaCommitter {
     /// Commits transactions, and aborts the other open ones of earlier attempts, except for those in `held`.
     fn commit_and_abort_lingering(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
@@ -213,7 +213,7 @@ impl KafkaCommitter {
         retained.extend(PendingTransaction::decode_all(held)?);
         let retained_ids: BTreeSet<String> = retained.into_iter().map(|transaction| transaction.id).collect();
 
-        let run_prefix = ids::run_prefix(&self.prefix, lineage, &self.uid);
+        let run_prefix = ids::run_prefix(&self.prefix, chain_id, &self.uid);
         self.abort_open_transactions(|id| {
             let Some(rest) = id.strip_prefix(&run_prefix) else { return false };
             let writer_attempt = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());

@@ -1,6 +1,6 @@
 //! Generates and parses transactional ids.
 //!
-//! An id has the form `PREFIX-LINEAGE-UID-aATTEMPT-SUBTASK-PROCESS-TIME-COUNT-NUMBER`. The part before the
+//! An id has the form `PREFIX-CHAIN-UID-aATTEMPT-SUBTASK-PROCESS-TIME-COUNT-NUMBER`. The part before the
 //! number is unique to its writer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use streamkeeper_dataflow::base::time::Timestamp;
 
 /// The id prefix of a sink in one run of a job and its restores. The attempt number follows it.
-pub(super) fn run_prefix(prefix: &str, lineage: &str, uid: &str) -> String {
-    format!("{}{}-a", lineage_prefix(prefix, lineage), shorten(uid))
+pub(super) fn run_prefix(prefix: &str, chain_id: &str, uid: &str) -> String {
+    format!("{}{}-a", chain_prefix(prefix, chain_id), shorten(uid))
 }
 
 /// The start of [`run_prefix`] for any uid.
-pub(super) fn lineage_prefix(prefix: &str, lineage: &str) -> String {
-    format!("{prefix}-{}-", shorten(lineage))
+pub(super) fn chain_prefix(prefix: &str, chain_id: &str) -> String {
+    format!("{prefix}-{}-", shorten(chain_id))
 }
 
 /// The id under which a topic's replacement is committed in parts. All attempts have the same one, so that each

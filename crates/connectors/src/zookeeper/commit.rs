@@ -1,7 +1,7 @@
 //! Commits a checkpoint's changes to ZooKeeper exactly once.
 //!
-//! A fence znode per job lineage, sink and subtask records the last committed changes. The changes and the
-//! fence are written in one `multi`, conditional on the fence being unchanged since it was read. So a
+//! A fence znode per job checkpoint chain, sink and subtask records the last committed changes. The changes
+//! and the fence are written in one `multi`, conditional on the fence being unchanged since it was read. So a
 //! repeated commit has no effect, in any process, and the fence shows the outcome after a lost connection.
 //!
 //! A restore increments the fence's epoch. Writes by earlier attempts are then rejected, and their checkpoint

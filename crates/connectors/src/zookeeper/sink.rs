@@ -107,8 +107,8 @@ impl Shared {
         }
     }
 
-    fn fence_parent_path(&self, lineage: &str) -> String {
-        format!("{}/{lineage}", self.options.fence)
+    fn fence_parent_path(&self, chain_id: &str) -> String {
+        format!("{}/{chain_id}", self.options.fence)
     }
 }
 
@@ -378,10 +378,10 @@ impl Committer for ZooKeeperCommitter {
     }
 
     /// Commits, and then increments the fences' epochs, so that no earlier attempt can write afterwards.
-    fn recover(&self, lineage: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
+    fn recover(&self, chain_id: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit(committables)?;
         let zookeeper = self.shared.zookeeper()?;
-        let fences = self.shared.fence_parent_path(lineage);
+        let fences = self.shared.fence_parent_path(chain_id);
         let own_prefix = format!("{}-", self.shared.options.uid);
         block_on(async {
             let children = match zookeeper.children(&fences).await {

@@ -38,7 +38,7 @@ fn visible_row_count(path: &Path) -> usize {
     visible.iter().map(|name| std::fs::read_to_string(path.join(name)).unwrap().lines().count()).sum()
 }
 
-const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
+const CHAIN_ID: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
 fn files_become_visible_only_on_commit() {
@@ -90,8 +90,8 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
 
     // A consumer removes the first file. The second is deleted before it is committed.
     remove_files();
-    committer.recover(LINEAGE, Some(1), &first).unwrap();
-    let lost = committer.recover(LINEAGE, Some(1), &second).unwrap_err();
+    committer.recover(CHAIN_ID, Some(1), &first).unwrap();
+    let lost = committer.recover(CHAIN_ID, Some(1), &second).unwrap_err();
     assert!(!lost.is_recoverable() && lost.to_string().starts_with("neither "), "{lost}");
     assert!(lost.to_string().contains("-2-0 exists: rows of the completed checkpoint 2 "), "{lost}");
 
@@ -99,20 +99,20 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
     let unmarked = [old.to_string().into_bytes()];
-    let unknown = committer.recover(LINEAGE, Some(1), &unmarked).unwrap_err();
+    let unknown = committer.recover(CHAIN_ID, Some(1), &unmarked).unwrap_err();
     assert!(unknown.to_string().contains("create the latter as an empty file"), "{unknown}");
     std::fs::write(old["visible"].as_str().unwrap(), "").unwrap();
-    committer.recover(LINEAGE, Some(1), &unmarked).unwrap();
+    committer.recover(CHAIN_ID, Some(1), &unmarked).unwrap();
 
     let third = checkpoint(3);
     committer.commit(&third).unwrap();
     remove_files();
     let moved_directory = dir.path().with_extension("away");
     std::fs::rename(dir.path(), &moved_directory).unwrap();
-    let error = committer.recover(LINEAGE, Some(1), &third).unwrap_err();
+    let error = committer.recover(CHAIN_ID, Some(1), &third).unwrap_err();
     assert!(error.is_recoverable() && error.to_string().ends_with(" is missing"), "{error}");
     std::fs::rename(&moved_directory, dir.path()).unwrap();
-    committer.recover(LINEAGE, Some(1), &third).unwrap();
+    committer.recover(CHAIN_ID, Some(1), &third).unwrap();
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn last_commit_removes_the_commit_marker() {
     assert_eq!((names().count(), visible_row_count(dir.path())), (1, 10));
     // A new leader repeats the commit.
     std::fs::remove_file(dir.path().join(names().next().unwrap())).unwrap();
-    sink.committer().unwrap().recover(LINEAGE, Some(0), &last).unwrap();
+    sink.committer().unwrap().recover(CHAIN_ID, Some(0), &last).unwrap();
 }
 
 #[test]
@@ -148,21 +148,21 @@ fn recovery_commits_the_checkpoint_and_removes_later_files() {
     second_writer.write(batch(0..7)).unwrap();
     let second_committables = second_writer.prepare_commit(1).unwrap();
 
-    first_sink.committer().unwrap().recover(LINEAGE, Some(0), &checkpointed).unwrap();
+    first_sink.committer().unwrap().recover(CHAIN_ID, Some(0), &checkpointed).unwrap();
     assert_eq!(
         (visible_row_count(dir.path()), list_files(dir.path()).1.len()),
         (10, 3),
         "files of this attempt and of later attempts are retained"
     );
-    first_sink.committer().unwrap().recover(LINEAGE, None, &checkpointed).unwrap();
+    first_sink.committer().unwrap().recover(CHAIN_ID, None, &checkpointed).unwrap();
     assert_eq!(
         (visible_row_count(dir.path()), list_files(dir.path()).1.len()),
         (10, 1),
         "the other sink's file stays"
     );
-    first_sink.committer().unwrap().recover(LINEAGE, None, &checkpointed).unwrap();
-    second_sink.committer().unwrap().recover("another lineage", None, &[]).unwrap();
-    second_sink.committer().unwrap().recover(LINEAGE, None, &second_committables).unwrap();
+    first_sink.committer().unwrap().recover(CHAIN_ID, None, &checkpointed).unwrap();
+    second_sink.committer().unwrap().recover("another checkpoint chain", None, &[]).unwrap();
+    second_sink.committer().unwrap().recover(CHAIN_ID, None, &second_committables).unwrap();
     assert_eq!((visible_row_count(dir.path()), list_files(dir.path()).1.len()), (17, 0));
 
     let mut writer = first_sink.writer(&context(0, 1)).unwrap();
@@ -187,7 +187,7 @@ fn job_termination_removes_hidden_files_unless_a_savepoint_needs_them() {
     let savepoint = checkpoint(2);
     checkpoint(3);
 
-    committer.conclude(LINEAGE, 2, &last, &savepoint).unwrap();
+    committer.conclude(CHAIN_ID, 2, &last, &savepoint).unwrap();
     assert_eq!((visible_row_count(dir.path()), list_files(dir.path()).1.len()), (10, 1));
 
     committer.commit(&savepoint).unwrap();

@@ -247,8 +247,8 @@ impl Candidate {
         let incumbent = latches.iter().copied().find(|name| *name == document.latch && !is_own);
         let predecessor = latches.iter().copied().take_while(|name| *name != latch).last();
         let deposes = self.leader_to_depose.as_ref().is_some_and(|leader| *leader == document.leader);
-        // If `is_own` holds here, the document was edited externally. No other candidate will take over, so
-        // this candidate acquires leadership again.
+        // If `is_own` holds here, the document was edited externally. No other candidate will become the
+        // leader, so this candidate acquires leadership again.
         if deposes || is_own || (incumbent.is_none() && predecessor.is_none()) {
             // Use the znode version as a lower bound, so that the epoch increases even if the document is
             // corrupt. Each leadership increments that version.
@@ -440,7 +440,7 @@ mod tests {
         assert_eq!(
             candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN_LATCH])),
             None,
-            "another candidate has taken over first"
+            "another candidate has become the leader first"
         );
         candidate.step(Event::Changed);
         assert_eq!(

@@ -2,12 +2,12 @@
 //! winner writes itself into `leader/epoch`, which fences its writes from then on.
 //!
 //! A lost connection only suspends leadership: writes wait, and leadership resumes if no other candidate has
-//! taken over when ZooKeeper is reachable again. It is revoked only when the server expires the session, or
+//! been elected when ZooKeeper is reachable again. It is revoked only when the server expires the session, or
 //! by another leader.
 //!
 //! # Example
 //!
-//! JobManager A stalls until its session expires, and B takes over:
+//! JobManager A stalls until its session expires, and B becomes the leader:
 //!
 //! ```text
 //! step                              latch nodes   leader/epoch

@@ -148,8 +148,8 @@ impl Election {
         }
     }
 
-    /// Requests a takeover from `leader`, whose process (not just its connection) is known to be dead.
-    /// Returns immediately, and has no effect if the leader has changed. The takeover fences the old leader,
+    /// Requests a failover from `leader`, whose process (not just its connection) is known to be dead.
+    /// Returns immediately, and has no effect if the leader has changed. The failover fences the old leader,
     /// so it is safe even if that process is alive.
     pub fn depose(&self, leader: &str) {
         if self.commands.try_send(leader.to_owned()).is_err() {
@@ -159,8 +159,8 @@ impl Election {
 }
 
 impl Election {
-    /// Leaves the election, so that the next candidate takes over immediately. Call it before closing the
-    /// session.
+    /// Leaves the election, so that the next candidate becomes the leader immediately. Call it before closing
+    /// the session.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`] if the latch node cannot be deleted. It is then removed when the session ends.

@@ -138,7 +138,8 @@ pub struct JobDetails {
     pub reruns: Option<String>,
     /// The id of the job whose result this shadow job, or this refresh of a table, computes again.
     pub predecessor: Option<String>,
-    /// The directory, lineage and id of the last checkpoint of the shadow job that this version takes over.
+    /// The directory, chain and id of the last checkpoint of the shadow job that this version
+    /// takes over.
     pub shadow_checkpoint: Option<(PathBuf, String, u64)>,
     /// The positions at which the sources of a resumed job first started, in Base64 by source.
     pub start_positions: Map<String, Value>,

@@ -208,7 +208,8 @@ pub struct JobStatus {
 pub struct CheckpointPointer {
     /// Identifies the checkpoint sequence to which the retained checkpoints belong.
     #[serde(default)]
-    pub lineage: String,
+    #[serde(rename = "lineage")]
+    pub chain_id: String,
     /// The checkpoint directory.
     #[serde(default)]
     pub directory: String,
@@ -295,7 +296,7 @@ mod tests {
     #[test]
     fn job_documents_round_trip_as_json() {
         let pointer = CheckpointPointer {
-            lineage: "a1".into(),
+            chain_id: "a1".into(),
             directory: "file:///c".into(),
             retained: vec![4, 5],
             kept: Vec::new(),

@@ -19,7 +19,7 @@ fn status_update() -> [JobUpdate; 1] {
 }
 
 #[test]
-fn standby_takes_over_and_is_published_when_leader_session_ends() {
+fn standby_is_elected_and_is_published_when_leader_session_ends() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -76,7 +76,7 @@ fn session_expiry_revokes_leadership_and_candidate_rejoins() {
     });
 }
 
-/// A deposed leader is fenced even if it is alive and has not noticed the takeover.
+/// A deposed leader is fenced even if it is alive and has not noticed the failover.
 #[test]
 fn deposed_leader_is_fenced() {
     let keeper = server(None, None);

@@ -11,7 +11,7 @@ use crate::{candidate, cluster, connect, join_election, server, wait_for_leaders
 
 fn pointer(ids: std::ops::RangeInclusive<u64>) -> CheckpointPointer {
     let retained = ids.collect();
-    CheckpointPointer { lineage: "l".into(), directory: "file:///c".into(), retained, kept: Vec::new() }
+    CheckpointPointer { chain_id: "l".into(), directory: "file:///c".into(), retained, kept: Vec::new() }
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn write_in_flight_during_failover_reports_its_true_outcome() {
     });
 }
 
-/// A disconnected leader is deposed. It sends its write on reconnecting, before it can learn of the takeover.
+/// A disconnected leader is deposed. It sends its write on reconnecting, before it can learn of the failover.
 #[test]
 fn leader_deposed_while_disconnected_is_fenced() {
     let keeper = server(None, None);

@@ -18,7 +18,7 @@ async fn stored_metadata(cluster: &Cluster) -> Value {
 }
 
 #[test]
-fn older_cluster_is_taken_over_only_after_its_processes_have_left() {
+fn older_cluster_is_upgraded_only_after_its_processes_have_left() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {

@@ -11,8 +11,8 @@ pub trait Committer: Send + Sync {
     ///
     /// # Errors
     /// When the target cannot be reached.
-    fn on_fresh_start(&self, lineage: &str, uid: &str) -> OperatorResult<()> {
-        let _ = (lineage, uid);
+    fn on_fresh_start(&self, chain_id: &str, uid: &str) -> OperatorResult<()> {
+        let _ = (chain_id, uid);
         Ok(())
     }
 
@@ -32,7 +32,7 @@ pub trait Committer: Send + Sync {
     }
 
     /// Commits the restored checkpoint's `committables`, and aborts all other pending output of earlier
-    /// attempts in the same `lineage`. Called before the tasks of `attempt` start.
+    /// attempts in the same `chain_id`. Called before the tasks of `attempt` start.
     ///
     /// Attempt numbers restart when a job is started from a checkpoint. Then `attempt` is `None`, and all
     /// pending output is stale. A master that has lost leadership may call this late, while a later attempt
@@ -42,7 +42,7 @@ pub trait Committer: Send + Sync {
     /// When pending output cannot be committed or aborted.
     fn recover(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()>;
@@ -52,8 +52,8 @@ pub trait Committer: Send + Sync {
     ///
     /// # Errors
     /// When a commit fails.
-    fn commit_last(&self, lineage: &str, committables: &[Committable]) -> OperatorResult<()> {
-        self.recover(lineage, Some(0), committables)
+    fn commit_last(&self, chain_id: &str, committables: &[Committable]) -> OperatorResult<()> {
+        self.recover(chain_id, Some(0), committables)
     }
 
     /// The name under which the target lists the sink's pending output, whatever the sink's uid.
@@ -64,7 +64,7 @@ pub trait Committer: Send + Sync {
     /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace),
     /// including that of sinks which the job no longer has. Called once all sinks have
     /// [recovered](Self::recover).
-    fn abort_stale_output(&self, _lineage: &str, _attempt: Option<u32>) -> OperatorResult<()> {
+    fn abort_stale_output(&self, _chain_id: &str, _attempt: Option<u32>) -> OperatorResult<()> {
         Ok(())
     }
 
@@ -97,13 +97,13 @@ pub trait Committer: Send + Sync {
     /// When pending output cannot be committed or aborted.
     fn conclude(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: u32,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
         match held {
-            [] => self.recover(lineage, Some(attempt), committables),
+            [] => self.recover(chain_id, Some(attempt), committables),
             _ => self.commit(committables),
         }
     }

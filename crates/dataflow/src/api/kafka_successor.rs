@@ -1,4 +1,4 @@
-//! The interface through which a source takes over the Kafka offsets in a Flink savepoint.
+//! The interface through which a source inherits the Kafka offsets in a Flink savepoint.
 
 use streamkeeper_flink_savepoint::PartitionOffset;
 

@@ -82,8 +82,8 @@ pub struct OperatorContext {
     pub kept: Range<u16>,
     /// The attempt number of this subtask, from 0.
     pub attempt: u32,
-    /// Identifies the run and all its restores. It is generated when a job starts without a checkpoint, and
-    /// is stored in each checkpoint.
+    /// The id of the checkpoint chain, which a run shares with all its restores. It is generated when a job
+    /// starts without a checkpoint, and is stored in each checkpoint.
     pub lineage: String,
     /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,

@@ -18,8 +18,8 @@ impl fmt::Display for JobId {
 impl JobId {
     /// Generates a unique id.
     pub fn random() -> Self {
-        // A lineage id has the same format, and is unique too.
-        crate::base::random::new_lineage().parse().unwrap_or(Self([0; 16]))
+        // A checkpoint chain id has the same format, and is unique too.
+        crate::base::random::new_chain_id().parse().unwrap_or(Self([0; 16]))
     }
 }
 

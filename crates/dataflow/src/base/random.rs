@@ -2,8 +2,8 @@
 
 use super::time::{Clock, SystemClock};
 
-/// Generates a random [lineage id](crate::job::JobConfig::lineage) of 32 hex digits.
-pub fn new_lineage() -> String {
+/// Generates a random [checkpoint chain id](crate::job::JobConfig::chain_id) of 32 hex digits.
+pub fn new_chain_id() -> String {
     format!("{:016x}{:016x}", random(), random())
 }
 

@@ -181,7 +181,7 @@ pub fn graft(
     }
 
     let mut staged =
-        CheckpointStorage::directory(&shadow.directory, &shadow.lineage)?.manifest(shadow.checkpoint)?;
+        CheckpointStorage::directory(&shadow.directory, &shadow.chain_id)?.manifest(shadow.checkpoint)?;
     if !info.backfill_stages.iter().all(|uid| staged.operators.contains(uid)) {
         let reason = "it was not written by the backfill of this version".to_owned();
         return Err(Error::CheckpointRead { location: shadow.path().display().to_string(), reason });
@@ -195,7 +195,7 @@ pub fn graft(
     staged.states.retain(|state| state.name != BACKLOG.0);
     // A stage has yet to emit its rows, even if its input has ended.
     staged.finished.retain(|uid| !info.backfill_stages.contains(uid));
-    storage.import_files(&mut staged, shadow, checkpoint, &format!("grafted-{}", shadow.lineage))?;
+    storage.import_files(&mut staged, shadow, checkpoint, &format!("grafted-{}", shadow.chain_id))?;
 
     let earlier = grafted_operators(&manifest);
     retain_operators(&mut manifest, |uid| !earlier.contains(uid));
@@ -221,7 +221,7 @@ fn retain_operators(manifest: &mut Manifest, is_retained: impl Fn(&String) -> bo
 pub fn inheriting_operators(old: &JobGraph, new: &JobGraph) -> BTreeMap<String, String> {
     let manifest = Manifest {
         v: VERSION,
-        lineage: String::new(),
+        chain_id: String::new(),
         job: String::new(),
         checkpoint: 0,
         kind: BarrierKind::Checkpoint,

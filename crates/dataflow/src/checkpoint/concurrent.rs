@@ -47,7 +47,7 @@ impl CheckpointStorage {
         };
         std::thread::scope(|scope| {
             for _ in 1..items.len().min(limit) {
-                // Ignore a failed spawn, because the other threads take over the remaining items.
+                // Ignore a failed spawn, because the other threads process the remaining items.
                 let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
             }
             work();
@@ -121,7 +121,10 @@ mod tests {
             storage.delete_but_for(&[chain.checkpoint], [full.checkpoint].into_iter(), true);
             true
         });
-        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed"), [full.checkpoint].into());
+        assert_eq!(
+            storage.checkpoint_ids().expect("the checkpoint chain is listed"),
+            [full.checkpoint].into()
+        );
     }
 
     #[test]
@@ -135,11 +138,11 @@ mod tests {
             write_chain(&storage, checkpoint..=checkpoint);
             cleaner.expire(vec![checkpoint - 1], vec![checkpoint]);
         }
-        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed").len(), 20);
+        assert_eq!(storage.checkpoint_ids().expect("the chain is listed").len(), 20);
 
         store.block_deletions(false);
         cleaner.wait(std::time::Duration::from_secs(60));
-        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed"), [20].into());
+        assert_eq!(storage.checkpoint_ids().expect("the chain is listed"), [20].into());
     }
 
     #[test]

@@ -34,8 +34,8 @@ impl CheckpointStorage {
         self.sweep(checkpoints, &Vec::from_iter(others), 0..0, with_claimed);
     }
 
-    /// Like [`Self::delete_but_for`], for a lineage in which no job runs. It also deletes all files that no
-    /// completed checkpoint has listed.
+    /// Like [`Self::delete_but_for`], for a checkpoint chain in which no job runs. It also deletes all files
+    /// that no completed checkpoint has listed.
     pub fn delete_after_end(&self, expired: &[CheckpointId], retained: &[CheckpointId], with_claimed: bool) {
         self.sweep(expired, retained, 0..CheckpointId::MAX, with_claimed);
     }
@@ -54,7 +54,7 @@ impl CheckpointStorage {
         }
     }
 
-    /// The numbers of all `chk-N` directories of the lineage, including those without a manifest.
+    /// The numbers of all `chk-N` directories of the chain, including those without a manifest.
     pub(super) fn checkpoint_ids(&self) -> Result<BTreeSet<CheckpointId>, Error> {
         let found = self.block_on(self.store.list_with_delimiter(Some(&self.path(""))));
         let found = found.map_err(|error| self.read_error("", explain(&error)))?;
@@ -132,7 +132,7 @@ impl CheckpointStorage {
         Ok(())
     }
 
-    /// The files in this lineage that a manifest protects. Files with absolute paths have another owner.
+    /// The files in this chain that a manifest protects. Files with absolute paths have another owner.
     fn own_files(&self, manifest: &Manifest) -> Vec<Path> {
         let names = manifest.protected_objects();
         names.into_iter().filter(|name| name.starts_with("chk-")).map(|name| self.path(name)).collect()

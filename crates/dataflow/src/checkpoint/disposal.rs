@@ -26,7 +26,7 @@ pub fn dispose(path: &Path) -> Result<(), Error> {
     }
     disk::remove_file(&path.join(MANIFEST_FILE)).map_err(|e| fail(e.to_string()))?;
     if let Some(directory) = RestorePoint::of(&manifest).directory {
-        prune_archive(&directory, &manifest.lineage);
+        prune_archive(&directory, &manifest.chain_id);
     }
     remove_state(path).map_err(|e| fail(e.to_string()))
 }
@@ -44,12 +44,12 @@ pub fn expire_earlier_upgrades(newest: &Path) -> Result<(), Error> {
         return Ok(());
     };
 
-    let lineage = read(newest)?.lineage;
+    let chain_id = read(newest)?.chain_id;
     for (other, _) in disk::list(directory).map_err(fail)? {
         let path = directory.join(&other);
         let is_candidate = other != name && other.starts_with(prefix) && is_taken_by_upgrade(&path);
         if is_candidate
-            && read(&path).is_ok_and(|manifest| manifest.lineage == lineage)
+            && read(&path).is_ok_and(|manifest| manifest.chain_id == chain_id)
             && !disk::try_is_file(&path.join(IMPORT_MARK_FILE)).map_err(fail)?
         {
             dispose(&path)?;

@@ -11,7 +11,7 @@ use crate::snapshot::event_time::{
 use crate::task::{SPLITS, decode_split};
 
 impl CheckpointStorage {
-    /// Makes every restore of `checkpoint` reset event time. The caller must own the lineage.
+    /// Makes every restore of `checkpoint` reset event time. The caller must own the checkpoint chain.
     ///
     /// # Errors
     /// When the manifest cannot be read or written.

@@ -26,7 +26,7 @@ pub fn export(from: &CheckpointLocation, to: &Path, ends_job: bool) -> Result<()
     let target = CheckpointStorage::savepoint(to)?;
     let written = copy_checkpoint(&target, from).and_then(|mut manifest| {
         if let Err(error) =
-            CheckpointStorage::unchecked(&from.directory, &from.lineage)?.retain_log(&manifest, to)
+            CheckpointStorage::unchecked(&from.directory, &from.chain_id)?.retain_log(&manifest, to)
         {
             warn!(Speed, "cannot retain the undo log that follows the savepoint: {error}");
         }

@@ -1,7 +1,7 @@
 //! Starts a job from a savepoint or retained checkpoint of Apache Flink, of which only Kafka offsets are
 //! restored.
 //!
-//! The job copies the offsets into the first checkpoint of its own lineage (its sequence of checkpoints), as
+//! The job copies the offsets into the first checkpoint of its own checkpoint chain, as
 //! its sources' enumerator state. Every restart before the next checkpoint restores this first checkpoint.
 //!
 //! Invariant: Flink's files are only read, even in claim mode, and are not needed once the job has started.

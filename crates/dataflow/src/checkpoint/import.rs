@@ -1,7 +1,7 @@
 //! Imports a savepoint, or another job's checkpoint, as a job's initial state.
 //!
-//! The job writes a checkpoint into its own lineage that either refers to the savepoint's state or owns the
-//! checkpoint's state. It is then restored like any other checkpoint.
+//! The job writes a checkpoint into its own checkpoint chain that either refers to the savepoint's state or
+//! owns the checkpoint's state. It is then restored like any other checkpoint.
 //!
 //! Invariant: the source only gains marks, unless it is claimed. A source checkpoint may be deleted as soon as the
 //! job has started, since the job that wrote it may keep running and replace it. A savepoint must remain
@@ -29,39 +29,39 @@ use crate::snapshot::manifest::{Manifest, StateOrigin};
 /// Chunk size for copying state.
 const COPY_CHUNK_BYTES: u64 = 8 << 20;
 
-/// Imports the savepoint or checkpoint at `path` (see [`find`]) as the first checkpoint of the lineage.
+/// Imports the savepoint or checkpoint at `path` (see [`find`]) as the first checkpoint of the chain.
 /// Idempotent. With `claim`, the job owns the source, and deletes it once it is no longer needed.
 ///
 /// # Errors
-/// When `path` has no savepoint or checkpoint, or the checkpoint of the new lineage cannot be written.
+/// When `path` has no savepoint or checkpoint, or the checkpoint of the new chain cannot be written.
 pub fn import(
     storage: &CheckpointStorage,
-    lineage: &str,
+    chain_id: &str,
     path: &FilePath,
     claim: bool,
 ) -> Result<CheckpointId, Error> {
-    if let Some(already_imported) = already_imported(storage, lineage, path) {
+    if let Some(already_imported) = already_imported(storage, chain_id, path) {
         return Ok(already_imported);
     }
     match find(path)? {
-        RestoreSource::Savepoint(path) => from_savepoint(storage, lineage, &path, claim),
-        RestoreSource::Checkpoint(location) => from_checkpoint(storage, lineage, &location, claim),
+        RestoreSource::Savepoint(path) => from_savepoint(storage, chain_id, &path, claim),
+        RestoreSource::Checkpoint(location) => from_checkpoint(storage, chain_id, &location, claim),
     }
 }
 
 /// The id of the checkpoint at `path` if it was already imported. The source may have been deleted since.
-fn already_imported(storage: &CheckpointStorage, lineage: &str, path: &FilePath) -> Option<CheckpointId> {
+fn already_imported(storage: &CheckpointStorage, chain_id: &str, path: &FilePath) -> Option<CheckpointId> {
     let path = if path.ends_with(MANIFEST_FILE) { path.parent()? } else { path };
     let checkpoint = path.file_name()?.to_str()?.strip_prefix("chk-")?.parse().ok()?;
     let manifest = storage.manifest(checkpoint).ok()?;
     let has_same_origin =
         manifest.origin.is_some_and(|origin| origin.path.ends_with(format!("chk-{checkpoint}")));
-    (manifest.lineage == lineage && has_same_origin).then_some(checkpoint)
+    (manifest.chain_id == chain_id && has_same_origin).then_some(checkpoint)
 }
 
 fn from_savepoint(
     storage: &CheckpointStorage,
-    lineage: &str,
+    chain_id: &str,
     path: &FilePath,
     claimed: bool,
 ) -> Result<CheckpointId, Error> {
@@ -71,17 +71,17 @@ fn from_savepoint(
     savepoint::exempt_from_expiry(&path)?;
     savepoint::make_paths_absolute(&mut manifest, &path);
     storage.import_undo_log(&path, manifest.checkpoint)?;
-    write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })
+    write_first_manifest(storage, chain_id, manifest, StateOrigin { path, claimed })
 }
 
 fn from_checkpoint(
     storage: &CheckpointStorage,
-    lineage: &str,
+    chain_id: &str,
     location: &CheckpointLocation,
     claimed: bool,
 ) -> Result<CheckpointId, Error> {
     let manifest = copy_checkpoint(storage, location)?;
-    write_first_manifest(storage, lineage, manifest, StateOrigin { path: location.path(), claimed })
+    write_first_manifest(storage, chain_id, manifest, StateOrigin { path: location.path(), claimed })
 }
 
 /// Links or copies the files of a checkpoint into `storage`. Returns a manifest that refers to the copies.
@@ -89,10 +89,10 @@ pub(super) fn copy_checkpoint(
     storage: &CheckpointStorage,
     location: &CheckpointLocation,
 ) -> Result<Manifest, Error> {
-    let mut manifest = CheckpointStorage::directory(&location.directory, &location.lineage)?
+    let mut manifest = CheckpointStorage::directory(&location.directory, &location.chain_id)?
         .manifest(location.checkpoint)?;
     storage.import_files(&mut manifest, location, location.checkpoint, "imported")?;
-    let source = location.directory.join(&location.lineage);
+    let source = location.directory.join(&location.chain_id);
     storage.import_undo_log(&source, location.checkpoint)?;
     RestorePoint::set_directory(&mut manifest, &location.directory);
     Ok(manifest)
@@ -100,14 +100,14 @@ pub(super) fn copy_checkpoint(
 
 fn write_first_manifest(
     storage: &CheckpointStorage,
-    lineage: &str,
+    chain_id: &str,
     mut manifest: Manifest,
     origin: StateOrigin,
 ) -> Result<CheckpointId, Error> {
     RestorePoint::preserve(&mut manifest);
-    let lineage = lineage.to_owned();
+    let chain_id = chain_id.to_owned();
     let kind = BarrierKind::Checkpoint;
-    let manifest = Manifest { lineage, kind, origin: Some(origin), ..manifest };
+    let manifest = Manifest { chain_id, kind, origin: Some(origin), ..manifest };
     storage.write_manifest(&manifest)?;
     Ok(manifest.checkpoint)
 }
@@ -125,7 +125,7 @@ impl CheckpointStorage {
         checkpoint: CheckpointId,
         prefix: &str,
     ) -> Result<(), Error> {
-        savepoint::make_paths_absolute(manifest, &source.directory.join(&source.lineage));
+        savepoint::make_paths_absolute(manifest, &source.directory.join(&source.chain_id));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         for state in &mut manifest.states {
             let next_name = self.state_object_name(checkpoint, &format!("{prefix}-{}", names.len()));
@@ -180,7 +180,7 @@ impl CheckpointStorage {
 
 /// Creates a hard link, and syncs its directories.
 fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
-    // Sync three levels, because the checkpoint, lineage and root directories may all be new.
+    // Sync three levels, because the checkpoint, chain and root directories may all be new.
     let directories = || to.ancestors().skip(1).take(3);
     directories().next().map_or(Ok(()), private::create_dir_all)?;
     match std::fs::hard_link(from, to) {
@@ -200,7 +200,7 @@ pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
         RestoreSource::Savepoint(path) => super::disposal::dispose(&path),
         RestoreSource::Checkpoint(at) => {
-            CheckpointStorage::directory(&at.directory, &at.lineage)?.delete_one(at.checkpoint)
+            CheckpointStorage::directory(&at.directory, &at.chain_id)?.delete_one(at.checkpoint)
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Signals that the process that owns a run's lineage (its sequence of checkpoints) is alive. The lease only
-//! decides whether a resuming run takes the lineage over or forks it. Safety comes from fencing through the
+//! Signals that the process that owns a run's checkpoint chain is alive. The lease only
+//! decides whether a resuming run acquires the chain or forks it. Safety comes from fencing through the
 //! [checkpoint pointer](super::pointer).
 //!
 //! In a directory the owner holds a file lock, which the operating system releases when the process exits. S3
@@ -18,13 +18,13 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 
-/// The lock file, in the directory of the lineage.
+/// The lock file, in the directory of the chain.
 pub(super) const LOCK_FILE: &str = "_lock";
 
 /// How often an owner in S3 polls for a probe.
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 1_000 });
 
-/// A liveness signal: until it is dropped, other processes can see that the lineage's owner is alive.
+/// A liveness signal: until it is dropped, other processes can see that the chain's owner is alive.
 pub(super) enum Lease {
     Lock {
         file: File,

@@ -1,4 +1,4 @@
-//! Lists the checkpoints of a lineage, and stores their completion markers.
+//! Lists the checkpoints of a chain, and stores their completion markers.
 //!
 //! The marker `chk-N/_completed` records that the cluster's checkpoint pointer in ZooKeeper has named
 //! checkpoint N. The cluster defines the marker's content. Runs without a cluster write no markers, and
@@ -17,9 +17,9 @@ use crate::base::ids::CheckpointId;
 
 const COMPLETION_MARKER_FILE: &str = "_completed";
 
-/// The contents of a lineage's directory.
+/// The contents of a chain's directory.
 #[derive(Debug, Default)]
-pub struct LineageListing {
+pub struct ChainListing {
     /// The checkpoints that have a manifest.
     pub manifests: BTreeSet<CheckpointId>,
     /// The checkpoints that have a completion marker.
@@ -27,7 +27,7 @@ pub struct LineageListing {
     pub(super) files: BTreeMap<Path, ListedFile>,
 }
 
-/// A file in a lineage's directory.
+/// A file in a chain's directory.
 #[derive(Debug)]
 pub(super) struct ListedFile {
     /// The checkpoint whose directory holds the file.
@@ -36,18 +36,18 @@ pub(super) struct ListedFile {
 }
 
 impl CheckpointStorage {
-    /// Lists all files of the lineage.
+    /// Lists all files of the chain.
     ///
     /// # Errors
     /// When the storage fails. A missing directory is empty.
-    pub fn list(&self) -> Result<LineageListing, Error> {
-        let lineage = self.path("");
-        let objects = self.block_on(list_objects(&*self.store, &lineage));
+    pub fn list(&self) -> Result<ChainListing, Error> {
+        let chain_directory = self.path("");
+        let objects = self.block_on(list_objects(&*self.store, &chain_directory));
         let objects = objects.map_err(|error| self.read_error("", explain(&error)))?;
 
-        let mut listing = LineageListing::default();
+        let mut listing = ChainListing::default();
         for object in objects {
-            let checkpoint = checkpoint_of(&lineage, &object.location);
+            let checkpoint = checkpoint_of(&chain_directory, &object.location);
             match object.location.filename() {
                 Some(MANIFEST_FILE) => listing.manifests.extend(checkpoint),
                 Some(COMPLETION_MARKER_FILE) => listing.marked.extend(checkpoint),
@@ -82,9 +82,9 @@ impl CheckpointStorage {
     }
 }
 
-/// Parses the checkpoint id N from a path `<lineage>/chk-N/<file>`.
-fn checkpoint_of(lineage: &Path, file: &Path) -> Option<CheckpointId> {
-    let parts: Vec<_> = file.prefix_match(lineage)?.collect();
+/// Parses the checkpoint id N from a path `<chain>/chk-N/<file>`.
+fn checkpoint_of(chain_directory: &Path, file: &Path) -> Option<CheckpointId> {
+    let parts: Vec<_> = file.prefix_match(chain_directory)?.collect();
     let [directory, _] = parts.as_slice() else { return None };
     directory.as_ref().strip_prefix("chk-")?.parse().ok()
 }

@@ -36,18 +36,18 @@ pub fn is_alive_elsewhere(path: &Path, manifest: &Manifest) -> Result<bool, Erro
         }
     };
     let Some(directory) = directory else { return Ok(false) };
-    let lineage = directory.join(&manifest.lineage);
-    if has_pointer(&lineage)? {
+    let chain_directory = directory.join(&manifest.chain_id);
+    if has_pointer(&chain_directory)? {
         // An unreadable pointer names no owner. A user who must get past it names a checkpoint.
-        return Ok(CheckpointStorage::directory(&directory, &manifest.lineage)?
+        return Ok(CheckpointStorage::directory(&directory, &manifest.chain_id)?
             .has_live_owner()
             .unwrap_or(false));
     }
-    if !has_running_owner(&lineage.join(OWNER_FILE))? {
+    if !has_running_owner(&chain_directory.join(OWNER_FILE))? {
         return Ok(false);
     }
 
-    let storage = CheckpointStorage::unchecked(&directory, &manifest.lineage)?;
+    let storage = CheckpointStorage::unchecked(&directory, &manifest.chain_id)?;
     let latest = || Ok::<_, Error>(storage.list()?.manifests.last().copied());
     let Some(first) = latest()? else { return Ok(false) };
     let now_ms = SystemClock.now_ms();

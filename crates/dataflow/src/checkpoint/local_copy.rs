@@ -208,7 +208,8 @@ fn read_verified(copy: &File, size: u64, offset: u64, into: &mut [u8]) -> io::Re
     Ok(())
 }
 
-/// The name of an object's copy. Objects outside the lineage, such as those of a savepoint, have none.
+/// The name of an object's copy. Objects outside the checkpoint chain, such as those of a savepoint, have
+/// none.
 fn file_name(object: &str) -> Option<String> {
     object.starts_with("chk-").then(|| object.replace('/', "_"))
 }

@@ -49,13 +49,13 @@ pub(crate) fn has_pointer(directory: &std::path::Path) -> Result<bool, Error> {
     disk::try_is_file(&directory.join(POINTER_FILE)).map_err(|error| checkpoint_read_error(directory, &error))
 }
 
-/// The location of a checkpoint: its root directory, lineage and id.
+/// The location of a checkpoint: its root directory, chain and id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointLocation {
     /// The checkpoint directory (`execution.checkpointing.dir`).
     pub directory: std::path::PathBuf,
-    /// The lineage's subdirectory in the checkpoint directory.
-    pub lineage: String,
+    /// The chain's subdirectory in the checkpoint directory.
+    pub chain_id: String,
     /// The checkpoint's id.
     pub checkpoint: CheckpointId,
 }
@@ -63,7 +63,7 @@ pub struct CheckpointLocation {
 impl CheckpointLocation {
     /// The checkpoint's `chk-<n>` directory.
     pub fn path(&self) -> std::path::PathBuf {
-        self.directory.join(&self.lineage).join(format!("chk-{}", self.checkpoint))
+        self.directory.join(&self.chain_id).join(format!("chk-{}", self.checkpoint))
     }
 
     /// Whether the checkpoint's manifest exists.
@@ -71,10 +71,10 @@ impl CheckpointLocation {
         disk::is_file(&self.path().join(MANIFEST_FILE))
     }
 
-    /// Whether the checkpoint belongs to a run without a cluster, whose lineage can be resumed. Such a run
+    /// Whether the checkpoint belongs to a run without a cluster, whose chain can be resumed. Such a run
     /// stores its checkpoint pointer (`_latest`) beside its checkpoints, while a cluster uses ZooKeeper.
     pub fn is_of_a_run(&self) -> bool {
-        disk::is_file(&self.directory.join(&self.lineage).join(POINTER_FILE))
+        disk::is_file(&self.directory.join(&self.chain_id).join(POINTER_FILE))
     }
 }
 
@@ -104,31 +104,35 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
     let parent = |p: &std::path::Path| p.parent().map(std::path::Path::to_path_buf).unwrap_or_default();
     if let Some(id) = name(&path).strip_prefix("chk-") {
         let checkpoint = id.parse().map_err(|_| fail(format!("`{id}` is not a valid checkpoint id")))?;
-        let lineage = parent(&path);
-        return Ok(CheckpointLocation { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
+        let chain_directory = parent(&path);
+        return Ok(CheckpointLocation {
+            directory: parent(&chain_directory),
+            chain_id: name(&chain_directory),
+            checkpoint,
+        });
     }
 
-    let lineage_directory = if has_pointer(&path)? {
+    let chain_directory = if has_pointer(&path)? {
         path
     } else {
         let entries = disk::list(&path).map_err(|e| fail(e.to_string()))?;
         if entries.iter().any(|(name, _)| name.starts_with("chk-")) {
             let directory = parent(&path);
-            let lineage = name(&path);
+            let chain_id = name(&path);
             if let Some(checkpoint) =
-                latest_cluster_checkpoint(&CheckpointStorage::directory(&directory, &lineage)?)?
+                latest_cluster_checkpoint(&CheckpointStorage::directory(&directory, &chain_id)?)?
             {
-                return Ok(CheckpointLocation { directory, lineage, checkpoint });
+                return Ok(CheckpointLocation { directory, chain_id, checkpoint });
             }
         }
 
-        let mut lineages = Vec::new();
+        let mut chain_directories = Vec::new();
         for entry in entries.into_iter().map(|(name, _)| path.join(name)) {
             if has_pointer(&entry)? {
-                lineages.push(entry);
+                chain_directories.push(entry);
             }
         }
-        match lineages.as_slice() {
+        match chain_directories.as_slice() {
             [] => return Err(fail("the directory contains no completed checkpoint".into())),
             [only] => only.clone(),
             many => {
@@ -142,13 +146,13 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         }
     };
 
-    let directory = parent(&lineage_directory);
-    let lineage = name(&lineage_directory);
-    let pointer = CheckpointStorage::directory(&directory, &lineage)?.load().map_err(fail)?;
+    let directory = parent(&chain_directory);
+    let chain_id = name(&chain_directory);
+    let pointer = CheckpointStorage::directory(&directory, &chain_id)?.load().map_err(fail)?;
     let checkpoint = pointer
         .and_then(|p| p.retained.last().copied())
         .ok_or_else(|| fail("the directory contains no completed checkpoint".into()))?;
-    Ok(CheckpointLocation { directory, lineage, checkpoint })
+    Ok(CheckpointLocation { directory, chain_id, checkpoint })
 }
 
 /// Finds the latest completed checkpoint of a cluster's job from its files alone, because the job's

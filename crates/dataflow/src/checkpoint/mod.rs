@@ -4,7 +4,7 @@
 //! savepoints. `plan` lets a checkpoint choose the plan of a SQL job. `export` turns a checkpoint into a
 //! savepoint, and `event_time` lowers its watermarks. A `preparation` precedes a barrier with many changes.
 //!
-//! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
+//! A checkpoint chain has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `resume`. `liveness` watches a cluster's job from
 //! outside. `references` checks the files that a checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
 //! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.

@@ -1,7 +1,7 @@
-//! The checkpoint pointer, which lists the completed checkpoints of a lineage. A run without a cluster stores
-//! it next to the checkpoints, where it also fences former owners.
+//! The checkpoint pointer, which lists the completed checkpoints of a chain. A run without a
+//! cluster stores it next to the checkpoints, where it also fences former owners.
 //!
-//! Invariant: the pointer file identifies the owner of the lineage, and only that owner writes or restores
+//! Invariant: the pointer file identifies the owner of the chain, and only that owner writes or restores
 //! checkpoints. In S3 the file is replaced by compare-and-swap, and the names of state files contain their
 //! writer. In a local directory the owner's [lock](super::lease) excludes other writers.
 
@@ -24,7 +24,7 @@ use crate::snapshot::manifest::VERSION;
 
 pub(super) const POINTER_FILE: &str = "_latest";
 
-/// The completed checkpoints of a lineage, oldest first.
+/// The completed checkpoints of a chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pointer {
     /// The format version, which is 1.
@@ -73,7 +73,7 @@ pub(super) struct PointerFile {
     /// The owner's [process](lease::current_process_identity).
     #[serde(default)]
     pub(super) process: String,
-    /// The highest id of an unfinished checkpoint that a takeover has deleted.
+    /// The highest id of an unfinished checkpoint that a new owner has deleted.
     #[serde(default)]
     pub(super) last_id: CheckpointId,
     /// The version of the object that was read.
@@ -87,8 +87,8 @@ impl PointerFile {
     }
 }
 
-/// Tracks whether a storage owns its lineage. Ownership starts with a takeover, or with the first pointer
-/// that the storage writes.
+/// Tracks whether a storage owns its chain. Ownership starts when it acquires the chain, or with the first
+/// pointer that the storage writes.
 pub(super) struct Ownership {
     /// A random id that distinguishes this storage from all others.
     pub(super) writer: String,
@@ -118,12 +118,12 @@ impl Ownership {
         lock(&self.state)
     }
 
-    /// Releases the lease, so that other processes can take the lineage over.
+    /// Releases the lease, so that other processes can acquire the chain.
     pub(super) fn drop_lease(&self) {
         self.state().lease = None;
     }
 
-    /// Records that another process owns the lineage, and returns the error message.
+    /// Records that another process owns the chain, and returns the error message.
     fn fence(&self) -> String {
         self.is_fenced.store(true, Ordering::Relaxed);
         FENCED_MESSAGE.into()
@@ -142,12 +142,12 @@ fn read_error_cause(error: Error) -> String {
 }
 
 impl CheckpointStorage {
-    /// Whether this storage has taken the lineage over or written its pointer.
+    /// Whether this storage has acquired the chain or written its pointer.
     pub(crate) fn is_owner(&self) -> bool {
         self.ownership.state().version.is_some()
     }
 
-    /// The error that ends the job, once this storage has noticed that another process took the lineage over.
+    /// The error that ends the job, once this storage has noticed that another process acquired the chain.
     pub(crate) fn fencing_error(&self) -> Option<Error> {
         let error = || Error::CheckpointDirectory {
             location: self.location.clone(),
@@ -190,35 +190,35 @@ impl CheckpointStorage {
         })
     }
 
-    /// Gives up the lease when the job has ended, so that another run can resume the lineage.
+    /// Gives up the lease when the job has ended, so that another run can resume the chain.
     pub(crate) fn release(&self) {
         self.ownership.drop_lease();
     }
 
-    /// The highest id of any checkpoint of the lineage, complete or not; 0 if there is none.
+    /// The highest id of any checkpoint of the chain, complete or not; 0 if there is none.
     ///
     /// # Errors
-    /// When the lineage cannot be listed.
+    /// When the chain cannot be listed.
     pub(crate) fn last_checkpoint_id(&self) -> Result<CheckpointId, Error> {
         let deleted = self.ownership.state().last_id;
         Ok(self.checkpoint_ids()?.into_iter().fold(deleted, CheckpointId::max))
     }
 
-    /// Takes ownership of the lineage by rewriting its pointer `file`, which fences the previous owner.
+    /// Takes ownership of the chain by rewriting its pointer `file`, which fences the previous owner.
     pub(super) fn become_owner(&self, lease: Lease, file: PointerFile) -> Result<(), String> {
         let PointerFile { pointer, last_id, version, .. } = file;
         *self.ownership.state() = OwnershipState { lease: Some(lease), version, last_id };
         self.write_pointer(&pointer)
     }
 
-    /// Fails if this storage was the owner and another process has taken over. A fenced owner must not
-    /// restart either, because it would mistake its successor's pending output for its own.
+    /// Fails if this storage was the owner and another process has acquired the chain. A fenced owner must
+    /// not restart either, because it would mistake its successor's pending output for its own.
     pub(super) fn check_fence(&self) -> Result<(), String> {
         if !self.is_owner() {
             return Ok(());
         }
-        // Pass the check if the pointer file is missing or corrupt, because no process can take over from
-        // such a file.
+        // Pass the check if the pointer file is missing or corrupt, because no process can acquire the chain
+        // from such a file.
         let Some(text) = self.get(POINTER_FILE).map_err(read_error_cause)? else { return Ok(()) };
         match serde_json::from_slice::<PointerFile>(&text) {
             Ok(file) if file.writer != self.ownership.writer => Err(self.ownership.fence()),

@@ -1,7 +1,7 @@
-//! Decides whether a run without a cluster resumes a lineage (a sequence of checkpoints) or forks it into a
-//! new one, and takes a resumed lineage over.
+//! Decides whether a run without a cluster resumes a checkpoint chain or forks it
+//! into a new one, and acquires a resumed chain.
 //!
-//! Invariants: a lineage is resumed only from its newest checkpoint, and only when its owner's
+//! Invariants: a chain is resumed only from its newest checkpoint, and only when its owner's
 //! [lease](super::lease) is gone. The [checkpoint pointer](super::pointer) names the new owner before that
 //! owner writes or deletes anything else.
 
@@ -42,14 +42,14 @@ pub(crate) enum ResumePoint {
 /// The result of [`CheckpointStorage::claim`].
 #[derive(Debug)]
 pub(crate) enum ResumeOutcome {
-    /// The storage now owns the lineage. Holds the manifest of the verified checkpoint to resume from.
+    /// The storage now owns the chain. Holds the manifest of the verified checkpoint to resume from.
     Owned(Box<Manifest>),
-    /// The lineage is unchanged, and the run has to fork for this reason.
+    /// The chain is unchanged, and the run has to fork for this reason.
     Fork(String),
 }
 
 impl CheckpointStorage {
-    /// Becomes the owner of a run's lineage, unless the run has to fork. The former owner completes no
+    /// Becomes the owner of a run's chain, unless the run has to fork. The former owner completes no
     /// further checkpoint.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ impl CheckpointStorage {
         // exited.
         let mut file = self.read_pointer().map_err(failed)?.unwrap_or(seen);
         if self.is_remote && file.writer != former_writer {
-            // Fork, because another process took the lineage over first.
+            // Fork, because another process acquired the chain first.
             return Ok(alive());
         }
         if let Some(fork) = superseded(&file) {
@@ -117,7 +117,7 @@ impl CheckpointStorage {
         Ok(ResumeOutcome::Owned(Box::new(manifest)))
     }
 
-    /// Whether a run without a cluster is using this lineage. In S3 the check may take a few seconds.
+    /// Whether a run without a cluster is using this chain. In S3 the check may take a few seconds.
     ///
     /// # Errors
     /// When the pointer cannot be read.

@@ -1,5 +1,5 @@
-//! Stores checkpoints in an object store, as `<lineage>/chk-<id>/{state-<writer>,_metadata,_completed}`. The
-//! checkpoint pointer `<lineage>/_latest` lists the completed ones. Large shared files are
+//! Stores checkpoints in an object store, as `<chain>/chk-<id>/{state-<writer>,_metadata,_completed}`. The
+//! checkpoint pointer `<chain>/_latest` lists the completed ones. Large shared files are
 //! `chk-<id>/state-<writer>.<random>.run`.
 
 mod read;
@@ -36,7 +36,7 @@ pub const MANIFEST_FILE: &str = "_metadata";
 /// The end of the name of an object that holds one shared file.
 const SHARED_FILE_SUFFIX: &str = ".run";
 
-/// The file, in the directory of a lineage, that names the cluster job that owns the lineage.
+/// The file, in the directory of a checkpoint chain, that names the cluster job that owns the chain.
 pub const OWNER_FILE: &str = "_owner";
 
 /// The state to restore a job from.
@@ -48,11 +48,11 @@ pub struct RestoredCheckpoint {
     pub segments: Arc<Vec<StateSegment>>,
 }
 
-/// Reads and writes the checkpoints of one lineage: the sequence of a job's checkpoints, across restores.
+/// Reads and writes the checkpoints of one chain: the sequence of a job's checkpoints, across restores.
 pub struct CheckpointStorage {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) runtime: tokio::runtime::Runtime,
-    /// The lineage's directory, or a label for in-memory storage. Appears in messages.
+    /// The chain's directory, or a label for in-memory storage. Appears in messages.
     pub(super) location: String,
     /// The key prefix within an S3 bucket. Empty for other stores.
     pub(super) root: Path,
@@ -61,10 +61,10 @@ pub struct CheckpointStorage {
     /// Whether requests may run on other threads. A simulation is single-threaded.
     pub(super) has_threads: bool,
     pub(super) ownership: Ownership,
-    pub(super) lineage: String,
+    pub(super) chain_id: String,
     /// Whether checkpoints outlive the process.
     pub(super) durable: bool,
-    /// Whether the storage holds a single savepoint instead of a lineage.
+    /// Whether the storage holds a single savepoint instead of a chain.
     is_savepoint_storage: bool,
     /// The bytes of state that all checkpoints have written so far.
     pub(super) written_bytes: AtomicU64,
@@ -79,30 +79,30 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the directory cannot be created or reached, or is not writable.
-    pub fn directory(directory: &FilePath, lineage: &str) -> Result<Self, Error> {
-        let location = directory.join(lineage).display().to_string();
+    pub fn directory(directory: &FilePath, chain_id: &str) -> Result<Self, Error> {
+        let location = directory.join(chain_id).display().to_string();
         let fail = |reason| Error::CheckpointDirectory { location: location.clone(), reason };
         if is_remote(directory) {
             disk::check_remote(directory).map_err(fail)?;
-            return Self::unchecked(directory, lineage);
+            return Self::unchecked(directory, chain_id);
         }
         let store = own_directory(directory, true).map_err(fail)?;
-        Self::new(store, location, lineage, true)
+        Self::new(store, location, chain_id, true)
     }
 
     /// Like [`Self::directory`], but succeeds while the directory is lost or unreachable.
     ///
     /// # Errors
     /// When the object store's settings are invalid, or the I/O runtime cannot be started.
-    pub fn unchecked(directory: &FilePath, lineage: &str) -> Result<Self, Error> {
-        let location = directory.join(lineage).display().to_string();
+    pub fn unchecked(directory: &FilePath, chain_id: &str) -> Result<Self, Error> {
+        let location = directory.join(chain_id).display().to_string();
         if !is_remote(directory) {
-            return Self::new(lazy_own_directory(directory, true), location, lineage, true);
+            return Self::new(lazy_own_directory(directory, true), location, chain_id, true);
         }
 
         let fail = |reason| Error::CheckpointDirectory { location: location.clone(), reason };
         let (store, root) = streamkeeper_files::owned_store(directory).map_err(fail)?;
-        let storage = Self::new(store, location, lineage, true)?;
+        let storage = Self::new(store, location, chain_id, true)?;
         Ok(Self { root, is_remote: true, ..storage })
     }
 
@@ -110,17 +110,17 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
-    pub fn in_memory(lineage: &str) -> Result<Self, Error> {
-        Self::new(Arc::new(InMemory::new()), "memory".into(), lineage, false)
+    pub fn in_memory(chain_id: &str) -> Result<Self, Error> {
+        Self::new(Arc::new(InMemory::new()), "memory".into(), chain_id, false)
     }
 
-    /// Opens a lineage in a simulated store. Unless `durable` is set, a master treats it as in-memory
+    /// Opens a chain in a simulated store. Unless `durable` is set, a master treats it as in-memory
     /// storage.
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
-    pub fn simulated(store: &SimulatedObjectStore, lineage: &str, durable: bool) -> Result<Self, Error> {
-        let storage = Self::new(Arc::new(store.clone()), "simulated".into(), lineage, durable)?;
+    pub fn simulated(store: &SimulatedObjectStore, chain_id: &str, durable: bool) -> Result<Self, Error> {
+        let storage = Self::new(Arc::new(store.clone()), "simulated".into(), chain_id, durable)?;
         Ok(Self { is_remote: durable, has_threads: false, ..storage })
     }
 
@@ -143,7 +143,7 @@ impl CheckpointStorage {
     pub(super) fn new(
         store: Arc<dyn ObjectStore>,
         location: String,
-        lineage: &str,
+        chain_id: &str,
         durable: bool,
     ) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -152,7 +152,7 @@ impl CheckpointStorage {
             .build()
             .map_err(|e| Error::InvalidJob(format!("cannot start the checkpoint writer: {e}")))?;
         let root = Path::ROOT;
-        let lineage = lineage.to_owned();
+        let chain_id = chain_id.to_owned();
         let ownership = Ownership::default();
         Ok(Self {
             store,
@@ -162,7 +162,7 @@ impl CheckpointStorage {
             is_remote: false,
             has_threads: true,
             ownership,
-            lineage,
+            chain_id,
             durable,
             is_savepoint_storage: false,
             written_bytes: AtomicU64::new(0),
@@ -171,9 +171,9 @@ impl CheckpointStorage {
         })
     }
 
-    /// Another handle of this lineage, whose requests do not queue behind the writes of large state.
+    /// Another handle of this chain, whose requests do not queue behind the writes of large state.
     pub(super) fn with_own_runtime(&self) -> Result<Self, Error> {
-        let storage = Self::new(self.store.clone(), self.location.clone(), &self.lineage, self.durable)?;
+        let storage = Self::new(self.store.clone(), self.location.clone(), &self.chain_id, self.durable)?;
         Ok(Self {
             root: self.root.clone(),
             is_remote: self.is_remote,
@@ -217,7 +217,7 @@ impl CheckpointStorage {
         self.is_exhausted.load(Ordering::Relaxed)
     }
 
-    /// The directory of the lineage, for messages.
+    /// The directory of the chain, for messages.
     pub(crate) fn location(&self) -> &str {
         &self.location
     }
@@ -236,17 +236,21 @@ impl CheckpointStorage {
         Some(path.join(Path::from(name).as_ref()))
     }
 
-    /// The local directory for [staged files](crate::spill::staged). That of the lineage may not exist yet.
+    /// The local directory for [staged files](crate::spill::staged). That of the chain may not exist yet.
     pub(super) fn staging_directory(&self) -> Option<PathBuf> {
-        let lineage = self.file_system_path("").filter(|_| cfg!(target_os = "linux"))?;
-        if self.lineage.is_empty() { Some(lineage) } else { lineage.parent().map(FilePath::to_owned) }
+        let chain_directory = self.file_system_path("").filter(|_| cfg!(target_os = "linux"))?;
+        if self.chain_id.is_empty() {
+            Some(chain_directory)
+        } else {
+            chain_directory.parent().map(FilePath::to_owned)
+        }
     }
 
     pub(super) fn path(&self, name: &str) -> Path {
         let path = if self.is_savepoint_storage {
             Path::from(name)
         } else {
-            Path::from(format!("{}/{name}", self.lineage))
+            Path::from(format!("{}/{name}", self.chain_id))
         };
         if self.root.is_root() { path } else { self.root.parts().chain(path.parts()).collect() }
     }

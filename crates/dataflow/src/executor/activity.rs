@@ -51,7 +51,7 @@ impl ExecutorLoop {
     fn set_idle(&mut self, since: Option<CheckpointId>) {
         let Activity { listener, progress, .. } = &mut self.activity;
         let was_idle = std::mem::replace(&mut progress.is_idle, since.is_some());
-        report_progress(&self.setup.lineage, *progress);
+        report_progress(&self.setup.chain_id, *progress);
         if (was_idle || since.is_some())
             && let Some(listener) = listener.as_mut()
         {

@@ -223,7 +223,7 @@ impl ExecutorLoop {
                 }
                 _ => Vec::new(),
             };
-            let mut errors = vertex.error_monitor(&self.setup.lineage, manifest.as_ref(), peers.clone());
+            let mut errors = vertex.error_monitor(&self.setup.chain_id, manifest.as_ref(), peers.clone());
             if !fence_stops.is_empty() && vertex.dead_letter_port.is_none() {
                 // The correction of a displaced row can arrive in another subtask.
                 errors.is_shared = true;
@@ -234,7 +234,7 @@ impl ExecutorLoop {
                 id,
                 parallelism: vertex.parallelism,
                 max_parallelism: graph.max_parallelism,
-                lineage: self.setup.lineage.clone(),
+                chain_id: self.setup.chain_id.clone(),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),

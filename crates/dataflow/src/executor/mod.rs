@@ -90,7 +90,7 @@ pub struct ExecutorSetup {
     /// The job's id.
     pub job: [u8; 16],
     /// Identifies the run and its restores.
-    pub lineage: String,
+    pub chain_id: String,
     /// The worker that this process runs as.
     pub worker: Worker,
     /// The checkpoint storage, which all processes of the job share.

@@ -48,7 +48,7 @@ impl ExecutorLoop {
         Some(PeerSetup {
             network,
             edge: EdgeId { job: self.setup.job, generation: u64::from(attempt), index },
-            lineage: &self.setup.lineage,
+            chain_id: &self.setup.chain_id,
             own_slot,
             addresses: processes.into_values().collect(),
             sources,

@@ -42,7 +42,7 @@ struct StandbyRestore {
     checkpoint: CheckpointId,
     attempt: u32,
     subtask: usize,
-    lineage: String,
+    chain_id: String,
     clock: Arc<dyn Clock>,
     memory: Arc<StateMemory>,
 }
@@ -68,13 +68,13 @@ impl ExecutorLoop {
                 checkpoint: order.checkpoint,
                 attempt: order.attempt,
                 subtask,
-                lineage: self.setup.lineage.clone(),
+                chain_id: self.setup.chain_id.clone(),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
             };
 
             let registration =
-                standby::register(&self.setup.lineage, subtask, order.checkpoint, order.attempt);
+                standby::register(&self.setup.chain_id, subtask, order.checkpoint, order.attempt);
             let shard = registration.0.clone();
             let (stop, stopped) = mpsc::channel();
             let thread = std::thread::Builder::new().name("table-standby".into());
@@ -130,7 +130,7 @@ impl StandbyRestore {
             max_parallelism: self.graph.max_parallelism,
             key_groups: groups,
             attempt: self.attempt,
-            lineage: self.lineage.clone(),
+            lineage: self.chain_id.clone(),
             clock: self.clock.clone(),
             memory: self.memory.clone(),
             segments: restored.segments,

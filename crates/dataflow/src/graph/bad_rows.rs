@@ -47,7 +47,7 @@ impl Vertex {
     /// Creates the monitor of a subtask that restores `manifest`.
     pub(crate) fn error_monitor(
         &self,
-        lineage: &str,
+        chain_id: &str,
         manifest: Option<&Manifest>,
         peers: Option<Arc<PeerBatches>>,
     ) -> ErrorMonitor {
@@ -64,7 +64,7 @@ impl Vertex {
             {
                 timeout.backlog_factor = timeout.backlog_factor.max(RESTORED_BACKLOG_FACTOR);
             }
-            monitor.add_operator(uid, name, policy, lineage);
+            monitor.add_operator(uid, name, policy, chain_id);
         }
         monitor
     }

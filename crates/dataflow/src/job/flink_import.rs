@@ -1,4 +1,4 @@
-//! Starts a job's lineage from the Kafka offsets in a Flink savepoint.
+//! Starts a job's checkpoint chain from the Kafka offsets in a Flink savepoint.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ const IMPORTED_CHECKPOINT: CheckpointId = 1;
 const LOG_TARGET: &str = "streamkeeper_dataflow::checkpoint::flink";
 
 impl FlinkRestore {
-    /// Writes the first checkpoint of the job's lineage, and returns its id. Idempotent.
+    /// Writes the first checkpoint of the job's checkpoint chain, and returns its id. Idempotent.
     ///
     /// # Errors
     /// If the job would lose state and does not allow that, or the checkpoint cannot be written.
@@ -66,7 +66,7 @@ impl FlinkRestore {
 
         storage.write_manifest(&Manifest {
             v: VERSION,
-            lineage: job.lineage.clone(),
+            chain_id: job.chain_id.clone(),
             job: job.name.clone(),
             checkpoint: IMPORTED_CHECKPOINT,
             kind: BarrierKind::Checkpoint,

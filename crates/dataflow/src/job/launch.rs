@@ -10,7 +10,7 @@ use streamkeeper_diagnostics::warn;
 use super::local_decision::LocalStart;
 use super::{JobConfig, JobHandle, open, start};
 use crate::base::error::Error;
-use crate::base::random::new_lineage;
+use crate::base::random::new_chain_id;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
@@ -36,16 +36,17 @@ const MAX_FORK_ATTEMPTS: usize = 5;
 /// Where a job starts.
 struct StartingPoint {
     storage: CheckpointStorage,
-    lineage: String,
+    chain_id: String,
     restore: Option<RestoredCheckpoint>,
     decision: Decision,
 }
 
 /// Starts a job without state, or from the checkpoint or savepoint at `from` (see [`find`]). The newest
-/// checkpoint of a run that has ended or crashed is resumed in that run's lineage (its sequence of
-/// checkpoints). Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job, an older
-/// checkpoint, or that of a live run with other sinks. A new lineage is stored in `settings.checkpoint_directory`, or in
-/// memory. `config` is the initial live configuration, which [`JobHandle::reconfigure`] changes.
+/// checkpoint of a run that has ended or crashed is resumed in that run's checkpoint chain.
+/// Anything else begins a new chain: a savepoint, a checkpoint of a cluster's job, an older
+/// checkpoint, or that of a live run with other sinks. A new chain is stored in
+/// `settings.checkpoint_directory`, or in memory. `config` is the initial live configuration, which
+/// [`JobHandle::reconfigure`] changes.
 ///
 /// # Errors
 /// When the graph is invalid, the checkpoint is missing or incompatible, or the start is refused. No task is
@@ -73,17 +74,17 @@ pub fn launch_with_reset(
     reset: Option<EventTimeReset>,
 ) -> Result<JobHandle, Error> {
     if let Some(flink) = from.map(FlinkRestore::open).transpose()?.flatten() {
-        let (storage, lineage) = create_lineage(settings)?;
-        let job = job_config(name, lineage, settings, config);
+        let (storage, chain_id) = create_chain(settings)?;
+        let job = job_config(name, chain_id, settings, config);
         let manifest = storage.manifest(flink.import(&storage, &graph, &job)?)?;
         return start(graph, job, storage, Some(RestoredCheckpoint { manifest, segments: Arc::default() }));
     }
 
     let local = LocalStart { graph: &graph, settings, resets_event_time: reset.is_some() };
-    let StartingPoint { storage, lineage, restore, decision } = match from {
+    let StartingPoint { storage, chain_id, restore, decision } = match from {
         Some(path) => match find(path)? {
             RestoreSource::Checkpoint(location)
-                if has_pointer(&location.directory.join(&location.lineage))? =>
+                if has_pointer(&location.directory.join(&location.chain_id))? =>
             {
                 resume_or_fork(path, location, &local)?
             }
@@ -95,15 +96,15 @@ pub fn launch_with_reset(
                 )));
             }
             _ => {
-                let imported = import_into_new_lineage(path, &local)?;
-                tracing::info!(path = %path.display(), lineage = imported.lineage, "starting from a savepoint or a cluster job's checkpoint");
+                let imported = import_into_new_chain(path, &local)?;
+                tracing::info!(path = %path.display(), chain_id = imported.chain_id, "starting from a savepoint or a cluster job's checkpoint");
                 imported
             }
         },
         None => {
             let decision = local.without_state()?;
-            let (storage, lineage) = create_lineage(settings)?;
-            StartingPoint { storage, lineage, restore: None, decision }
+            let (storage, chain_id) = create_chain(settings)?;
+            StartingPoint { storage, chain_id, restore: None, decision }
         }
     };
     graph.set_known_sinks(decision.known);
@@ -118,11 +119,11 @@ pub fn launch_with_reset(
     }
 
     let checkpoints = if from.is_none() && storage.is_durable() {
-        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&lineage))
+        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&chain_id))
     } else {
         None
     };
-    let mut job = start(graph, job_config(name, lineage, settings, config), storage, restore)?;
+    let mut job = start(graph, job_config(name, chain_id, settings, config), storage, restore)?;
     job.checkpoints = checkpoints;
     job.start_notices = notices(&decision.changes);
     Ok(job)
@@ -143,7 +144,7 @@ fn resume_or_fork(
     local: &LocalStart<'_>,
 ) -> Result<StartingPoint, Error> {
     let settings = local.settings;
-    let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
+    let storage = CheckpointStorage::directory(&location.directory, &location.chain_id)?;
     let resume = match is_specific_checkpoint(path) {
         true => ResumePoint::Named { checkpoint: location.checkpoint, keep: !settings.claim },
         false => ResumePoint::Latest,
@@ -152,10 +153,10 @@ fn resume_or_fork(
         ResumeOutcome::Owned(manifest) => {
             let find_stale = |plan: &_| find_stale_sinks_on_resume(plan, &storage, &manifest);
             let decision = local.with_state(&manifest, false, find_stale)?;
-            let lineage = location.lineage;
-            tracing::info!(checkpoint = manifest.checkpoint, lineage, "resuming from a checkpoint");
+            let chain_id = location.chain_id;
+            tracing::info!(checkpoint = manifest.checkpoint, chain_id, "resuming from a checkpoint");
             let restore = Some(RestoredCheckpoint { manifest: *manifest, segments: Arc::default() });
-            return Ok(StartingPoint { storage, lineage, restore, decision });
+            return Ok(StartingPoint { storage, chain_id, restore, decision });
         }
         ResumeOutcome::Fork(reason) => reason,
     };
@@ -166,18 +167,18 @@ fn resume_or_fork(
         )));
     }
 
-    let mut fork = import_into_new_lineage(path, local);
+    let mut fork = import_into_new_chain(path, local);
     if matches!(resume, ResumePoint::Latest) {
         // Retry after a read error, because the live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
-                fork = import_into_new_lineage(&location.directory.join(&location.lineage), local);
+                fork = import_into_new_chain(&location.directory.join(&location.chain_id), local);
             }
         }
     }
     let fork = fork?;
     let fork_directory =
-        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.lineage));
+        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.chain_id));
     warn!(
         Chosen("--from-checkpoint"),
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
@@ -187,8 +188,8 @@ fn resume_or_fork(
     Ok(fork)
 }
 
-/// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.
-fn import_into_new_lineage(path: &Path, local: &LocalStart<'_>) -> Result<StartingPoint, Error> {
+/// Begins a new chain with the savepoint or checkpoint that `path` names. The tasks read its state.
+fn import_into_new_chain(path: &Path, local: &LocalStart<'_>) -> Result<StartingPoint, Error> {
     let settings = local.settings;
     let (_, source) = open(path)?;
     let find_stale =
@@ -198,34 +199,34 @@ fn import_into_new_lineage(path: &Path, local: &LocalStart<'_>) -> Result<Starti
     let is_alive = has_sinks && is_alive_elsewhere(path, &source)?;
     let decision = local.with_state(&source, is_alive, find_stale)?;
 
-    let (storage, lineage) = create_lineage(settings)?;
-    let manifest = storage.manifest(import(&storage, &lineage, path, settings.claim)?)?;
+    let (storage, chain_id) = create_chain(settings)?;
+    let manifest = storage.manifest(import(&storage, &chain_id, path, settings.claim)?)?;
     storage.verify(&manifest)?;
     let restore = Some(RestoredCheckpoint { manifest, segments: Arc::default() });
-    Ok(StartingPoint { storage, lineage, restore, decision })
+    Ok(StartingPoint { storage, chain_id, restore, decision })
 }
 
-/// Creates a new lineage and its checkpoint storage.
-fn create_lineage(settings: &JobSettings) -> Result<(CheckpointStorage, String), Error> {
-    let lineage = new_lineage();
+/// Creates a new chain and its checkpoint storage.
+fn create_chain(settings: &JobSettings) -> Result<(CheckpointStorage, String), Error> {
+    let chain_id = new_chain_id();
     let storage = match &settings.checkpoint_directory {
-        Some(directory) => CheckpointStorage::directory(directory, &lineage)?,
-        None => CheckpointStorage::in_memory(&lineage)?,
+        Some(directory) => CheckpointStorage::directory(directory, &chain_id)?,
+        None => CheckpointStorage::in_memory(&chain_id)?,
     };
-    Ok((storage, lineage))
+    Ok((storage, chain_id))
 }
 
 /// Builds a job's execution configuration from its settings.
 pub fn job_config(
     name: &str,
-    lineage: String,
+    chain_id: String,
     settings: &JobSettings,
     config: Arc<ConfigSnapshot>,
 ) -> JobConfig {
     let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     JobConfig {
         name: name.to_owned(),
-        lineage,
+        chain_id,
         checkpointing: CoordinatorConfig {
             interval_ms: settings.checkpoint_interval.map(ms),
             early_interval_ms: settings.early_checkpoint_interval.map(ms),

@@ -49,7 +49,7 @@ fn local_worker() -> Worker {
     Worker { id: LOCAL_WORKER_ID.into(), exchange_address: String::new() }
 }
 
-/// Takes over a lineage that another run has written, unless the caller has done so.
+/// Acquires a checkpoint chain that another run has written, unless the caller has done so.
 fn claim_chain(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
     if !storage.is_durable() || storage.is_owner() {
         return Ok(());
@@ -62,16 +62,16 @@ fn claim_chain(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<
     match storage.claim(ResumePoint::Named { checkpoint, keep: false })? {
         ResumeOutcome::Owned(_) => Ok(()),
         ResumeOutcome::Fork(reason) => {
-            Err(unreadable(format!("{reason}; import it into a new lineage, as `launch` does")))
+            Err(unreadable(format!("{reason}; import it into a new checkpoint chain, as `launch` does")))
         }
     }
 }
 
-/// Starts a job in this process, from `restore` if given. The storage must be that of `config.lineage`.
+/// Starts a job in this process, from `restore` if given. The storage must be that of `config.chain_id`.
 ///
 /// # Errors
-/// When the graph is invalid, the checkpoint does not fit it, or the lineage has a live owner or a newer
-/// checkpoint; nothing was started then.
+/// When the graph is invalid, the checkpoint does not fit it, or the checkpoint chain has a live owner or a
+/// newer checkpoint; nothing was started then.
 pub fn start(
     graph: JobGraph,
     mut config: JobConfig,
@@ -101,7 +101,7 @@ pub fn start(
     let executor = TaskExecutor::start(ExecutorSetup {
         graph: graph.clone(),
         job: [0; 16],
-        lineage: config.lineage.clone(),
+        chain_id: config.chain_id.clone(),
         worker: local_worker(),
         storage: storage.clone(),
         network: None,

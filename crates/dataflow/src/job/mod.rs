@@ -68,7 +68,7 @@ pub struct JobConfig {
     pub name: String,
     /// The id that a run shares with all runs restored from its checkpoints, as 32 hex digits. A restored job
     /// takes it from the checkpoint.
-    pub lineage: String,
+    pub chain_id: String,
     /// When to take checkpoints.
     pub checkpointing: CoordinatorConfig,
     /// The number of completed checkpoints to retain.
@@ -331,7 +331,7 @@ pub struct MasterSetup {
     pub graph: Arc<JobGraph>,
     /// How the job is run.
     pub config: JobConfig,
-    /// The checkpoint storage, which must belong to `config.lineage`.
+    /// The checkpoint storage, which must belong to `config.chain_id`.
     pub storage: Arc<CheckpointStorage>,
     /// Stores the list of completed checkpoints.
     pub pointer: Arc<dyn CheckpointStore>,
@@ -430,9 +430,9 @@ fn start_with(
 }
 
 fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -> Result<(), Error> {
-    let location = format!("{}/chk-{}", manifest.lineage, manifest.checkpoint);
-    if manifest.lineage != config.lineage {
-        let reason = format!("it belongs to the run {}, not to {}", manifest.lineage, config.lineage);
+    let location = format!("{}/chk-{}", manifest.chain_id, manifest.checkpoint);
+    if manifest.chain_id != config.chain_id {
+        let reason = format!("it belongs to the run {}, not to {}", manifest.chain_id, config.chain_id);
         return Err(Error::CheckpointRead { location, reason });
     }
     check_compatible(graph, manifest, location, config.allow_non_restored_state)
@@ -498,7 +498,7 @@ pub fn open(path: &Path) -> Result<(CheckpointStorage, Manifest), Error> {
             (savepoint::storage(&path.display().to_string())?, savepoint::read(&path)?)
         }
         RestoreSource::Checkpoint(at) => {
-            let storage = CheckpointStorage::directory(&at.directory, &at.lineage)?;
+            let storage = CheckpointStorage::directory(&at.directory, &at.chain_id)?;
             let manifest = storage.manifest(at.checkpoint)?;
             (storage, manifest)
         }
@@ -517,7 +517,7 @@ pub fn check_adoptable_from(
     allow: bool,
 ) -> Result<(), Error> {
     let manifest = storage.read_where(checkpoint, |entry| entry.is_read_by_master())?.manifest;
-    check_compatible(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
+    check_compatible(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.chain_id), allow)
 }
 
 /// Checks that no state file is missing that the operators of `graph` need to restore `checkpoint`.

@@ -26,12 +26,12 @@ use crate::snapshot::state::items;
 pub fn check_next_version(
     graph: &JobGraph,
     directory: &Path,
-    lineage: &str,
+    chain_id: &str,
     checkpoint: CheckpointId,
     allow: bool,
 ) -> Result<(), Error> {
-    let manifest = without_committables(directory, lineage, checkpoint)?;
-    let location = directory.join(lineage).join(format!("chk-{checkpoint}"));
+    let manifest = without_committables(directory, chain_id, checkpoint)?;
+    let location = directory.join(chain_id).join(format!("chk-{checkpoint}"));
     check_compatible(graph, &manifest, location.display().to_string(), allow)
 }
 
@@ -63,19 +63,19 @@ pub fn loses_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> bool {
 pub fn fit_next_version(
     graph: &JobGraph,
     directory: &Path,
-    lineage: &str,
+    chain_id: &str,
     checkpoint: CheckpointId,
 ) -> Result<StateCompatibility, Error> {
-    Ok(StateCompatibility::of(graph, &without_committables(directory, lineage, checkpoint)?))
+    Ok(StateCompatibility::of(graph, &without_committables(directory, chain_id, checkpoint)?))
 }
 
 /// The manifest as it will be after the upgrade's aligned checkpoint and [`commit_checkpoint`].
 fn without_committables(
     directory: &Path,
-    lineage: &str,
+    chain_id: &str,
     checkpoint: CheckpointId,
 ) -> Result<Manifest, Error> {
-    let mut manifest = CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)?;
+    let mut manifest = CheckpointStorage::directory(directory, chain_id)?.manifest(checkpoint)?;
     manifest.states.retain(|state| state.name != COMMITTABLES.0 && state.uid != IN_FLIGHT_UID);
     Ok(manifest)
 }
@@ -125,15 +125,15 @@ pub fn commit_pending_output(
     result
 }
 
-/// Aborts all pending output that a dead job with this `lineage` has left in the sinks of `graph`. The output of
-/// its last checkpoint must have been committed.
+/// Aborts all pending output that a dead job with this `chain_id` has left in the sinks of `graph`. The
+/// output of its last checkpoint must have been committed.
 ///
 /// # Errors
 /// If a sink fails.
-pub fn abort_pending_output(graph: &JobGraph, lineage: &str) -> Result<(), Error> {
+pub fn abort_pending_output(graph: &JobGraph, chain_id: &str) -> Result<(), Error> {
     for (vertex, committer) in graph.committers_by_namespace().into_values() {
         let failed = |source| Error::Task { operator: vertex.name.clone(), subtask: 0, attempt: 0, source };
-        committer.abort_stale_output(lineage, None).map_err(failed)?;
+        committer.abort_stale_output(chain_id, None).map_err(failed)?;
     }
     Ok(())
 }

@@ -106,13 +106,14 @@ pub trait Workers: Send {
         false
     }
 
-    /// The job's id in the log, if the process has several jobs and the id may differ from the lineage.
+    /// The job's id in the log, if the process has several jobs and the id may differ from the checkpoint
+    /// chain.
     fn job_id(&self) -> Option<String> {
         None
     }
 }
 
-/// The assignment and running tasks that a master takes over from its predecessor.
+/// The assignment and running tasks that a master adopts from its predecessor.
 #[derive(Debug, Clone, Default)]
 pub struct Adoption {
     /// The previous or preferred worker of each slot, if any. Empty if the job was never deployed.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::metrics::{TaskActivity, TaskMetrics};
 use crate::base::sync::lock;
 
-/// The running tasks, by their job's lineage (its run id) and a serial number.
+/// The running tasks, by their job's checkpoint chain and a serial number.
 static TASKS: Mutex<BTreeMap<(String, u64), Arc<TaskLoad>>> = Mutex::new(BTreeMap::new());
 
 struct TaskLoad {
@@ -24,9 +24,9 @@ pub(crate) struct MeteredTask {
 }
 
 impl MeteredTask {
-    pub(crate) fn register(lineage: &str, metrics: Arc<TaskMetrics>) -> Self {
+    pub(crate) fn register(chain_id: &str, metrics: Arc<TaskMetrics>) -> Self {
         static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
-        let key = (lineage.to_owned(), NEXT_SERIAL.fetch_add(1, Ordering::Relaxed));
+        let key = (chain_id.to_owned(), NEXT_SERIAL.fetch_add(1, Ordering::Relaxed));
         let load = Arc::new(TaskLoad { metrics, is_fetching: AtomicBool::new(false) });
         lock(&TASKS).insert(key.clone(), Arc::clone(&load));
         Self { key, load }
@@ -47,21 +47,21 @@ impl Drop for MeteredTask {
 /// Samples the idle time of a job's tasks in this process.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTimeMeter {
-    lineage: String,
+    chain_id: String,
     /// The total idle time of each task at the previous sample.
     totals: BTreeMap<u64, Duration>,
 }
 
 impl IdleTimeMeter {
-    /// Creates a meter for the job whose run is identified by `lineage`.
-    pub(crate) fn new(lineage: &str) -> Self {
-        Self { lineage: lineage.to_owned(), totals: BTreeMap::new() }
+    /// Creates a meter for the job whose run is identified by `chain_id`.
+    pub(crate) fn new(chain_id: &str) -> Self {
+        Self { chain_id: chain_id.to_owned(), totals: BTreeMap::new() }
     }
 
     /// The minimum idle time of any task since the previous sample. `None` if the job has no tasks.
     pub(crate) fn sample(&mut self) -> Option<Duration> {
         let previous = std::mem::take(&mut self.totals);
-        let job_keys = (self.lineage.clone(), 0)..=(self.lineage.clone(), u64::MAX);
+        let job_keys = (self.chain_id.clone(), 0)..=(self.chain_id.clone(), u64::MAX);
         let tasks = lock(&TASKS);
         let idle_times = tasks.range(job_keys).map(|((_, serial), task)| {
             let total = task.metrics.time.on(TaskActivity::Idle);

@@ -74,7 +74,7 @@ impl ProcessMeter {
 
 /// Generates eight hexadecimal digits that distinguish processes with the same name.
 pub fn incarnation() -> String {
-    crate::base::random::new_lineage().split_off(24)
+    crate::base::random::new_chain_id().split_off(24)
 }
 
 /// The user plus system CPU time in clock ticks: fields 14 and 15 of the text of `/proc/<pid>/stat`.

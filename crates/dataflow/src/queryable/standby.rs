@@ -21,13 +21,13 @@ use crate::base::sync::lock;
 /// follow, and most restarts are short.
 const FOLLOW_DELAY: Duration = Duration::from_secs(2);
 
-/// The standby shards, by lineage and subtask.
+/// The standby shards, by checkpoint chain and subtask.
 static STANDBY_SHARDS: Mutex<BTreeMap<String, BTreeMap<usize, Arc<StandbyShard>>>> =
     Mutex::new(BTreeMap::new());
 
 /// Routes each request to the restored checkpoint, or to the shard of the restarted task.
 pub(crate) struct StandbyShard {
-    lineage: String,
+    chain_id: String,
     subtask: usize,
     checkpoint: CheckpointId,
     /// The version of the rows. It is the one with which the job's next attempt starts.
@@ -42,41 +42,41 @@ pub(crate) struct StandbyRegistration(pub(crate) Arc<StandbyShard>);
 
 /// Registers a standby shard for `checkpoint`, from which `attempt` is about to start. The subtask must have none.
 pub(crate) fn register(
-    lineage: &str,
+    chain_id: &str,
     subtask: usize,
     checkpoint: CheckpointId,
     attempt: u32,
 ) -> StandbyRegistration {
     // A task of an earlier attempt may still be stopping, and may have missed the checkpoint's completion.
-    if let Some(shards) = lock(&SERVED_SHARDS).get_mut(lineage) {
+    if let Some(shards) = lock(&SERVED_SHARDS).get_mut(chain_id) {
         shards.remove(&subtask);
     }
 
     let shard = Arc::new(StandbyShard {
-        lineage: lineage.to_owned(),
+        chain_id: chain_id.to_owned(),
         subtask,
         checkpoint,
         version: Version { attempt, checkpoint: 0 },
         registered_at: Instant::now(),
         rows: OnceLock::new(),
     });
-    lock(&STANDBY_SHARDS).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
+    lock(&STANDBY_SHARDS).entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
     StandbyRegistration(shard)
 }
 
-pub(super) fn find(lineage: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
-    let shard = lock(&STANDBY_SHARDS).get(lineage)?.get(&subtask)?.clone();
+pub(super) fn find(chain_id: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
+    let shard = lock(&STANDBY_SHARDS).get(chain_id)?.get(&subtask)?.clone();
     Some(shard)
 }
 
 impl Drop for StandbyRegistration {
     fn drop(&mut self) {
-        let StandbyShard { lineage, subtask, .. } = &*self.0;
+        let StandbyShard { chain_id, subtask, .. } = &*self.0;
         let mut standby_shards = lock(&STANDBY_SHARDS);
-        let Some(shards) = standby_shards.get_mut(lineage) else { return };
+        let Some(shards) = standby_shards.get_mut(chain_id) else { return };
         shards.retain(|number, shard| number != subtask || !Arc::ptr_eq(shard, &self.0));
         if shards.is_empty() {
-            standby_shards.remove(lineage);
+            standby_shards.remove(chain_id);
         }
     }
 }
@@ -84,7 +84,7 @@ impl Drop for StandbyRegistration {
 impl StandbyShard {
     fn route(&self, request: &Request<'_>, version: Option<&TableVersion>) -> Option<Arc<dyn Shard>> {
         let restored = || self.rows.get().cloned();
-        let running = || task_shard(&self.lineage, self.subtask);
+        let running = || task_shard(&self.chain_id, self.subtask);
 
         let is_requested = version.is_some_and(|requested| requested.version == self.version);
         let is_superseded = request.seen.is_some_and(|seen| seen.checkpoint > self.checkpoint);
@@ -133,25 +133,25 @@ mod tests {
 
     #[test]
     fn standby_serves_until_a_reader_has_seen_a_later_checkpoint() {
-        let lineage = "standby test";
+        let chain_id = "standby test";
         let responder = |seen: Option<(u32, CheckpointId)>| {
             let seen = seen.map(|(attempt, checkpoint)| Version { attempt, checkpoint });
             let request = Request { wanted: &ExpectedSchema::default(), seen, question: ShardQuery::All };
-            match served(lineage, 0).and_then(|shard| shard.ask(&request)) {
+            match served(chain_id, 0).and_then(|shard| shard.ask(&request)) {
                 Err(ShardError::Gone(name)) => name.message,
                 _ => "none".to_owned(),
             }
         };
 
-        let _stopping = serve(lineage, 0, Arc::new(NamedShard("failed task")));
-        let standby = register(lineage, 0, 7, 3);
+        let _stopping = serve(chain_id, 0, Arc::new(NamedShard("failed task")));
+        let standby = register(chain_id, 0, 7, 3);
         assert_eq!(responder(None), "none");
 
         standby.0.rows.get_or_init(|| Arc::new(NamedShard("standby")));
         assert_eq!([None, Some((2, 7)), Some((4, 0))].map(responder), ["standby"; 3]);
         assert_eq!(responder(Some((4, 8))), "none");
 
-        let _restarted = serve(lineage, 0, Arc::new(NamedShard("task")));
+        let _restarted = serve(chain_id, 0, Arc::new(NamedShard("task")));
         assert_eq!(responder(Some((3, 0))), "standby");
         assert_eq!([Some((4, 0)), Some((4, 8))].map(responder), ["task"; 2]);
 

@@ -11,8 +11,9 @@ use crate::base::sync::lock;
 /// A version of a table, unique across the jobs that successively refresh the table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableVersion {
-    /// The [lineage id](crate::job::JobConfig::lineage) of the job that holds the rows.
-    pub lineage: String,
+    /// The [checkpoint chain id](crate::job::JobConfig::chain_id) of the job that holds the rows.
+    #[serde(rename = "lineage")]
+    pub chain_id: String,
     /// The version within that job.
     pub version: Version,
 }
@@ -34,8 +35,9 @@ pub struct Provenance {
 /// The details that a shard reports in addition to its header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardDetails {
-    /// The lineage of the shard's job.
-    pub lineage: String,
+    /// The checkpoint chain of the shard's job.
+    #[serde(rename = "lineage")]
+    pub chain_id: String,
     /// Whether the job's sources in this process had no backlog at the visible version or at an earlier one.
     pub is_caught_up: bool,
     /// The versions that the shard can serve, newest first.
@@ -54,8 +56,8 @@ pub struct JobProgress {
 }
 
 /// Passes a job's progress to its shards in this process.
-pub(crate) fn report_progress(lineage: &str, progress: JobProgress) {
-    for shard in lock(&SERVED_SHARDS).get(lineage).into_iter().flat_map(|shards| shards.values()) {
+pub(crate) fn report_progress(chain_id: &str, progress: JobProgress) {
+    for shard in lock(&SERVED_SHARDS).get(chain_id).into_iter().flat_map(|shards| shards.values()) {
         shard.on_progress(progress);
     }
 }

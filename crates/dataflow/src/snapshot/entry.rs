@@ -48,8 +48,8 @@ pub struct StateEntry {
     pub fingerprint: String,
     /// The first and last key group of this entry.
     pub key_groups: (u16, u16),
-    /// The object's path, relative to the lineage's checkpoint directory or to the savepoint. It is absolute
-    /// if the object is stored elsewhere.
+    /// The object's path, relative to the checkpoint chain's directory or to the savepoint. It is
+    /// absolute if the object is stored elsewhere.
     pub object: String,
     /// The entry's byte offset in the object.
     pub offset: u64,

@@ -33,7 +33,8 @@ pub struct Manifest {
     /// The format version: [`VERSION`], or a later one if there are deltas or shared files.
     pub v: u32,
     /// Identifies the run that the checkpoint belongs to, across restores.
-    pub lineage: String,
+    #[serde(rename = "lineage")]
+    pub chain_id: String,
     /// The job's name.
     pub job: String,
     /// The checkpoint's id.
@@ -68,7 +69,7 @@ pub struct Manifest {
 /// The savepoint or checkpoint from which a job got its initial state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateOrigin {
-    /// The directory of a savepoint, or `chk-<n>` of another lineage.
+    /// The directory of a savepoint, or `chk-<n>` of another checkpoint chain.
     #[serde(rename = "savepoint")]
     pub path: PathBuf,
     /// Whether the job owns the origin (Flink's claim mode), and deletes it once it is no longer needed.
@@ -195,7 +196,7 @@ pub(crate) mod tests {
     pub(crate) fn manifest() -> Manifest {
         Manifest {
             v: VERSION,
-            lineage: "l".into(),
+            chain_id: "l".into(),
             job: "j".into(),
             checkpoint: 3,
             kind: BarrierKind::Checkpoint,

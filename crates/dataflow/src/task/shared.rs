@@ -159,7 +159,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             mailbox: setup.mailbox.clone(),
             clock: setup.clock.clone(),
             metrics: setup.metrics.clone(),
-            metered: MeteredTask::register(&setup.lineage, setup.metrics.clone()),
+            metered: MeteredTask::register(&setup.chain_id, setup.metrics.clone()),
             finished: false,
             wait_tracker: WaitTracker::default(),
             has_backlog: false,

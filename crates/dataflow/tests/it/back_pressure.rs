@@ -9,7 +9,7 @@ use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::data::batch::Records;
@@ -109,9 +109,9 @@ fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() 
     let input = Input { from: source, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(1, vec![input], slow, vec![]);
 
-    let lineage = new_lineage();
-    let config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let chain_id = new_chain_id();
+    let config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&chain_id, RestartStrategy::None) };
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
     let job = start(graph, config, storage, None).expect("the job starts");
 
     // The channel has room for 42 batches, but the operator processes at most 10 batches in 200 ms.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::base::ids::{CheckpointId, VertexId, WorkerId};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::{Clock, ManualClock};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::metrics_of;
@@ -53,15 +53,15 @@ fn checkpoints_continue_after_the_wall_clock_is_set_back() {
     };
 
     let graph = Arc::new(graph(&setup, &committed));
-    let lineage = new_lineage();
-    let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage"));
+    let chain_id = new_chain_id();
+    let storage = Arc::new(CheckpointStorage::in_memory(&chain_id).expect("in-memory storage"));
     let clock = Arc::new(ManualClock::new(10 * HOUR_MS));
 
     let setup = MasterSetup {
         metrics: metrics_of(&graph),
         workers: Box::new(RecordingWorkers(Arc::clone(&triggered))),
         graph,
-        config: config(&lineage, RESTART_STRATEGY),
+        config: config(&chain_id, RESTART_STRATEGY),
         pointer: storage.clone(),
         storage,
         begin: StartMode::Fresh,

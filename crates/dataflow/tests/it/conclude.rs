@@ -7,7 +7,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, start};
@@ -131,9 +131,9 @@ fn run(service: &Transactions, fails: bool) -> JobHandle {
         sink,
         vec![],
     );
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-    start(graph, config(&lineage, RestartStrategy::None), storage, None).expect("the job starts")
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+    start(graph, config(&chain_id, RestartStrategy::None), storage, None).expect("the job starts")
 }
 
 #[test]

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::{location::locate, storage::CheckpointStorage};
@@ -242,7 +242,7 @@ impl Committer for Committed {
         Ok(())
     }
 
-    fn recover(&self, _lineage: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
+    fn recover(&self, _chain_id: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit(committables)
     }
 }
@@ -325,10 +325,10 @@ pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
     graph
 }
 
-pub(crate) fn config(lineage: &str, restart: RestartStrategy) -> JobConfig {
+pub(crate) fn config(chain_id: &str, restart: RestartStrategy) -> JobConfig {
     JobConfig {
         name: "numbers".into(),
-        lineage: lineage.into(),
+        chain_id: chain_id.into(),
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {
@@ -381,9 +381,9 @@ fn a_bounded_job_finishes_with_all_rows_at_any_parallelism() {
             pause: Duration::ZERO,
             restart: RestartStrategy::None,
         };
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let job = start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None)
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+        let job = start(graph(&setup, &committed), config(&chain_id, setup.restart), storage, None)
             .expect("the job starts");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
@@ -396,9 +396,9 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
         let committed = Committed::default();
         let pause = Duration::from_micros(200);
         let setup = Setup { parallelism: (2, 3, 2), fuse, panics, pause, restart: FAST_RESTART };
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let job = start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None)
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+        let job = start(graph(&setup, &committed), config(&chain_id, setup.restart), storage, None)
             .expect("the job starts");
         let (status, restarts) = wait(job);
         assert_eq!((status.expect("the job restarts"), restarts), (JobStatus::Finished, 1), "fuse {fuse}");
@@ -415,9 +415,9 @@ fn failing_commit_is_retried_until_it_succeeds() {
         let restart = RestartStrategy::FixedDelay { attempts: 10, delay_ms: 0 };
         let pause = Duration::from_micros(200);
         let setup = Setup { parallelism: (2, 1, 1), fuse: u64::MAX, panics: false, pause, restart };
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let mut config = config(&lineage, setup.restart.clone());
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+        let mut config = config(&chain_id, setup.restart.clone());
         config.checkpointing.interval_ms = interval_ms;
         let job = start(graph(&setup, &committed), config, storage, None).expect("the job starts");
         assert_eq!(job.wait().expect("the commit eventually succeeds"), JobStatus::Finished);
@@ -434,15 +434,15 @@ pub(crate) fn wait(job: streamkeeper_dataflow::job::JobHandle) -> (Result<JobSta
 }
 
 fn run_in(directory: &Path, setup: Setup, committed: &Committed, resume: bool) -> Result<JobStatus, Error> {
-    let (lineage, restore) = if resume {
+    let (chain_id, restore) = if resume {
         let location = locate(directory)?;
-        let storage = CheckpointStorage::directory(directory, &location.lineage)?;
-        (location.lineage, Some(storage.read(location.checkpoint)?))
+        let storage = CheckpointStorage::directory(directory, &location.chain_id)?;
+        (location.chain_id, Some(storage.read(location.checkpoint)?))
     } else {
-        (new_lineage(), None)
+        (new_chain_id(), None)
     };
-    let storage = CheckpointStorage::directory(directory, &lineage)?;
-    start(graph(&setup, committed), config(&lineage, setup.restart), storage, restore)?.wait()
+    let storage = CheckpointStorage::directory(directory, &chain_id)?;
+    start(graph(&setup, committed), config(&chain_id, setup.restart), storage, restore)?.wait()
 }
 
 #[test]
@@ -481,7 +481,7 @@ fn corrupt_checkpoint_is_rejected() {
     };
     run_in(directory.path(), setup(), &Committed::default(), false).expect("the job does not fail");
     let location = locate(directory.path()).expect("a checkpoint");
-    let chk = directory.path().join(&location.lineage).join(format!("chk-{}", location.checkpoint));
+    let chk = directory.path().join(&location.chain_id).join(format!("chk-{}", location.checkpoint));
     for file in ["state-0", "state-master", "_metadata"] {
         let good = std::fs::read(chk.join(file)).expect("the data is readable");
         for bad in [&good[..good.len() / 2], &[]] {
@@ -512,12 +512,13 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
         restart: RestartStrategy::None,
     };
 
-    let lineage = new_lineage();
+    let chain_id = new_chain_id();
     // Make pointer writes fail: the pointer file cannot replace a non-empty directory.
-    std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way"))
+    std::fs::create_dir_all(directory.path().join(&chain_id).join("_latest/in-the-way"))
         .expect("the directory is created");
-    let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
-    let mut config = config(&lineage, RestartStrategy::None);
+    let storage =
+        CheckpointStorage::directory(directory.path(), &chain_id).expect("the directory is created");
+    let mut config = config(&chain_id, RestartStrategy::None);
     config.checkpointing.tolerable_failures = 10;
 
     let error = start(graph(&setup, &committed), config, storage, None).expect("the job starts").wait();

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Sink, node};
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::cancellation::{CancellationConfig, left_behind};
@@ -82,11 +82,11 @@ fn hanging_task_does_not_block_the_end_of_the_job() {
     let input = Input { from: stuck, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(1, vec![input], node("sink", "sink", sink), vec![]);
 
-    let lineage = new_lineage();
+    let chain_id = new_chain_id();
     let cancellation =
         CancellationConfig { timeout: Some(Duration::from_millis(20)), ..CancellationConfig::default() };
-    let config = JobConfig { cancellation, ..config(&lineage, RestartStrategy::None) };
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let config = JobConfig { cancellation, ..config(&chain_id, RestartStrategy::None) };
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
     let job = start(graph, config, storage, None).expect("the job starts");
 
     hung.recv().expect("the reader is polled");

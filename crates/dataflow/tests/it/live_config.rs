@@ -10,7 +10,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::api::sink::{Sink, node};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::{location::locate, storage::CheckpointStorage};
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::data::live_config::{ConfigDocument, ConfigSnapshot};
@@ -173,10 +173,10 @@ fn run_with_config_changes(
 fn each_row_sees_one_revision_despite_failures() {
     for (parallelism, fuse) in [((1, 1), u64::MAX), ((2, 3), 60), ((3, 2), 200)] {
         let committed = Committed::default();
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
         let config =
-            streamkeeper_dataflow::job::JobConfig { config: revision(1), ..config(&lineage, FAST_RESTART) };
+            streamkeeper_dataflow::job::JobConfig { config: revision(1), ..config(&chain_id, FAST_RESTART) };
         let remaining_batches = AtomicU64::new(fuse);
         let fails_once: Fuse = Arc::new(move || remaining_batches.fetch_sub(1, Ordering::SeqCst) == 1);
         let graph = graph(parallelism, Duration::from_millis(3), &fails_once, &committed);
@@ -192,9 +192,9 @@ fn each_row_sees_one_revision_despite_failures() {
 #[test]
 fn config_change_applies_without_a_checkpoint_interval() {
     let committed = Committed::default();
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-    let mut config = config(&lineage, RestartStrategy::None);
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+    let mut config = config(&chain_id, RestartStrategy::None);
     config.checkpointing.interval_ms = None;
     let graph = graph((1, 2), Duration::from_millis(1), &disarmed_fuse(), &committed);
     let job = start(graph, config, storage, None).expect("the job starts");
@@ -210,19 +210,19 @@ fn run_in(
     fuse: &Fuse,
     committed: &Committed,
 ) -> Result<JobStatus, streamkeeper_dataflow::Error> {
-    let (lineage, restore) = if resume {
+    let (chain_id, restore) = if resume {
         let location = locate(directory)?;
-        let storage = CheckpointStorage::directory(directory, &location.lineage)?;
-        (location.lineage, Some(storage.read(location.checkpoint)?))
+        let storage = CheckpointStorage::directory(directory, &location.chain_id)?;
+        (location.chain_id, Some(storage.read(location.checkpoint)?))
     } else {
-        (new_lineage(), None)
+        (new_chain_id(), None)
     };
     if let Some(restored) = &restore {
         assert_eq!(restored.manifest.config.revision("rules"), Some(5), "the checkpoint names its revision");
     }
 
-    let storage = CheckpointStorage::directory(directory, &lineage)?;
-    let mut config = config(&lineage, RestartStrategy::None);
+    let storage = CheckpointStorage::directory(directory, &chain_id)?;
+    let mut config = config(&chain_id, RestartStrategy::None);
     config.config = config_at_start;
     start(graph((2, 2), Duration::from_millis(3), fuse, committed), config, storage, restore)?.wait()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Records, Rows};
 use streamkeeper_dataflow::executor::cancellation::left_behind;
@@ -44,10 +44,11 @@ fn start_job(producer: Arc<Step>, consumer: Arc<Step>) -> JobHandle {
         let input = Input { from, exchange: Exchange::Rebalance, index: 0 };
         from = graph.add_operator(1, vec![input], OperatorNode::new(name, name, Arc::new(factory)), vec![]);
     }
-    let lineage = new_lineage();
-    let mut config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
+    let chain_id = new_chain_id();
+    let mut config =
+        JobConfig { channel_capacity_bytes: 1 << 20, ..config(&chain_id, RestartStrategy::None) };
     config.checkpointing.interval_ms = None;
-    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("in-memory storage"), None)
+    start(graph, config, CheckpointStorage::in_memory(&chain_id).expect("in-memory storage"), None)
         .expect("the job starts")
 }
 

@@ -1,5 +1,5 @@
-//! A lineage (the checkpoint directory of a run and its restores) is written by one job at a time, and every
-//! completed checkpoint can be restored.
+//! A checkpoint chain (the checkpoint directory of a run and its restores) is written by one job at a time,
+//! and every completed checkpoint can be restored.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -55,13 +55,13 @@ fn checkpoint(job: &JobHandle) -> Result<CheckpointId, String> {
 }
 
 /// Waits until the background deletion has left only the latest checkpoint, and the files that it refers to.
-fn wait_for_deletion(lineage: &Path) {
-    let (_, manifest) = open(lineage).expect("a checkpoint");
+fn wait_for_deletion(chain_directory: &Path) {
+    let (_, manifest) = open(chain_directory).expect("a checkpoint");
     let is_settled = |checkpoint: CheckpointId| {
         let prefix = format!("chk-{checkpoint}/");
         let is_used = |name: &str| manifest.states.iter().any(|state| state.object.starts_with(name));
         let names = ["", "_metadata", "state-0", "state-master"].map(|name| format!("{prefix}{name}"));
-        names.iter().all(|name| is_used(name) || !lineage.join(name).exists())
+        names.iter().all(|name| is_used(name) || !chain_directory.join(name).exists())
     };
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while !(1..manifest.checkpoint).all(is_settled) {
@@ -91,9 +91,9 @@ fn assert_restorable(path: &Path) {
 }
 
 #[test]
-fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
+fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_chain() {
     // Each case: whether the first run is alive, the second run's restore path, and whether it forks the
-    // lineage.
+    // chain.
     let cases = [
         (true, "chk-2", false),
         (true, "chk-1", false),
@@ -109,12 +109,12 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let job = run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None)
             .expect("the job starts");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
-        let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
+        let chain_directory = job.checkpoints().expect("checkpoints are durable").to_owned();
         let mut job = Some(job);
         job.take_if(|_| !is_alive).into_iter().for_each(cancel);
 
-        let before = list_files(&lineage);
-        let from = lineage.join(name);
+        let before = list_files(&chain_directory);
+        let from = chain_directory.join(name);
         let settings = settings(second.path(), 1);
         let claiming = JobSettings { claim: true, ..settings.clone() };
         if is_alive && !name.is_empty() {
@@ -124,10 +124,10 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         if let Some(job) = job {
             let refused = run(counting_graph(&committed, LONG_PAUSE), &settings, Some(&from)).map(drop);
             assert!(matches!(refused, Err(Error::StartRefused(_))), "from {name:?}: {refused:?}");
-            assert_eq!(list_files(&lineage), before, "from {name:?}");
+            assert_eq!(list_files(&chain_directory), before, "from {name:?}");
             assert_eq!(checkpoint(&job), Ok(3), "from {name:?}");
             cancel(job);
-            assert_restorable(&lineage);
+            assert_restorable(&chain_directory);
             continue;
         }
 
@@ -139,8 +139,12 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         check(&sink);
 
         let case = format!("alive: {is_alive}, from {name:?}");
-        assert_eq!((list_files(&lineage) == before, locate(second.path()).is_ok()), (forks, forks), "{case}");
-        assert_restorable(&lineage);
+        assert_eq!(
+            (list_files(&chain_directory) == before, locate(second.path()).is_ok()),
+            (forks, forks),
+            "{case}"
+        );
+        assert_restorable(&chain_directory);
     }
 }
 
@@ -152,19 +156,19 @@ fn fenced_owner_fails_without_changing_the_checkpoints() {
     let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
     let old = run(counting_graph(&committed, LONG_PAUSE), &tolerant, None).expect("the job starts");
     assert_eq!(checkpoint(&old), Ok(1));
-    let lineage = old.checkpoints().expect("checkpoints are durable").to_owned();
+    let chain_directory = old.checkpoints().expect("checkpoints are durable").to_owned();
     // Simulate a file server that drops the lock of a frozen client, which had begun checkpoint 7.
-    std::fs::remove_file(lineage.join("_lock")).expect("the lock file exists");
-    std::fs::create_dir(lineage.join("chk-7")).expect("the directory is created");
-    let new =
-        run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("the job restores");
+    std::fs::remove_file(chain_directory.join("_lock")).expect("the lock file exists");
+    std::fs::create_dir(chain_directory.join("chk-7")).expect("the directory is created");
+    let new = run(counting_graph(&committed, Duration::ZERO), &settings, Some(&chain_directory))
+        .expect("the job restores");
     assert_eq!(new.wait().expect("the job does not fail"), JobStatus::Finished);
-    assert_eq!(locate(&lineage).expect("a checkpoint").checkpoint, 8);
+    assert_eq!(locate(&chain_directory).expect("a checkpoint").checkpoint, 8);
 
-    let before = list_files(&lineage);
+    let before = list_files(&chain_directory);
     checkpoint(&old).expect_err("the owner is fenced");
     assert!(old.wait().is_err_and(|error| error.to_string().contains("fenced")));
-    assert_eq!(list_files(&lineage), before);
+    assert_eq!(list_files(&chain_directory), before);
     check(&committed);
 }
 
@@ -228,31 +232,31 @@ fn incremental_operator() -> FileStateOperator {
 #[test]
 fn lost_checkpoint_files_cause_a_full_checkpoint() {
     let damages: [fn(&Path) -> std::io::Result<()>; 5] = [
-        |lineage| std::fs::remove_dir_all(lineage.join("chk-1")),
-        |lineage| std::fs::remove_file(lineage.join("chk-2/state-0")),
-        |lineage| std::fs::write(lineage.join("chk-1/state-0"), "truncated"),
-        |lineage| {
+        |chain_directory| std::fs::remove_dir_all(chain_directory.join("chk-1")),
+        |chain_directory| std::fs::remove_file(chain_directory.join("chk-2/state-0")),
+        |chain_directory| std::fs::write(chain_directory.join("chk-1/state-0"), "truncated"),
+        |chain_directory| {
             let is_large_file = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "run");
             std::fs::write(
-                list_files(lineage).into_iter().find(is_large_file).expect("a large file"),
+                list_files(chain_directory).into_iter().find(is_large_file).expect("a large file"),
                 "truncated",
             )
         },
-        |lineage| std::fs::remove_dir_all(lineage),
+        |chain_directory| std::fs::remove_dir_all(chain_directory),
     ];
     for damage in damages {
         let directory = tempfile::tempdir().expect("temp dir");
         let job = run(chain_of(vec![incremental_operator]), &settings(directory.path(), 1), None)
             .expect("the job starts");
         assert_eq!([1, 2, 3].map(|_| checkpoint(&job)), [Ok(1), Ok(2), Ok(3)]);
-        let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
-        wait_for_deletion(&lineage);
-        damage(&lineage).expect("checkpoint 3 refers to the file");
+        let chain_directory = job.checkpoints().expect("checkpoints are durable").to_owned();
+        wait_for_deletion(&chain_directory);
+        damage(&chain_directory).expect("checkpoint 3 refers to the file");
         assert_eq!(checkpoint(&job), Ok(5), "checkpoint 4 is aborted, and the request retried");
-        assert_restorable(&lineage);
+        assert_restorable(&chain_directory);
         assert_eq!(checkpoint(&job), Ok(6));
         assert!(job.metrics().last_checkpoint_size.get() < 100_000, "checkpoints are incremental again");
-        assert_restorable(&lineage);
+        assert_restorable(&chain_directory);
         cancel(job);
     }
 }

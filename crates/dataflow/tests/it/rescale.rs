@@ -62,7 +62,7 @@ impl Run {
     }
 
     /// Replaces the master. Returns false if the job has already finished.
-    fn take_over(&mut self, change: impl FnOnce(&mut Self, &mut Adoption)) -> bool {
+    fn adopt_after(&mut self, change: impl FnOnce(&mut Self, &mut Adoption)) -> bool {
         let previous_job = self.job.take().expect("a master is running");
         previous_job.abandon();
         match previous_job.wait().expect("the job does not fail") {
@@ -110,7 +110,7 @@ impl Run {
         });
         let Some(Ok(_)) = outcome else { return };
         let change_kind = if self.moves_only { 1 } else { self.random.below(4) };
-        self.take_over(|run, adoption| match change_kind {
+        self.adopt_after(|run, adoption| match change_kind {
             // The rescale was abandoned.
             0 => {}
             1 if adoption.slots.len() > 1 => adoption.slots.swap(0, 1),
@@ -224,7 +224,7 @@ impl Run {
                 running.executor.leader_lost();
             }
         }
-        self.take_over(|_, _| ())
+        self.adopt_after(|_, _| ())
     }
 }
 

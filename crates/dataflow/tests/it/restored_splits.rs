@@ -7,7 +7,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::data::batch::Records;
@@ -112,9 +112,9 @@ pub(crate) fn recorder(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> Operat
 }
 
 pub(crate) fn run(graph: JobGraph) {
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-    let config = config(&lineage, RestartStrategy::None);
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+    let config = config(&chain_id, RestartStrategy::None);
     assert!(matches!(
         wait(start(graph, config, storage, None).expect("the job starts")).0,
         Ok(JobStatus::Finished)

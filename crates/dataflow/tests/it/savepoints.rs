@@ -9,7 +9,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::api::sink::node;
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::disposal::dispose;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::savepoint::{is_savepoint, read, read_state};
@@ -35,20 +35,20 @@ fn setup(parallelism: (usize, usize, usize)) -> Setup {
 
 /// Starts a job with in-memory storage and no periodic checkpoints.
 fn start_in_memory_job(setup: &Setup, committed: &Committed) -> JobHandle {
-    let lineage = new_lineage();
-    let mut config = config(&lineage, setup.restart.clone());
+    let chain_id = new_chain_id();
+    let mut config = config(&chain_id, setup.restart.clone());
     config.checkpointing.interval_ms = None;
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
     start(graph(setup, committed), config, storage, None).expect("the job starts")
 }
 
 /// Starts a job from a savepoint.
 fn restore_job(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> Result<JobHandle, Error> {
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage)?;
-    let checkpoint = import(&storage, &lineage, savepoint, claim)?;
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::in_memory(&chain_id)?;
+    let checkpoint = import(&storage, &chain_id, savepoint, claim)?;
     let restored = storage.read(checkpoint)?;
-    let mut config = config(&lineage, RestartStrategy::None);
+    let mut config = config(&chain_id, RestartStrategy::None);
     (config.allow_non_restored_state, config.num_retained) = (allow, 1);
     start(graph, config, storage, Some(restored))
 }
@@ -141,39 +141,39 @@ fn read_all_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn restored_checkpoint_is_unchanged_unless_claimed() {
     let directory = temp_dir();
-    let import_into_new_lineage = |checkpoint: &Path, claim| {
-        let lineage = new_lineage();
+    let import_into_new_chain = |checkpoint: &Path, claim| {
+        let chain_id = new_chain_id();
         let storage =
-            CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
-        let imported = import(&storage, &lineage, checkpoint, claim).expect("the import succeeds");
-        (lineage, storage, imported)
+            CheckpointStorage::directory(directory.path(), &chain_id).expect("the directory is created");
+        let imported = import(&storage, &chain_id, checkpoint, claim).expect("the import succeeds");
+        (chain_id, storage, imported)
     };
     for end in ["stays", "goes at once", "is claimed"] {
         let committed = Committed::default();
-        let lineage = new_lineage();
-        let mut manual_config = config(&lineage, RestartStrategy::None);
+        let chain_id = new_chain_id();
+        let mut manual_config = config(&chain_id, RestartStrategy::None);
         manual_config.checkpointing.interval_ms = None;
         let storage =
-            CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
+            CheckpointStorage::directory(directory.path(), &chain_id).expect("the directory is created");
         let job = start(graph(&setup((2, 3, 2)), &committed), manual_config, storage, None)
             .expect("the job starts");
         wait_for_rows(&job);
         let id = trigger_and_wait(&job, Trigger::Checkpoint).expect("the checkpoint completes");
         job.cancel();
         job.wait().expect("the job does not fail");
-        let original = directory.path().join(&lineage);
+        let original = directory.path().join(&chain_id);
         let checkpoint = original.join(format!("chk-{id}"));
         let before = read_all_files(&original);
 
-        let (lineage, storage, imported) = import_into_new_lineage(&checkpoint, end == "is claimed");
+        let (chain_id, storage, imported) = import_into_new_chain(&checkpoint, end == "is claimed");
         assert_eq!((imported, read_all_files(&original)), (id, before.clone()));
         if end == "goes at once" {
             std::fs::remove_dir_all(&original).expect("the directory is removed");
-            let again = import(&storage, &lineage, &checkpoint, false);
+            let again = import(&storage, &chain_id, &checkpoint, false);
             assert_eq!(again.expect("the import is done"), id, "a new leader may repeat the import");
         }
         let restored = storage.read(imported).expect("the data is readable");
-        let mut config = config(&lineage, RestartStrategy::None);
+        let mut config = config(&chain_id, RestartStrategy::None);
         config.num_retained = 1;
         let job = start(graph(&setup((1, 2, 3)), &committed), config, storage, Some(restored));
         assert_eq!(
@@ -195,9 +195,9 @@ fn failure_after_a_savepoint_commits_no_duplicates() {
         let committed = Committed::default();
         let mut setup = setup((2, 3, 2));
         (setup.fuse, setup.restart) = (fuse, FAST_RESTART);
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let config = config(&lineage, FAST_RESTART);
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+        let config = config(&chain_id, FAST_RESTART);
         let job = start(graph(&setup, &committed), config, storage, None).expect("the job starts");
         let mut taken = 0;
         for n in 0.. {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobStatus, start};
@@ -72,10 +72,10 @@ fn restore_may_exceed_the_checkpoint_timeout() {
     let numbers = Arc::new(Numbers { pause: Duration::ZERO, work: Arc::default() });
     graph.add_source("numbers", "numbers", 1, numbers, None, vec![large]);
 
-    let lineage = new_lineage();
-    let mut config = config(&lineage, RestartStrategy::FixedDelay { attempts: 1, delay_ms: 1 });
+    let chain_id = new_chain_id();
+    let mut config = config(&chain_id, RestartStrategy::FixedDelay { attempts: 1, delay_ms: 1 });
     config.checkpointing.timeout_ms = (FRAME_PAUSE * u32::from(FRAMES)).as_millis() as i64 * 3 / 5;
-    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
 
     let (status, restarts) = wait(start(graph, config, storage, None).expect("the job starts"));
     assert_eq!((status.expect("the job does not fail"), restarts), (JobStatus::Finished, 1));

@@ -10,7 +10,7 @@ use arrow::buffer::Buffer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::source::Source;
 use streamkeeper_dataflow::base::ids::{TaskId, WorkerId};
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::SystemClock;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
@@ -97,7 +97,7 @@ pub(crate) struct Cluster {
     pub(crate) graph: Arc<JobGraph>,
     pub(crate) storage: Arc<CheckpointStorage>,
     pointer: Arc<dyn CheckpointStore>,
-    lineage: String,
+    chain_id: String,
     network: InProcessNetwork,
     pub(crate) shared: Arc<Shared>,
     reports: mpsc::Sender<ReportEnvelope>,
@@ -207,13 +207,13 @@ impl RunningWorker {
 impl Cluster {
     /// Starts a cluster with three workers.
     pub(crate) fn start(graph: JobGraph, reports: mpsc::Sender<ReportEnvelope>) -> Self {
-        let lineage = new_lineage();
-        let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage"));
+        let chain_id = new_chain_id();
+        let storage = Arc::new(CheckpointStorage::in_memory(&chain_id).expect("in-memory storage"));
         let mut cluster = Self {
             graph: Arc::new(graph),
             pointer: storage.clone(),
             storage,
-            lineage,
+            chain_id,
             network: InProcessNetwork(Arc::default()),
             shared: Arc::default(),
             reports,
@@ -232,7 +232,7 @@ impl Cluster {
         let executor = TaskExecutor::start(ExecutorSetup {
             graph: self.graph.clone(),
             job: [7; 16],
-            lineage: self.lineage.clone(),
+            chain_id: self.chain_id.clone(),
             worker: worker.clone(),
             storage: self.storage.clone(),
             network: Some(Arc::new(self.network.clone())),
@@ -262,7 +262,7 @@ impl Cluster {
             metrics: metrics_of(&graph),
             workers: Box::new(WorkerConnections(self.shared.clone(), graph.clone())),
             graph,
-            config: config(&self.lineage, RESTART_STRATEGY),
+            config: config(&self.chain_id, RESTART_STRATEGY),
             storage: self.storage.clone(),
             pointer: self.pointer.clone(),
             begin,
@@ -404,11 +404,11 @@ fn finish(cluster: &Cluster, savepoints: &std::path::Path, committed: &Committed
         let state = last.states.first().expect("the checkpoint has state").object.clone();
         let path = std::path::Path::new(&state).parent().expect("a savepoint");
         assert!(path.starts_with(savepoints), "{state}");
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let checkpoint = import(&storage, &lineage, path, false).expect("the import succeeds");
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("in-memory storage");
+        let checkpoint = import(&storage, &chain_id, path, false).expect("the import succeeds");
         let restored = storage.read(checkpoint).expect("the data is readable");
-        let config = config(&lineage, RestartStrategy::None);
+        let config = config(&chain_id, RestartStrategy::None);
         let job = start(graph(setup, committed), config, storage, Some(restored)).expect("the job starts");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     }
@@ -422,14 +422,14 @@ pub(crate) fn attempts(cluster: &Cluster) -> u32 {
 
 /// Starts a single worker, and returns it with its report channel.
 pub(crate) fn start_single_worker(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc::Receiver<Report>, Worker) {
-    let lineage = new_lineage();
+    let chain_id = new_chain_id();
     let (reports, inbox) = mpsc::channel();
     let worker = Worker { id: "tm".into(), exchange_address: String::new() };
     let executor = TaskExecutor::start(ExecutorSetup {
         graph: graph.clone(),
         job: [7; 16],
-        storage: Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage")),
-        lineage,
+        storage: Arc::new(CheckpointStorage::in_memory(&chain_id).expect("in-memory storage")),
+        chain_id,
         worker: worker.clone(),
         network: None,
         channel_capacity_bytes: 4096,

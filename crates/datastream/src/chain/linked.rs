@@ -2,7 +2,7 @@
 //!
 //! Invariants: an operator handles an event and pushes its output before downstream operators see the event.
 //! A [`Logic`] instance belongs to one subtask: when the chain is reassigned to another subtask, each stage
-//! creates a new instance, which takes over the retained keyed state.
+//! creates a new instance, which inherits the retained keyed state.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -121,7 +121,7 @@ pub trait Logic<I> {
         Ok(())
     }
 
-    /// Opens this new instance for the subtask in `context`, and takes over the keyed state that the previous
+    /// Opens this new instance for the subtask in `context`, and inherits the keyed state that the previous
     /// instance, `before`, retains; see
     /// [`Operator::reassign`](streamkeeper_dataflow::api::operator::Operator::reassign). Apart from that state,
     /// the instance must be in the same condition as after `open`. An operator with keyed state must

@@ -40,7 +40,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         Self { values: RefCell::default(), slots, ttl, stamps: RefCell::default() }
     }
 
-    /// Takes over the values and TTL timestamps of `before`, a table with the same key slots.
+    /// Inherits the values and TTL timestamps of `before`, a table with the same key slots.
     pub(crate) fn take_from(&self, before: &Self) {
         self.values.swap(&before.values);
         self.stamps.swap(&before.stamps);

@@ -63,7 +63,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         }
     }
 
-    /// Takes over the panes and the memory budget of `before`.
+    /// Inherits the panes and the memory budget of `before`.
     pub(crate) fn take_from(&mut self, before: Self) {
         self.panes = before.panes;
         self.context = before.context;

@@ -173,7 +173,7 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// Drops the function, and returns the state that a reassigned subtask can take over: the windows, their
+    /// Drops the function, and returns the state that a reassigned subtask can inherit: the windows, their
     /// key groups, the watermark and the function's state.
     #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
     fn into_retained(
@@ -206,7 +206,7 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// Takes over the windows of `before`.
+    /// Inherits the windows of `before`.
     fn take_from(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()> {
         match (self, before) {
             (Self::Aligned(windows), Self::Aligned(before)) => windows.take_from(before),

@@ -67,7 +67,7 @@ impl Controller {
             definition: &self.definition,
             system: &mut *system,
             previous: None,
-            job: &JobObservation { rereads, takes_over: resnapshots, ..JobObservation::default() },
+            job: &JobObservation { rereads, claims_targets: resnapshots, ..JobObservation::default() },
             may_wait: false,
             writes_to_source,
             now_ms: 0,

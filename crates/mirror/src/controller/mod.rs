@@ -93,8 +93,8 @@ pub struct JobObservation {
     pub failed_version: Option<FailedVersion>,
     /// The user's request.
     pub rereads: Rereads,
-    /// Whether the user has passed `--resnapshot`, which also takes over the targets of other writers.
-    pub takes_over: bool,
+    /// Whether the user has passed `--resnapshot`, which also claims the targets of other writers.
+    pub claims_targets: bool,
 }
 
 impl JobObservation {

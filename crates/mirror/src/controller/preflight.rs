@@ -105,7 +105,7 @@ impl Reconciliation<'_> {
             // A savepoint does not record its targets.
             has_written: self.previous_state(target).is_some()
                 || (self.previous.is_none() && self.job.rereads == Rereads::All),
-            takes_over: self.job.takes_over,
+            claims_targets: self.job.claims_targets,
         };
         let claimed_by = self.system.claimed_by(target)?;
         claimant.check(claimed_by.as_deref(), stored, || self.system.has_rows(target))

@@ -2,7 +2,7 @@
 //! its target, so a target has one owner.
 //!
 //! The comments of a table's columns name the mirror that has created them. Kafka, Iceberg and Paimon also
-//! record a *claim*, which covers the targets that the user has created, and changes with a takeover.
+//! record a *claim*, which covers the targets that the user has created, and changes with `--resnapshot`.
 
 use super::alteration::StoredColumn;
 use super::digest;
@@ -25,7 +25,7 @@ pub(crate) struct Claimant<'a> {
     /// Whether an earlier version of its job has written the target.
     pub(crate) has_written: bool,
     /// Whether the user has passed `--resnapshot`.
-    pub(crate) takes_over: bool,
+    pub(crate) claims_targets: bool,
 }
 
 impl Claimant<'_> {
@@ -40,8 +40,9 @@ impl Claimant<'_> {
         if owner == Some(self.owner) {
             return Ok(true);
         }
-        // Comments outlast a takeover, so only a claim counts against a pipeline that has written the target.
-        if self.takes_over || (self.has_written && claimed_by.is_none()) {
+        // Comments outlast a change of owner, so only a claim counts against a pipeline that has written the
+        // target.
+        if self.claims_targets || (self.has_written && claimed_by.is_none()) {
             return Ok(false);
         }
 
@@ -59,7 +60,7 @@ impl Claimant<'_> {
             }
             _ => "Choose another target",
         };
-        Err(Error::invalid(format!("{conflict}. {remedy}, or take it over with --resnapshot")))
+        Err(Error::invalid(format!("{conflict}. {remedy}, or claim it with --resnapshot")))
     }
 }
 
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_target_is_written_only_after_a_takeover() {
+    fn foreign_target_is_written_only_after_it_is_claimed() {
         let file = "{source: {type: mysql, hostname: s, username: u, tables: a.b}, \
                     sink: {type: kafka, properties.bootstrap.servers: k}}";
         let definition = Definition::from_yaml(file, "test", &|_| None).unwrap();
@@ -83,8 +84,9 @@ mod tests {
             (Some("other"), "Mirrored as INT by own", false, [false, false]),
         ] {
             let columns = [StoredColumn { name: "id".to_owned(), comment: comment.to_owned(), is_key: true }];
-            let is_admitted = |has_written, takes_over| {
-                let claimant = Claimant { owner: "own", definition: &definition, has_written, takes_over };
+            let is_admitted = |has_written, claims_targets| {
+                let claimant =
+                    Claimant { owner: "own", definition: &definition, has_written, claims_targets };
                 claimant.check(claimed_by, &columns, || Ok(has_rows)).is_ok()
             };
             assert_eq!(

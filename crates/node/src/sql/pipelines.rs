@@ -59,8 +59,8 @@ pub(super) fn check_for_client(request: &Value, defaults: &Config) -> Result<Val
 pub(super) fn start_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
     let mut controller = requested_controller(request, defaults)?;
     let rereads = if request["rereads_all"] == true { Rereads::All } else { Rereads::None };
-    let takes_over = request["takes_over"] == true;
-    let observation = JobObservation { rereads, takes_over, ..JobObservation::default() };
+    let claims_targets = request["takes_over"] == true;
+    let observation = JobObservation { rereads, claims_targets, ..JobObservation::default() };
 
     let mut revision = controller.start(None, &observation).map_err(|error| error.message)?;
     for statement in &mut revision.statements {

@@ -28,7 +28,7 @@ pub(super) fn choose_consistent_versions(tables: &[(TableName, ShardDetails)]) -
     let chosen_version = |(name, _): &(TableName, ShardDetails)| {
         chosen
             .get(name)
-            .map(|(lineage, version)| TableVersion { lineage: (*lineage).to_owned(), version: *version })
+            .map(|(chain_id, version)| TableVersion { chain_id: (*chain_id).to_owned(), version: *version })
     };
     tables.iter().map(chosen_version).collect()
 }
@@ -60,7 +60,7 @@ fn constraints<'a>(
         is_restored || version.inputs.iter().any(|(input, _)| is_shared(input))
     };
 
-    let mut fixed = Constraints::from([(name, (details.lineage.as_str(), provenance.version))]);
+    let mut fixed = Constraints::from([(name, (details.chain_id.as_str(), provenance.version))]);
     for (input, version) in &provenance.inputs {
         match version {
             None if details.versions.iter().any(may_share_input) => return None,
@@ -71,7 +71,7 @@ fn constraints<'a>(
                     .inputs
                     .iter()
                     .any(|(other, other_version)| other == input && other_version != version) => {}
-            Some(version) => drop(fixed.insert(input, (version.lineage.as_str(), version.version))),
+            Some(version) => drop(fixed.insert(input, (version.chain_id.as_str(), version.version))),
         }
     }
     Some(fixed)
@@ -105,14 +105,14 @@ mod tests {
         let named = |name: &str| TableName { database: "db".into(), name: name.into() };
         let version = |checkpoint| Version { attempt: 0, checkpoint };
         let input = |(name, at): &(&str, Option<u64>)| {
-            (named(name), at.map(|at| TableVersion { lineage: (*name).into(), version: version(at) }))
+            (named(name), at.map(|at| TableVersion { chain_id: (*name).into(), version: version(at) }))
         };
         let provenance = |(at, inputs): &(u64, Inputs<'_>)| Provenance {
             version: version(*at),
             inputs: inputs.iter().map(input).collect(),
         };
         let versions = versions.iter().map(provenance).collect();
-        (named(name), ShardDetails { lineage: name.into(), is_caught_up: true, versions })
+        (named(name), ShardDetails { chain_id: name.into(), is_caught_up: true, versions })
     }
 
     fn chosen_checkpoints(tables: &[(TableName, ShardDetails)]) -> Option<Vec<u64>> {

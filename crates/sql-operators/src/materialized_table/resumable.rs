@@ -9,7 +9,7 @@ use streamkeeper_dataflow::queryable::versions::TableVersion;
 
 /// The version of any table before its first row. No shard serves it.
 pub(super) const EMPTY_VERSION: TableVersion =
-    TableVersion { lineage: String::new(), version: Version { attempt: 0, checkpoint: 0 } };
+    TableVersion { chain_id: String::new(), version: Version { attempt: 0, checkpoint: 0 } };
 
 /// Learns which version of a table the output of a job reflects.
 pub trait ResumableSubscriber: Send + Sync {

@@ -132,7 +132,7 @@ pub(super) struct Shard {
     /// The schema of all columns, against which the schema in a request is checked.
     columns: ExpectedSchema,
     key: Vec<usize>,
-    lineage: String,
+    chain_id: String,
     attempt: u32,
     parallelism: usize,
     max_parallelism: u16,
@@ -163,7 +163,7 @@ impl Shard {
             committer,
             columns: shape.wanted(&(0..shape.columns.len()).collect::<Vec<_>>()),
             key: shape.kept_by(),
-            lineage: context.lineage.clone(),
+            chain_id: context.lineage.clone(),
             attempt: context.attempt,
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,
@@ -279,7 +279,7 @@ impl Shard {
     fn details(&self, history: &RowVersions) -> ShardDetails {
         let caught_up_at = self.progress().0.caught_up_at;
         ShardDetails {
-            lineage: self.lineage.clone(),
+            chain_id: self.chain_id.clone(),
             is_caught_up: history
                 .latest_version()
                 .zip(caught_up_at)

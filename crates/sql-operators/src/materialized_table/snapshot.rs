@@ -75,7 +75,7 @@ fn await_agreement(
             let Some(mut details) = reader.servable_versions(should_continue)? else { continue };
             if reader.is_plain() {
                 let latest = details.versions.first().map(|latest| latest.version);
-                let oldest = *oldest_allowed.entry(details.lineage.clone()).or_insert(latest);
+                let oldest = *oldest_allowed.entry(details.chain_id.clone()).or_insert(latest);
                 details.versions.retain(|candidate| Some(candidate.version) >= oldest);
             }
             tables.push((reader.name().clone(), details));

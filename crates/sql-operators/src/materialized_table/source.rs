@@ -134,7 +134,7 @@ fn count_matches(filter: Option<&ExprRef>, rows: &RecordBatch) -> usize {
 /// Whether the table has shards, and all of them have responded with `version`.
 fn all_serve(responses: &ShardResponses, version: &TableVersion) -> bool {
     let has_version = |details: &ShardDetails| {
-        details.lineage == version.lineage
+        details.chain_id == version.chain_id
             && details.versions.iter().any(|retained| retained.version == version.version)
     };
     !responses.is_empty() && responses.iter().all(|response| response.details().is_some_and(has_version))
@@ -245,10 +245,10 @@ impl BatchSender {
         responses: ShardResponses,
         snapshot_end: &RecordBatch,
     ) -> Result<(), ShardError> {
-        let lineage =
-            responses.first().and_then(|first| first.details()).map(|details| details.lineage.clone());
-        let with_table_version = |(Provenance { version, mut inputs }, lineage): (Provenance, String)| {
-            inputs.push((reader.name().clone(), Some(TableVersion { lineage, version })));
+        let chain_id =
+            responses.first().and_then(|first| first.details()).map(|details| details.chain_id.clone());
+        let with_table_version = |(Provenance { version, mut inputs }, chain_id): (Provenance, String)| {
+            inputs.push((reader.name().clone(), Some(TableVersion { chain_id, version })));
             inputs
         };
         let max_mixes = MAX_MIXED_VERSIONS * responses.len();
@@ -258,7 +258,7 @@ impl BatchSender {
             self.send(match event {
                 AlignmentEvent::SnapshotEnd => Message::Rows(snapshot_end.clone()),
                 AlignmentEvent::Boundary(reached) => {
-                    Message::Boundary(reached.zip(lineage.clone()).map(with_table_version))
+                    Message::Boundary(reached.zip(chain_id.clone()).map(with_table_version))
                 }
             });
         };

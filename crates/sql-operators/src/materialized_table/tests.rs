@@ -21,11 +21,11 @@ use crate::harness::{Harness, batch, rows};
 
 const KEY_COUNT: u16 = 300;
 
-/// The lineage under which every harness serves its shard.
-pub(super) const HARNESS_LINEAGE: &str = "00000000000000000000000000000000";
+/// The checkpoint chain under which every harness serves its shard.
+pub(super) const HARNESS_CHAIN_ID: &str = "00000000000000000000000000000000";
 
 /// Takes a lock that prevents other tests from serving a shard at the same time.
-pub(super) fn lock_harness_lineage() -> MutexGuard<'static, ()> {
+pub(super) fn lock_harness_chain_id() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -90,12 +90,12 @@ fn apply_to_model(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool)
 }
 
 fn query_shard(shape: &Shape, question: ShardQuery) -> Result<Box<dyn ShardResponse>, ShardError> {
-    served(HARNESS_LINEAGE, 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
+    served(HARNESS_CHAIN_ID, 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
 }
 
 fn query_shard_at(shape: &Shape, question: ShardQuery, version: &TableVersion) -> Box<dyn ShardResponse> {
     let request = Request { wanted: &shape.wanted(&[0, 1]), seen: None, question };
-    served(&version.lineage, 0).unwrap().ask_at(&request, Some(version)).unwrap()
+    served(&version.chain_id, 0).unwrap().ask_at(&request, Some(version)).unwrap()
 }
 
 fn batches_with_counts(response: Box<dyn ShardResponse>) -> Vec<RecordBatch> {
@@ -242,7 +242,7 @@ fn check_against_model(steps: &[Step], has_key: bool, memory_limit: usize) {
         }
 
         for retained in details.versions.iter().skip(1).step_by(3) {
-            let version = TableVersion { lineage: details.lineage.clone(), version: retained.version };
+            let version = TableVersion { chain_id: details.chain_id.clone(), version: retained.version };
             let mut questions = vec![ShardQuery::All];
             if matches!(step, Step::Checkpoint) {
                 questions.push(ShardQuery::Keys(every_key.clone()));
@@ -285,14 +285,14 @@ proptest! {
 
     #[test]
     fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, memory_limit in prop::sample::select(vec![usize::MAX, 1])) {
-        let _lineage = lock_harness_lineage();
+        let _chain_id = lock_harness_chain_id();
         check_against_model(&steps, has_key, memory_limit);
     }
 }
 
 #[test]
 fn checkpoint_that_is_no_cut_is_not_served_even_after_a_restore() {
-    let _lineage = lock_harness_lineage();
+    let _chain_id = lock_harness_chain_id();
     let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
     let shape = Shape { columns, key: vec![0] };
     let new_writer = || ShardWriter::for_query(shape.clone(), Arc::default());

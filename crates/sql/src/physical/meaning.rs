@@ -23,8 +23,8 @@ use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{JoinAlgorithm, Node, Plan, Table, WindowSource, changelog, fields};
 use streamkeeper_types::schema::{Field, TypeKind};
 
+use super::derivation::Derivation;
 use super::kind::{OperatorKind, StateKind};
-use super::lineage::Lineage;
 use super::narrower_layout::NarrowerLayout;
 use super::provenance::{
     Relation, aggregates_text, derive_relation, expression_id, function_id, hash, input_relations, relation,
@@ -306,11 +306,11 @@ pub(super) fn of_operator(plan: &Plan, operator: OperatorKind, sink: &str) -> Op
 
 /// Identifies the state of an operator of `plan` across equivalent spellings, and across `CAST` and `TRY_CAST`.
 pub(super) fn canonical_state(plan: &Plan, operator: OperatorKind, features: PlanFeatures) -> CanonicalState {
-    let mut parts = vec![features.version().to_string(), Lineage::of(plan).id()];
+    let mut parts = vec![features.version().to_string(), Derivation::of(plan).id()];
     parts.extend(plan.inputs().into_iter().map(|input| changelog::is_changelog(input).to_string()));
     if let Node::Join { build, algorithm, .. } = &plan.node {
         // A join stores its inputs' columns, under keys in the order of its condition.
-        parts.extend(Lineage::of_operands(plan).iter().map(Lineage::id));
+        parts.extend(Derivation::of_operands(plan).iter().map(Derivation::id));
         parts.push(format!("{build:?} {algorithm:?}"));
         if let Some(join) = classify(plan) {
             parts.extend([positions(&join.left_keys), positions(&join.right_keys)]);
@@ -336,8 +336,12 @@ pub(super) fn canonical_materializer_state(
     on_conflict: OnConflict,
     key: &[usize],
 ) -> CanonicalState {
-    let parts =
-        [Lineage::of(&sink.plan).id(), format!("{on_conflict:?}"), positions(key), sink.table.state_name()];
+    let parts = [
+        Derivation::of(&sink.plan).id(),
+        format!("{on_conflict:?}"),
+        positions(key),
+        sink.table.state_name(),
+    ];
     CanonicalState { id: hash("SinkMaterializer", &parts), functions: Vec::new() }
 }
 
@@ -346,7 +350,7 @@ pub(super) fn description(plan: &Plan) -> String {
     truncate_description(describe(plan))
 }
 
-/// Copies the aggregate calls over `input`, and sets the `origin` of each to the hash of its lineage.
+/// Copies the aggregate calls over `input`, and sets the `origin` of each to the hash of its derivation.
 pub(super) fn with_origins(input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
     let Relation { columns, .. } = relation(input);
     let with_origin = |call: &AggregateCall| AggregateCall {
@@ -491,17 +495,25 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
 
 /// Describes the grouping keys and the window of an aggregation.
 fn grouping_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
-    let lineage = |keys: &[usize]| list(keys.iter().map(|key| inputs[0].columns[*key].clone()));
+    let derivations = |keys: &[usize]| list(keys.iter().map(|key| inputs[0].columns[*key].clone()));
     match &plan.node {
-        Node::Aggregate { input, keys, .. } => {
-            Some(format!("{} {} {}", lineage(keys), types_text(input, keys), changelog::is_changelog(input)))
-        }
+        Node::Aggregate { input, keys, .. } => Some(format!(
+            "{} {} {}",
+            derivations(keys),
+            types_text(input, keys),
+            changelog::is_changelog(input)
+        )),
         Node::WindowAggregate { input, keys, source, window, .. } => {
             let source = match source {
-                WindowSource::Attached { start, end } => format!("attached {}", lineage(&[*start, *end])),
-                WindowSource::Time { column } => format!("time {}", lineage(&[*column])),
+                WindowSource::Attached { start, end } => format!("attached {}", derivations(&[*start, *end])),
+                WindowSource::Time { column } => format!("time {}", derivations(&[*column])),
             };
-            Some(format!("{} {} {source} {}", lineage(keys), types_text(input, keys), window_text(*window)))
+            Some(format!(
+                "{} {} {source} {}",
+                derivations(keys),
+                types_text(input, keys),
+                window_text(*window)
+            ))
         }
         _ => None,
     }
@@ -514,7 +526,7 @@ fn join_inputs_text(left: &Plan, right: &Plan, inputs: &[Relation]) -> String {
     format!("{} {}", side(left, &inputs[0]), side(right, &inputs[1]))
 }
 
-/// Describes rows that are stored in full: the lineage and type of each column.
+/// Describes rows that are stored in full: the derivation and type of each column.
 fn stored_rows_text(plan: &Plan, relation: &Relation) -> String {
     list(stored_columns(plan, relation).into_iter())
 }

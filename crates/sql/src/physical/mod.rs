@@ -10,6 +10,7 @@
 
 mod added_columns;
 pub(crate) mod dag;
+mod derivation;
 pub(crate) mod distribution;
 mod future_drift;
 mod hazards;
@@ -17,7 +18,6 @@ mod in_order;
 mod instantiate;
 pub(crate) mod kind;
 pub(crate) mod latency;
-mod lineage;
 pub(crate) mod lower;
 mod meaning;
 pub mod named_keys;

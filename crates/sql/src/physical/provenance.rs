@@ -13,7 +13,7 @@ use streamkeeper_sql_planner::plan::{Node, Plan, WindowSource, changelog};
 /// The provenance of a plan's rows.
 #[derive(Clone)]
 pub(super) struct Relation {
-    /// The lineage of each column.
+    /// The provenance of each column.
     pub(super) columns: Vec<String>,
     /// Identifies the rows, including all filters and conditions.
     pub(super) exact: String,
@@ -82,37 +82,37 @@ pub(super) fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
         Node::WindowAggregate { keys, calls, source, window, properties, .. } => {
             let (WindowSource::Attached { end: time, .. } | WindowSource::Time { column: time }) = source;
             let window = format!("{} {}", columns[*time], window_text(*window));
-            let mut key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
-            let coarse = format!("{window} {}", list(key_lineage.iter().cloned()));
+            let mut key_provenance: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
+            let coarse = format!("{window} {}", list(key_provenance.iter().cloned()));
             let exact = format!("{coarse} {}", aggregates_text(&columns, calls));
-            key_lineage.extend(calls.iter().map(|call| function_id(&columns, call)));
+            key_provenance.extend(calls.iter().map(|call| function_id(&columns, call)));
             let property = |property| hash("Window", &[window.clone(), property_name(property).to_owned()]);
-            key_lineage.extend(properties.iter().copied().map(property));
-            columns = key_lineage;
+            key_provenance.extend(properties.iter().copied().map(property));
+            columns = key_provenance;
             (exact, coarse)
         }
         Node::Aggregate { keys, calls, .. } => {
-            let key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
+            let key_provenance: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
             let results: Vec<String> = calls.iter().map(|call| function_id(&columns, call)).collect();
-            let coarse = list(key_lineage.iter().cloned());
+            let coarse = list(key_provenance.iter().cloned());
             let exact = format!("{coarse} {}", aggregates_text(&columns, calls));
-            columns = key_lineage.into_iter().chain(results).collect();
+            columns = key_provenance.into_iter().chain(results).collect();
             (exact, coarse)
         }
         Node::Match { partition, order, pattern, .. } => {
-            let key_lineage: Vec<String> = partition.iter().map(|key| columns[*key].clone()).collect();
+            let key_provenance: Vec<String> = partition.iter().map(|key| columns[*key].clone()).collect();
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
             let exact =
-                format!("{} {} {}", list(key_lineage.iter().cloned()), list(order), pattern_text(pattern));
-            let coarse = list(key_lineage.iter().cloned());
-            columns = key_lineage;
+                format!("{} {} {}", list(key_provenance.iter().cloned()), list(order), pattern_text(pattern));
+            let coarse = list(key_provenance.iter().cloned());
+            columns = key_provenance;
             (exact, coarse)
         }
         Node::Over { partition, order, frame, extended_frame, calls, .. } => {
-            let key_lineage = list(partition.iter().map(|key| columns[*key].clone()));
+            let key_provenance = list(partition.iter().map(|key| columns[*key].clone()));
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
             let exact = format!(
-                "{key_lineage} {} {} {}",
+                "{key_provenance} {} {} {}",
                 list(order),
                 extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0)),
                 aggregates_text(&columns, calls)
@@ -123,14 +123,14 @@ pub(super) fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
                     .map(|call| hash("Over", &[exact.clone(), function_id(&columns, call)]))
                     .collect::<Vec<_>>(),
             );
-            (exact, key_lineage)
+            (exact, key_provenance)
         }
         Node::RowNumber { partition, order, .. }
         | Node::Rank { partition, order, .. }
         | Node::WindowRank { partition, order, .. } => {
-            let key_lineage = list(partition.iter().map(|key| columns[*key].clone()));
+            let key_provenance = list(partition.iter().map(|key| columns[*key].clone()));
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
-            (format!("{key_lineage} {}", list(order)), key_lineage)
+            (format!("{key_provenance} {}", list(order)), key_provenance)
         }
         Node::Join { kind, condition, .. } | Node::TemporalJoin { kind, condition, .. } => {
             // Tag the right columns, so that they differ from the left columns even in a self-join.
@@ -142,8 +142,8 @@ pub(super) fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             (exact, coarse)
         }
         Node::MultiJoin { key, references, .. } => {
-            let lineage = |indices: &Vec<usize>| list(indices.iter().map(|at| columns[*at].clone()));
-            let keys = list([key].into_iter().chain(references).map(lineage));
+            let provenance = |indices: &Vec<usize>| list(indices.iter().map(|at| columns[*at].clone()));
+            let keys = list([key].into_iter().chain(references).map(provenance));
             for (input, reference) in inputs[1..].iter().zip(references) {
                 columns.extend_from_slice(&input.columns[key.len() + reference.len()..]);
             }
@@ -156,8 +156,8 @@ pub(super) fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             (format!("{kind} {} {}", table.exact, expression_ids(&columns, condition)), String::new())
         }
         Node::Deduplicate { keys, time, .. } => {
-            let key_lineage = list(keys.iter().chain([time]).map(|key| columns[*key].clone()));
-            (key_lineage.clone(), key_lineage)
+            let key_provenance = list(keys.iter().chain([time]).map(|key| columns[*key].clone()));
+            (key_provenance.clone(), key_provenance)
         }
         Node::Sort { order, offset, fetch, .. } => {
             (format!("{} {offset} {fetch:?}", sort_keys(order)), String::new())
@@ -179,8 +179,8 @@ pub(super) fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
         }
         Node::Shared { .. } | Node::ExactRetractions { .. } => (String::new(), String::new()),
         Node::Union { .. } => {
-            let input_lineage = |at: usize| list(inputs.iter().map(|input| input.columns[at].clone()));
-            columns = (0..columns.len()).map(|at| hash("Union", &[input_lineage(at)])).collect();
+            let input_provenance = |at: usize| list(inputs.iter().map(|input| input.columns[at].clone()));
+            columns = (0..columns.len()).map(|at| hash("Union", &[input_provenance(at)])).collect();
             (String::new(), String::new())
         }
     };
@@ -227,7 +227,7 @@ fn node_kind_name(node: &Node) -> &'static str {
     }
 }
 
-/// Identifies an expression by the lineage of its columns, independently of their positions.
+/// Identifies an expression by the provenance of its columns, independently of their positions.
 pub(super) fn expression_id(expr: &ScalarExpr, columns: &[String]) -> String {
     if let ScalarExpr::Column { index, .. } = expr {
         return columns[*index].clone();

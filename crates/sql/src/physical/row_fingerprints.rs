@@ -13,12 +13,12 @@ use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_sql_planner::plan::{Node, Plan, Table};
 use streamkeeper_types::zone::Zone;
 
-use super::lineage::{Lineage, table_definition, type_text};
+use super::derivation::{Derivation, table_definition, type_text};
 use crate::analysis::event_time::{EventTimeUse, watermark_uses};
 use crate::analysis::tables::{input_paths, map_tables, tables, tables_with_lookups};
 use crate::planner_config::PlannerConfig;
 
-/// What the rows of a table's INSERTs depend on, apart from their lineage.
+/// What the rows of a table's INSERTs depend on, apart from their derivation.
 pub(super) struct RowContext<'a> {
     config: &'a PlannerConfig,
     zone: Zone,
@@ -46,7 +46,7 @@ impl<'a> RowContext<'a> {
             if let Some(watermark) = &table.watermark
                 && uses.get(&table_text(table)) != Some(&EventTimeUse::None)
             {
-                let mut scan = Lineage::of_scan(table, &Vec::from_iter(0..table.scanned().count()));
+                let mut scan = Derivation::of_scan(table, &Vec::from_iter(0..table.scanned().count()));
                 self.settings.insert(format!(
                     "{} {}",
                     table.state_name(),
@@ -121,7 +121,7 @@ fn insert_text(sink: &SinkPlan) -> String {
         table.physical.iter().map(|field| format!("{} {}", quoted(&field.name), type_text(&field.data_type)));
     let columns = list(columns.chain(table.written_metadata().map(|metadata| quoted(&metadata.key))));
     let SinkPlan { on_conflict, overwrites, unnamed, .. } = sink;
-    let rows = Lineage::of(&sink.plan).id();
+    let rows = Derivation::of(&sink.plan).id();
     format!("{} {columns} {on_conflict:?} {overwrites} {unnamed:?} {rows}", table_definition(table))
 }
 

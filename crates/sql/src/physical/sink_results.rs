@@ -13,9 +13,9 @@ use streamkeeper_types::zone::Zone;
 
 use super::added_columns::is_cdc;
 use super::dag::PhysicalPlan;
+use super::derivation::{Derivation, table_definition};
 use super::kind::OperatorKind;
 use super::latency::has_processing_time_window;
-use super::lineage::{Lineage, table_definition};
 use super::node::NodeId;
 use super::reproducibility::find_loss;
 use super::row_fingerprints::{RowContext, canonical};
@@ -95,9 +95,9 @@ pub(crate) fn describe(
 
         let mut try_casts = BTreeSet::new();
         for insert in &inserts {
-            let lineage = Lineage::of(&insert.plan);
-            result.calls_udf |= lineage.calls_udf;
-            try_casts.extend(lineage.try_casts);
+            let derivation = Derivation::of(&insert.plan);
+            result.calls_udf |= derivation.calls_udf;
+            try_casts.extend(derivation.try_casts);
         }
         result.try_casts = fingerprint(&list(try_casts.into_iter()));
         if !inserts.iter().all(|insert| can_combine(inserts[0], insert)) {
@@ -131,7 +131,7 @@ pub(super) fn undo_target(sink: &SinkPlan) -> String {
         format!("{:?} {options:?}", table.target())
     };
     let inputs = Vec::from_iter(tables(&sink.plan).into_iter().map(address));
-    let rows = Lineage::of(&sink.plan).id();
+    let rows = Derivation::of(&sink.plan).id();
     fingerprint(&format!("{} {} {rows} {inputs:?}", address(&sink.table), table_definition(&sink.table)))
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_sql::config;
@@ -77,8 +77,8 @@ impl Scripts {
             }
             output = match self.session.execute(&statement.node).map_err(|error| error.message)? {
                 StatementResult::Job(job) => {
-                    let lineage = new_lineage();
-                    try_job_on(*job, CheckpointStorage::in_memory(&lineage).unwrap(), lineage)?;
+                    let chain_id = new_chain_id();
+                    try_job_on(*job, CheckpointStorage::in_memory(&chain_id).unwrap(), chain_id)?;
                     std::mem::take(&mut *changes.0.lock().unwrap())
                 }
                 StatementResult::Table { rows, .. } => rows.iter().map(|row| row.join("|")).collect(),

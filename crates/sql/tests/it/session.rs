@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::path::Path;
 use std::time::Duration;
 
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
@@ -16,27 +16,31 @@ use streamkeeper_sql_parser::parser::parse_script;
 
 /// Runs a job to its end.
 pub(crate) fn run_job(job: PlannedJob) {
-    let lineage = new_lineage();
-    run_job_on(job, CheckpointStorage::in_memory(&lineage).expect("the in-memory storage opens"), lineage);
+    let chain_id = new_chain_id();
+    run_job_on(job, CheckpointStorage::in_memory(&chain_id).expect("the in-memory storage opens"), chain_id);
 }
 
 /// Runs a job to its end, with its checkpoints in `storage`.
-pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) {
-    try_job_on(job, storage, lineage).expect("the job runs");
+pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, chain_id: String) {
+    try_job_on(job, storage, chain_id).expect("the job runs");
 }
 
 /// Like [`run_job_on`], but returns the job's failure.
-pub(crate) fn try_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> Result<(), String> {
-    let handle = start_job_on(job, storage, lineage);
+pub(crate) fn try_job_on(
+    job: PlannedJob,
+    storage: CheckpointStorage,
+    chain_id: String,
+) -> Result<(), String> {
+    let handle = start_job_on(job, storage, chain_id);
     assert_eq!(handle.wait().map_err(|error| error.to_string())?, JobStatus::Finished);
     Ok(())
 }
 
 /// Starts a job, with its checkpoints in `storage`.
-pub(crate) fn start_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> JobHandle {
+pub(crate) fn start_job_on(job: PlannedJob, storage: CheckpointStorage, chain_id: String) -> JobHandle {
     let config = JobConfig {
         name: job.name,
-        lineage,
+        chain_id,
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::JobHandle;
 
@@ -128,9 +128,9 @@ impl Tables {
     fn start(&mut self, query: &str) -> RunningQuery {
         let changes = Arc::new(Changes::default());
         self.streaming.session.collect_into(Some(changes.clone()));
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).unwrap();
-        let handle = start_job_on(plan_job(&mut self.streaming, query), storage, lineage);
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).unwrap();
+        let handle = start_job_on(plan_job(&mut self.streaming, query), storage, chain_id);
         RunningQuery { query: query.to_owned(), changes, handle }
     }
 }

@@ -58,7 +58,7 @@ fn checkpoint(graph: &JobGraph) -> Manifest {
     };
     Manifest {
         v: VERSION,
-        lineage: "l".into(),
+        chain_id: "l".into(),
         job: "j".into(),
         checkpoint: 1,
         kind: BarrierKind::Checkpoint,

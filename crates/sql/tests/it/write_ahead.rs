@@ -63,7 +63,7 @@ impl Job {
         Self {
             spec: spec(&["k", "v"], false),
             scope: Some(scope),
-            storage: Arc::new(CheckpointStorage::in_memory("lineage").unwrap()),
+            storage: Arc::new(CheckpointStorage::in_memory("chain").unwrap()),
             memory: StateMemory::of_process(),
             upserts: None,
             tasks: Vec::new(),
@@ -252,14 +252,13 @@ fn repairs_are_restored_after_the_columns_change_or_the_log_is_disabled() {
 fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
     for seed in streamkeeper_test_rounds::seeds(8, 400) {
         let directory = tempfile::tempdir().unwrap();
-        let open_lineage =
-            |name: &str| Arc::new(CheckpointStorage::directory(directory.path(), name).unwrap());
+        let open_chain = |name: &str| Arc::new(CheckpointStorage::directory(directory.path(), name).unwrap());
         let mut random = Random(seed + 1);
         let key_count = if seed & 1 == 0 { 20 } else { 1000 };
         let memory_bytes = if seed & 2 == 0 { 1 << 30 } else { 1 << 10 };
         let mut job = Job {
             spec: spec(&["k", "v"], seed & 4 == 0),
-            storage: open_lineage("first"),
+            storage: open_chain("first"),
             memory: Arc::new(StateMemory::new(memory_bytes, directory.path().to_owned())),
             ..Job::new(UndoScope::AllChanges)
         };
@@ -288,7 +287,7 @@ fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
                 event @ 7..=9 => {
                     if event == 9 {
                         let previous =
-                            std::mem::replace(&mut job.storage, open_lineage(&format!("rerun-{step}")));
+                            std::mem::replace(&mut job.storage, open_chain(&format!("rerun-{step}")));
                         if let Some(id) = completed.id {
                             previous.copy_undo_log(id, &job.storage).unwrap();
                         }

@@ -10,7 +10,7 @@ use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connectors::registry::register;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::sink;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::{Input, JobGraph};
@@ -129,11 +129,11 @@ pub(super) fn run(case: &Case, destination: Destination, parallelism: usize) -> 
     let mut session = case.session(parallelism).map_err(|error| error.message)?;
     let graph = plan(case, &mut session, destination, changes.clone()).map_err(|error| error.message)?;
 
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).unwrap();
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::in_memory(&chain_id).unwrap();
     let config = JobConfig {
         name: case.name.clone(),
-        lineage,
+        chain_id,
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {

@@ -101,13 +101,15 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     succeed(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path]);
     assert_eq!(rows(&out).len(), 1000, "restoring a finished job should write no more rows");
 
-    let lineage = std::fs::read_dir(&checkpoints)
+    let chain_directory = std::fs::read_dir(&checkpoints)
         .expect("directory should be readable")
         .next()
         .expect("checkpoint directory should contain a run")
         .expect("directory entry should be readable");
-    let chk =
-        std::fs::read_dir(lineage.path()).expect("directory should be readable").flatten().map(|e| e.path());
+    let chk = std::fs::read_dir(chain_directory.path())
+        .expect("directory should be readable")
+        .flatten()
+        .map(|e| e.path());
     let chk = chk.filter(|p| p.is_dir()).max().expect("checkpoint should exist");
     let file = chk.join("_metadata");
     let bytes = std::fs::read(&file).expect("file should be readable");

@@ -17,7 +17,7 @@ const BOUNDED_JOB: &str = "
     CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'number-of-rows' = '10');
     CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
 
-const UNKNOWN_LINEAGE: &str = "00112233445566778899aabbccddeeff";
+const UNKNOWN_CHAIN_ID: &str = "00112233445566778899aabbccddeeff";
 
 fn write_checkpoint_file(directory: &Path, checkpoint: u64, name: &str) {
     let path = directory.join(format!("chk-{checkpoint}"));
@@ -39,7 +39,7 @@ fn backdate(path: &Path, age: Duration) {
         .expect("mtime should be set");
 }
 
-/// Runs `gc`, and returns its verdicts by lineage suffix and checkpoint id.
+/// Runs `gc`, and returns its verdicts by checkpoint chain suffix and checkpoint id.
 fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), String> {
     let quorum = format!("high-availability.zookeeper.quorum={}", cluster.zookeeper);
     let output = cluster.run_command(&[&["gc", "--json", "--set", &quorum], arguments].concat());
@@ -74,7 +74,7 @@ fn gc_deletes_only_orphaned_checkpoints() {
     let live = job_id_of(cluster.succeed_with(UNBOUNDED_JOB, &["--detached"]));
 
     let checkpoints = directory.path().join("data/checkpoints");
-    let lineage_dir = |lineage: &str| checkpoints.join(lineage);
+    let chain_dir = |chain_id: &str| checkpoints.join(chain_id);
     let has_completed_checkpoint = |at_least: u64| {
         let output = cluster.run_client(&["info", &live, "--json"]);
         let shown: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -89,43 +89,43 @@ fn gc_deletes_only_orphaned_checkpoints() {
 
     // Simulate leftovers of a killed process: a past checkpoint, one far ahead, and one that may be in
     // flight.
-    write_checkpoint_file(&lineage_dir(&live), 1, "state-dead#1");
-    write_checkpoint_file(&lineage_dir(&live), 2_000_000, "state-dead");
-    write_checkpoint_file(&lineage_dir(&live), 3_000_000, "state-slow");
-    backdate(&lineage_dir(&live).join("chk-2000000"), Duration::from_secs(3_700));
-    write_checkpoint_file(&lineage_dir(&ended), 900, "_metadata");
-    write_checkpoint_file(&lineage_dir(UNKNOWN_LINEAGE), 4, "_metadata");
+    write_checkpoint_file(&chain_dir(&live), 1, "state-dead#1");
+    write_checkpoint_file(&chain_dir(&live), 2_000_000, "state-dead");
+    write_checkpoint_file(&chain_dir(&live), 3_000_000, "state-slow");
+    backdate(&chain_dir(&live).join("chk-2000000"), Duration::from_secs(3_700));
+    write_checkpoint_file(&chain_dir(&ended), 900, "_metadata");
+    write_checkpoint_file(&chain_dir(UNKNOWN_CHAIN_ID), 4, "_metadata");
     std::fs::write(checkpoints.join("notes"), "mine").expect("file should be written");
 
     let found = gc(&cluster, &[]);
     let verdict =
-        |lineage: &str, checkpoint| found.get(&(lineage.to_owned(), checkpoint)).map(String::as_str);
-    for (lineage, checkpoint, expected) in [
+        |chain_id: &str, checkpoint| found.get(&(chain_id.to_owned(), checkpoint)).map(String::as_str);
+    for (chain_id, checkpoint, expected) in [
         (live.as_str(), 1, Some("orphan")),
         (&live, 2_000_000, Some("orphan")),
         (&live, 3_000_000, None),
         (&ended, 900, Some("orphan")),
-        (UNKNOWN_LINEAGE, 4, Some("unknown")),
+        (UNKNOWN_CHAIN_ID, 4, Some("unknown")),
     ] {
-        assert_eq!(verdict(lineage, checkpoint), expected, "{lineage} {checkpoint}: {found:?}");
+        assert_eq!(verdict(chain_id, checkpoint), expected, "{chain_id} {checkpoint}: {found:?}");
     }
-    assert!(lineage_dir(&live).join("chk-1/state-dead#1").exists(), "a dry run should delete nothing");
+    assert!(chain_dir(&live).join("chk-1/state-dead#1").exists(), "a dry run should delete nothing");
 
     gc(&cluster, &["--yes"]);
     assert!(
-        !lineage_dir(&live).join("chk-1/state-dead#1").exists()
-            && !lineage_dir(&live).join("chk-2000000").exists()
+        !chain_dir(&live).join("chk-1/state-dead#1").exists()
+            && !chain_dir(&live).join("chk-2000000").exists()
     );
-    assert!(!lineage_dir(&ended).join("chk-900").exists());
+    assert!(!chain_dir(&ended).join("chk-900").exists());
     assert!(
-        lineage_dir(&live).join("chk-3000000/state-slow").exists(),
+        chain_dir(&live).join("chk-3000000/state-slow").exists(),
         "a possibly in-flight checkpoint should be retained"
     );
     assert!(
-        lineage_dir(UNKNOWN_LINEAGE).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists()
+        chain_dir(UNKNOWN_CHAIN_ID).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists()
     );
-    gc(&cluster, &["--yes", "--lineage", UNKNOWN_LINEAGE]);
-    assert!(!lineage_dir(UNKNOWN_LINEAGE).exists());
+    gc(&cluster, &["--yes", "--lineage", UNKNOWN_CHAIN_ID]);
+    assert!(!chain_dir(UNKNOWN_CHAIN_ID).exists());
 
     // The job recovers from the remaining files.
     drop(cluster);

@@ -81,13 +81,13 @@ fn job_script(directory: &Path, quorum: &str) -> String {
 fn start_job(sql: &str, directory: &Path, parallelism: &str) -> Child {
     let checkpoints = directory.join("checkpoints");
     let path = checkpoints.display().to_string();
-    let lineages = std::fs::read_dir(&checkpoints).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(&checkpoints).into_iter().flatten().flatten();
     let mut arguments = vec!["--quiet", "--parallelism", parallelism];
-    if lineages.map(|lineage| lineage.path()).any(|lineage| lineage.join("_latest").exists()) {
+    if entries.map(|entry| entry.path()).any(|chain| chain.join("_latest").exists()) {
         arguments.extend(["--from-checkpoint", &path]);
     } else {
-        // No checkpoint completed, so delete the killed run's lineage, which a fresh start would leave
-        // behind.
+        // No checkpoint completed, so delete the killed run's checkpoint chain, which a fresh start would
+        // leave behind.
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
     let mut child = command(&arguments).spawn().expect("process should start");

@@ -65,8 +65,8 @@ fn start_job(sql: &str, directory: &Path, parallelism: &str, fault: Option<&str>
 }
 
 fn has_checkpoint(checkpoints: &Path) -> bool {
-    let Ok(lineages) = std::fs::read_dir(checkpoints) else { return false };
-    lineages.flatten().any(|lineage| lineage.path().join("_latest").exists())
+    let Ok(chain_ids) = std::fs::read_dir(checkpoints) else { return false };
+    chain_ids.flatten().any(|chain_id| chain_id.path().join("_latest").exists())
 }
 
 fn fault_free_output() -> [Vec<String>; 2] {

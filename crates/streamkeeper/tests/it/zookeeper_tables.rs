@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
@@ -100,11 +100,11 @@ impl Fixture {
         }
         let job = job.expect("script should have a job");
 
-        let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("checkpoint storage should be created");
+        let chain_id = new_chain_id();
+        let storage = CheckpointStorage::in_memory(&chain_id).expect("checkpoint storage should be created");
         let config = JobConfig {
             name: job.name,
-            lineage,
+            chain_id,
             config: Arc::default(),
             allow_non_restored_state: false,
             checkpointing: CoordinatorConfig {

@@ -1,6 +1,6 @@
 //! The CLI's REST client, which follows the cluster's leader.
 //!
-//! When the leader dies, another one takes over within seconds while jobs keep running. The client then looks
+//! When the leader dies, another one is elected within seconds while jobs keep running. The client then looks
 //! up the leader again and retries. Invariant: a mutating request is resent only if no server received it, or
 //! if it is idempotent.
 

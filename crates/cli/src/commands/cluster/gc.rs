@@ -39,7 +39,7 @@ pub(crate) struct GcArgs {
     directories: Vec<PathBuf>,
     /// Treat this run's checkpoints as orphaned, even though it belongs to no known job. May be repeated.
     #[arg(long = "lineage", value_name = "ID")]
-    lineages: Vec<String>,
+    chain_ids: Vec<String>,
     #[command(flatten)]
     target: ClusterTarget,
 }
@@ -49,8 +49,8 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
     let ClusterTarget { set, json, .. } = &args.target;
     let configured_directory = ClusterConfig::new(configuration(set)?).checkpoint_directory();
     let directories = args.directories.iter().cloned().chain(configured_directory).collect();
-    let lineages = args.lineages.iter().cloned().collect();
-    let options = GcOptions { directories, lineages, ..GcOptions::default() };
+    let chain_ids = args.chain_ids.iter().cloned().collect();
+    let options = GcOptions { directories, chain_ids, ..GcOptions::default() };
 
     let findings = match discovery::choose_metadata_source(None, &args.target)? {
         MetadataSource::JobManager(client) => find_by(|| fetch_needed_checkpoints(&client), &options)?,
@@ -99,7 +99,7 @@ fn verdict_label(verdict: GcVerdict, delete: bool) -> &'static str {
 fn as_json(findings: &[GcFinding], delete: bool) -> String {
     let findings = findings.iter().map(|finding| {
         json!({
-            "lineage": finding.lineage,
+            "lineage": finding.chain_id,
             "checkpoint": finding.checkpoint,
             "job": finding.job,
             "path": finding.path,
@@ -123,7 +123,7 @@ fn as_text(findings: &[GcFinding], delete: bool) -> String {
     for finding in findings {
         text.push_str(&format!(
             "{:32}  {:>10}  {:>5}  {:>12}  {:8}  {}\n",
-            finding.lineage,
+            finding.chain_id,
             finding.checkpoint,
             finding.files.len(),
             finding.bytes,

@@ -131,7 +131,7 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     };
     json!({
         "job": manifest.job,
-        "lineage": manifest.lineage,
+        "lineage": manifest.chain_id,
         "checkpoint": manifest.checkpoint,
         "kind": kind_label(manifest.kind),
         "timestamp_ms": manifest.timestamp_ms,

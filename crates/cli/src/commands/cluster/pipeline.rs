@@ -94,7 +94,7 @@ fn first_revision(
         "definition": pipeline.definition,
         "directory": std::env::current_dir().map_err(Failure::usage)?.to_string_lossy(),
         "rereads_all": observation.rereads == Rereads::All,
-        "takes_over": observation.takes_over,
+        "takes_over": observation.claims_targets,
     });
     serde_json::from_value(client.post_once(INSPECT_PATH, &request)?["revision"].take()).map_err(|error| {
         Failure::job(format!("cannot parse the JobManager's version of the pipeline: {error}"))
@@ -142,10 +142,10 @@ pub(super) fn expand_and_submit(
         return Ok((id.clone(), json!({ "jobid": id, "already": true })));
     }
 
-    let takes_over = config.get(RESNAPSHOT) == Some("true");
-    let mut observation = JobObservation { takes_over, ..JobObservation::default() };
+    let claims_targets = config.get(RESNAPSHOT) == Some("true");
+    let mut observation = JobObservation { claims_targets, ..JobObservation::default() };
     // A savepoint does not record which rules have produced the targets' rows.
-    if takes_over || config.job().recovery_path.is_some() {
+    if claims_targets || config.job().recovery_path.is_some() {
         observation.rereads = Rereads::All;
     }
     let mut session = Session::new(config);

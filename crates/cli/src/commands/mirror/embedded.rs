@@ -83,15 +83,15 @@ pub(super) fn run(
     let cluster = EmbeddedCluster::start(&config, &checkpoints, &planner).map_err(Failure::job)?;
     let handle = cluster.handle();
 
-    let earlier_lineages = mirror.directory.lineages()?;
+    let earlier_chains = mirror.directory.chain_ids()?;
     let job = JobId::random();
-    handle.submit_taking_over(job, spec).map_err(|error| match error {
+    handle.submit_after_abandoned(job, spec).map_err(|error| match error {
         ClusterError::InvalidJob { reason, .. } => Failure::job(reason),
         other => Failure::job(other),
     })?;
     let is_interrupted =
         defer_signal().map_err(|error| Failure::job(format!("cannot install signal handlers: {error}")))?;
-    mirror.wait(&handle, job, earlier_lineages, control.ok().as_ref(), &is_interrupted)
+    mirror.wait(&handle, job, earlier_chains, control.ok().as_ref(), &is_interrupted)
 }
 
 impl LocalMirror {
@@ -106,10 +106,10 @@ impl LocalMirror {
         let may_resume = previous.is_some() && !is_requested && !pipeline.definition.is_bounded();
         let checkpoint = if may_resume { self.directory.latest_checkpoint()? } else { None };
 
-        let mut observation = JobObservation { takes_over: is_requested, ..JobObservation::default() };
+        let mut observation = JobObservation { claims_targets: is_requested, ..JobObservation::default() };
         if let Some(checkpoint) = &checkpoint {
             set(&mut config, RECOVERY_PATH, &checkpoint.display().to_string())?;
-        } else if is_requested || previous.is_some() || !self.directory.lineages()?.is_empty() {
+        } else if is_requested || previous.is_some() || !self.directory.chain_ids()?.is_empty() {
             // A run that cannot be resumed may have written rows that the source has deleted since.
             observation.rereads = Rereads::All;
             set(&mut config, RESNAPSHOT, "true")?;
@@ -141,7 +141,7 @@ impl LocalMirror {
         &self,
         handle: &JobManagerHandle,
         mut job: JobId,
-        mut earlier_lineages: Vec<String>,
+        mut earlier_chains: Vec<String>,
         control: Option<&ControlSocket>,
         is_interrupted: &AtomicBool,
     ) -> Result<(), Failure> {
@@ -161,7 +161,7 @@ impl LocalMirror {
                 let error = report.job.error.as_ref().map(ToString::to_string).unwrap_or_default();
                 match (report.successor, report.job.state) {
                     (Some(successor), _) => {
-                        earlier_lineages.push(std::mem::replace(&mut job, successor).to_string());
+                        earlier_chains.push(std::mem::replace(&mut job, successor).to_string());
                         continue;
                     }
                     _ if !report.has_ended => {}
@@ -174,7 +174,7 @@ impl LocalMirror {
 
                 self.printer.lock().unwrap_or_else(PoisonError::into_inner).tables(&report.tables);
                 if report.job.history.completed > 0 {
-                    earlier_lineages.drain(..).for_each(|lineage| self.directory.remove_lineage(&lineage));
+                    earlier_chains.drain(..).for_each(|chain_id| self.directory.remove_chain(&chain_id));
                 }
             }
 

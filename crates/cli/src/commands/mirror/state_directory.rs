@@ -135,22 +135,23 @@ impl StateDirectory {
         Ok(latest.map(|checkpoint| checkpoint.path()))
     }
 
-    /// The lineages of the mirror's jobs. Each start, and each resumption of a failed job, begins a new one.
-    pub(super) fn lineages(&self) -> Result<Vec<String>, Failure> {
-        abandoned::lineages(&self.checkpoints).map_err(|error| failure(&self.path, error))
+    /// The checkpoint chains of the mirror's jobs. Each start, and each resumption of a failed job, begins a
+    /// new one.
+    pub(super) fn chain_ids(&self) -> Result<Vec<String>, Failure> {
+        abandoned::chain_ids(&self.checkpoints).map_err(|error| failure(&self.path, error))
     }
 
-    /// Deletes a lineage, once a later one has a checkpoint of its own.
-    pub(super) fn remove_lineage(&self, lineage: &str) {
+    /// Deletes a checkpoint chain, once a later one has a checkpoint of its own.
+    pub(super) fn remove_chain(&self, chain_id: &str) {
         // A start must not come across a part of it.
         let trash = self.checkpoints.join(TRASH);
         remove_checkpoints(&trash);
-        match std::fs::rename(self.checkpoints.join(lineage), &trash) {
+        match std::fs::rename(self.checkpoints.join(chain_id), &trash) {
             Ok(()) => remove_checkpoints(&trash),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => warn!(Growth, "cannot delete old checkpoints in {}: {error}", self.path.display()),
         }
-        prune_archive(&self.checkpoints, lineage);
+        prune_archive(&self.checkpoints, chain_id);
     }
 
     pub(super) fn discard_checkpoints(&self) -> Result<(), Failure> {

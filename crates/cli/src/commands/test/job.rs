@@ -68,11 +68,11 @@ impl SteppedJob {
         documents: Arc<ConfigSnapshot>,
         clock: &Arc<ManualClock>,
     ) -> Result<Self, Error> {
-        let lineage = "0".repeat(32);
+        let chain_id = "0".repeat(32);
         let settings =
             JobSettings { restart: RestartStrategy::None, ..streamkeeper_sql::config::new().job() };
-        let config = job_config(name, lineage.clone(), &settings, documents);
-        let storage = Arc::new(CheckpointStorage::in_memory(&lineage)?);
+        let config = job_config(name, chain_id.clone(), &settings, documents);
+        let storage = Arc::new(CheckpointStorage::in_memory(&chain_id)?);
         let metrics = metrics_of(&graph);
         let graph = Arc::new(graph);
 
@@ -80,7 +80,7 @@ impl SteppedJob {
         let (orders, executor) = SteppedExecutor::new(ExecutorSetup {
             graph: graph.clone(),
             job: [0; 16],
-            lineage,
+            chain_id,
             worker: worker(),
             storage: storage.clone(),
             network: None,

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::restart::RestartStrategy;
 use super::probe::INJECTED;
 use super::scenario::Scenario;
 
-const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
+const CHAIN_ID: &str = "0123456789abcdef0123456789abcdef";
 
 /// A message from a worker to the job master.
 pub(crate) enum Message {
@@ -134,7 +134,7 @@ impl Cluster {
         let interval_ms = scenario.checkpoint_interval.map(|units| units * scenario.time_unit_ms);
         let config = JobConfig {
             name: "simulated".into(),
-            lineage: LINEAGE.into(),
+            chain_id: CHAIN_ID.into(),
             checkpointing: CoordinatorConfig {
                 interval_ms,
                 early_interval_ms: None,
@@ -159,7 +159,7 @@ impl Cluster {
             connections: Vec::new(),
             socket_bytes: scenario.socket_bytes,
             config,
-            storage: Arc::new(CheckpointStorage::in_memory(LINEAGE).expect("a storage")),
+            storage: Arc::new(CheckpointStorage::in_memory(CHAIN_ID).expect("a storage")),
             clock,
         };
         (0..scenario.workers).for_each(|index| cluster.start_process(index));
@@ -178,7 +178,7 @@ impl Cluster {
         let (handle, executor) = SteppedExecutor::new(ExecutorSetup {
             graph: self.graph.clone(),
             job: [1; 16],
-            lineage: LINEAGE.into(),
+            chain_id: CHAIN_ID.into(),
             worker: worker(index),
             storage: self.storage.clone(),
             network: Some(endpoint.clone()),
@@ -263,7 +263,7 @@ impl Cluster {
 
     /// Simulates a leader change: starts a new job master that adopts the running tasks. With `moves_slots`,
     /// the first two slots swap their workers.
-    pub(crate) fn take_over(&mut self, moves_slots: bool) {
+    pub(crate) fn fail_over(&mut self, moves_slots: bool) {
         self.master = None;
         let workers = 0..self.processes.len();
         let inventories = workers.map(|index| (worker(index).id, self.inventory(index))).collect();

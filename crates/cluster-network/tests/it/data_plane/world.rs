@@ -71,8 +71,8 @@ pub(crate) struct World {
     epoch: Instant,
     clock: Arc<ManualClock>,
     round: usize,
-    /// The round in which the next leader takes over.
-    takeover_round: Option<usize>,
+    /// The round in which the next leader is elected.
+    failover_round: Option<usize>,
     /// Receives the outcome of the checkpoint that a pending rescale has triggered.
     rescale: Option<mpsc::Receiver<Result<CheckpointId, String>>>,
     verified_checkpoints: BTreeSet<CheckpointId>,
@@ -99,7 +99,7 @@ impl World {
             epoch,
             clock,
             round: 0,
-            takeover_round: None,
+            failover_round: None,
             rescale: None,
             verified_checkpoints: BTreeSet::new(),
             last_checkpoint_ms: 0,
@@ -258,7 +258,7 @@ impl World {
         (self.cluster.master, self.rescale) = (None, None);
         self.cluster.control.get().orders.iter_mut().for_each(|orders| orders.clear());
         self.cluster.processes.iter().for_each(|process| process.handle.leader_lost());
-        self.takeover_round = Some(self.round + self.random.below(30));
+        self.failover_round = Some(self.round + self.random.below(30));
     }
 
     fn end_job(&mut self, order: &Order) {
@@ -268,8 +268,8 @@ impl World {
 
     /// Runs the master and the executors, and checks what the master has decided. Returns whether there was work.
     fn step_control_plane(&mut self) -> Result<bool, String> {
-        if self.takeover_round.take_if(|round| *round <= self.round).is_some() {
-            self.cluster.take_over(false);
+        if self.failover_round.take_if(|round| *round <= self.round).is_some() {
+            self.cluster.fail_over(false);
         }
         if let Some(outcome) = self.rescale.as_ref().and_then(|response| response.try_recv().ok()) {
             self.rescale = None;
@@ -277,10 +277,10 @@ impl World {
                 self.summary.rescales += 1;
                 self.scenario.rescale(&mut self.random);
                 self.cluster.graph = Arc::new(graph(&self.scenario, &self.ledger));
-                self.cluster.take_over(self.random.one_in(2));
+                self.cluster.fail_over(self.random.one_in(2));
             }
         }
-        let mut was_busy = self.takeover_round.is_some() | self.step_master()?;
+        let mut was_busy = self.failover_round.is_some() | self.step_master()?;
         for process in &mut self.cluster.processes {
             // Limit the executor's steps, so that some of its work is left for the next round.
             for _ in 0..self.random.pick(&[1, 8, 1_000]) {

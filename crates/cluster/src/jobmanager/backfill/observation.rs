@@ -76,7 +76,7 @@ pub(crate) fn has_recovered(view: &JobView, now_ms: i64) -> bool {
 
 fn latest_checkpoint(pointer: &CheckpointPointer) -> Option<CheckpointLocation> {
     let directory = PathBuf::from(&pointer.directory);
-    Some(CheckpointLocation { directory, lineage: pointer.lineage.clone(), checkpoint: pointer.latest()? })
+    Some(CheckpointLocation { directory, chain_id: pointer.chain_id.clone(), checkpoint: pointer.latest()? })
 }
 
 /// The state of `job`, which the backfill upgrades, or which is its successor.

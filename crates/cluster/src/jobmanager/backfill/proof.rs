@@ -133,8 +133,8 @@ impl JobManagerHandle {
         if self.read_job_documents(job)?.is_none() {
             return Ok(BTreeMap::new());
         }
-        let read = |directory: &Path, lineage: &str, checkpoint| {
-            CheckpointStorage::unchecked(directory, lineage)?.manifest(checkpoint)
+        let read = |directory: &Path, chain_id: &str, checkpoint| {
+            CheckpointStorage::unchecked(directory, chain_id)?.manifest(checkpoint)
         };
         let id = job.to_string();
         let manifest = self.read_latest_checkpoint(&JobStore::new(self.cluster().clone()), &id, read)?;

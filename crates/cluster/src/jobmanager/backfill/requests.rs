@@ -195,8 +195,8 @@ impl JobManagerHandle {
         }
 
         let mut old_spec = current.clone();
-        let read = |directory: &Path, lineage: &str, checkpoint| {
-            CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
+        let read = |directory: &Path, chain_id: &str, checkpoint| {
+            CheckpointStorage::directory(directory, chain_id)?.manifest(checkpoint)
         };
         let checkpoint =
             self.read_latest_checkpoint(&store, &id, read)?.map_err(|reason| planned.error(reason))?;
@@ -296,8 +296,8 @@ impl JobManagerHandle {
         job: &str,
         graph: &JobGraph,
     ) -> std::result::Result<Vec<SourceProgress>, String> {
-        let read = |directory: &Path, lineage: &str, checkpoint| {
-            source_progress(graph, &CheckpointStorage::directory(directory, lineage)?, checkpoint)
+        let read = |directory: &Path, chain_id: &str, checkpoint| {
+            source_progress(graph, &CheckpointStorage::directory(directory, chain_id)?, checkpoint)
         };
         let progress = self.read_latest_checkpoint(store, job, read).map_err(|error| error.to_string())?;
         Ok(progress?.unwrap_or_default())

@@ -168,7 +168,7 @@ impl JobManagerHandle {
         if spec.kind == JobKind::Sql && info.results.iter().any(|sink| sink.is_external) {
             self.find_live_runs(info, manifest, findings)?;
 
-            let is_own_job = self.view()?.jobs.iter().any(|job| job.id == manifest.lineage);
+            let is_own_job = self.view()?.jobs.iter().any(|job| job.id == manifest.chain_id);
             if !is_own_job
                 && is_alive_elsewhere(path, manifest).map_err(|error| invalid(spec, error.to_string()))?
             {

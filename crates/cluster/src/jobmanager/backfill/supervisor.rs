@@ -214,7 +214,7 @@ impl JobManagerHandle {
     /// Commits the dead letters of the shadow job's last checkpoint, which no job restores.
     fn commit_dead_letters(&self, record: &BackfillRecord, staged: &CheckpointLocation) -> Result<()> {
         let failed = |error| invalid(record, &format!("cannot commit the backfill's checkpoint: {error}"));
-        let storage = CheckpointStorage::directory(&staged.directory, &staged.lineage).map_err(failed)?;
+        let storage = CheckpointStorage::directory(&staged.directory, &staged.chain_id).map_err(failed)?;
         if !has_pending_output(&storage.manifest(staged.checkpoint).map_err(failed)?) {
             return Ok(());
         }
@@ -232,7 +232,7 @@ impl JobManagerHandle {
         if let Some(last) = documents.and_then(|documents| restore_point(&documents, now_ms())) {
             let graph =
                 self.planner.plan(&record.request.spec).map_err(|error| invalid(record, &error))?.graph;
-            let storage = CheckpointStorage::directory(&last.directory, &last.lineage)
+            let storage = CheckpointStorage::directory(&last.directory, &last.chain_id)
                 .map_err(|error| invalid(record, &error))?;
             if let Some(current) = self.spec_of(record.job)? {
                 let current = self.planner.plan(&current).map_err(|error| invalid(record, &error))?;
@@ -265,7 +265,7 @@ impl JobManagerHandle {
         if let Some(pointer) = shadow.and_then(|shadow| Some(&shadow.result.as_ref()?.value.checkpoint))
             && !pointer.retained.is_empty()
         {
-            let storage = CheckpointStorage::unchecked(Path::new(&pointer.directory), &pointer.lineage);
+            let storage = CheckpointStorage::unchecked(Path::new(&pointer.directory), &pointer.chain_id);
             storage.map_err(|error| invalid(record, &error))?.delete_after_end(&pointer.retained, &[], false);
         }
 
@@ -314,7 +314,7 @@ fn invalid(record: &BackfillRecord, reason: &dyn ToString) -> Error {
 
 fn is_checkpoint_caught_up(location: &CheckpointLocation) -> bool {
     // The read fails if a newer checkpoint has replaced this one. The shadow job reports any other cause.
-    let storage = CheckpointStorage::unchecked(&location.directory, &location.lineage);
+    let storage = CheckpointStorage::unchecked(&location.directory, &location.chain_id);
     let manifest = storage.and_then(|storage| storage.manifest(location.checkpoint));
     manifest.is_ok_and(|manifest| is_caught_up(&manifest))
 }

@@ -79,7 +79,7 @@ impl JobManagerHandle {
     ) -> Result<()> {
         for other in &self.view()?.jobs {
             let Some(theirs) = writing_plan(other) else { continue };
-            let is_origin = other.id == restored.lineage;
+            let is_origin = other.id == restored.chain_id;
             // The job has written its last row, although it may not have ended yet.
             if is_origin && matches!(restored.kind, BarrierKind::Stop { .. }) {
                 continue;

@@ -126,6 +126,6 @@ impl JobManagerHandle {
             locks.renew_if_due()?;
             std::thread::sleep(POLL_INTERVAL);
         }
-        Err(format!("the savepoints of the plain tables take over {} s", SAVEPOINTS_TIMEOUT.as_secs()))
+        Err(format!("the savepoints of the plain tables take more than {} s", SAVEPOINTS_TIMEOUT.as_secs()))
     }
 }

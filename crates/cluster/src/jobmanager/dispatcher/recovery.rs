@@ -30,15 +30,15 @@ impl Dispatcher {
     /// master yet.
     pub(super) fn replace_master(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
         if self.jobs.get(&id).is_some_and(|job| job.phase.master().is_some()) {
-            self.take_over(id, except, why);
+            self.recover_again(id, except, why);
         }
     }
 
     /// Recovers a job again, and records the reason in the journal.
-    pub(super) fn take_over(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
+    pub(super) fn recover_again(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let taken_over = JournalEntry::new(Kind::JobTakenOver).job(id).actor("leader").subject(&job.name);
-        self.record(taken_over.reason(why));
+        let entry = JournalEntry::new(Kind::JobAdopted).job(id).actor("leader").subject(&job.name);
+        self.record(entry.reason(why));
         self.recover(id, except);
     }
 
@@ -293,7 +293,7 @@ impl Dispatcher {
     }
 }
 
-/// The journal entry for a job that is new to this leader: either submitted or taken over.
+/// The journal entry for a job that is new to this leader: either submitted or adopted.
 fn discovery_entry(id: JobId, job: &RecoveredJob) -> JournalEntry {
     let entry = match job.details {
         None => JournalEntry::new(Kind::JobSubmitted),
@@ -301,7 +301,7 @@ fn discovery_entry(id: JobId, job: &RecoveredJob) -> JournalEntry {
             let latest = job.completed_checkpoint();
             let latest = latest.map_or_else(|| "no checkpoint".into(), |id| format!("checkpoint {id}"));
             let reason = format!("submitted before this JobManager became leader; {latest} is complete");
-            JournalEntry::new(Kind::JobTakenOver).actor("leader").reason(reason)
+            JournalEntry::new(Kind::JobAdopted).actor("leader").reason(reason)
         }
     };
     entry.job(id).subject(&job.spec.name)

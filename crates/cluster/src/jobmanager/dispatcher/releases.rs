@@ -41,7 +41,7 @@ impl Dispatcher {
         // inventories, from which the next job master learns that the task has exited.
         match self.jobs.get(&id).map(|job| &job.phase) {
             None | Some(Phase::Ending(_)) => {}
-            Some(_) if is_new => self.take_over(id, None, &reason),
+            Some(_) if is_new => self.recover_again(id, None, &reason),
             Some(_) => self.recover(id, None),
         }
     }

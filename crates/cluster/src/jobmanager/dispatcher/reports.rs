@@ -135,7 +135,7 @@ impl Dispatcher {
         } else if let Some(undelivered) = job.phase.undelivered() {
             undelivered.push(report);
             if undelivered.len() >= MAX_UNDELIVERED_REPORTS {
-                self.take_over(id, None, "too many reports arrived before the job had a master");
+                self.recover_again(id, None, "too many reports arrived before the job had a master");
             }
         }
     }

@@ -92,7 +92,7 @@ impl Dispatcher {
         job.upgrade.step = UpgradeStep::Switch(SwitchPoint { savepoint, fallback: Some(obstacle) });
         job.rescale.interrupt();
         job.graph.abandon_checkpoint(self.now);
-        self.take_over(id, None, &why);
+        self.recover_again(id, None, &why);
     }
 
     /// Handles the outcome of the savepoint or checkpoint for an upgrade.

@@ -1,7 +1,8 @@
 //! The time at which the checkpoints of a cancelled job expire. Performs no I/O.
 //!
-//! The job's result records it, and so does its lineage's owner file, which outlives the result. Invariant: an
-//! expired checkpoint is neither listed nor restored by the cluster, because `gc` may delete it at any time.
+//! The job's result records it, and so does its checkpoint chain's owner file, which outlives the result.
+//! Invariant: an expired checkpoint is neither listed nor restored by the cluster, because `gc` may delete it
+//! at any time.
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobResult, JobSpec};

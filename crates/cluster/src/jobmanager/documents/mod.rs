@@ -52,7 +52,8 @@ pub(crate) struct AssignmentDetails {
     /// The base checkpoint directory.
     pub(crate) directory: PathBuf,
     /// The job's subdirectory of `directory`.
-    pub(crate) lineage: String,
+    #[serde(rename = "lineage")]
+    pub(crate) chain_id: String,
     /// The checkpoint that the job was first started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) restored: Option<CheckpointId>,
@@ -119,7 +120,7 @@ pub(crate) fn restore_point(job: &Job, now_ms: i64) -> Option<CheckpointLocation
     if let Some(checkpoint) = pointer.latest() {
         return Some(CheckpointLocation {
             directory: pointer.directory.into(),
-            lineage: pointer.lineage,
+            chain_id: pointer.chain_id,
             checkpoint,
         });
     }
@@ -128,7 +129,7 @@ pub(crate) fn restore_point(job: &Job, now_ms: i64) -> Option<CheckpointLocation
     Some(CheckpointLocation {
         checkpoint: details.restored?,
         directory: details.directory,
-        lineage: details.lineage,
+        chain_id: details.chain_id,
     })
 }
 
@@ -240,7 +241,7 @@ pub(crate) fn assignment(
         exchange: slots.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect(),
         attempts: attempts.clone(),
         directory: location.directory.clone(),
-        lineage: location.lineage.clone(),
+        chain_id: location.chain_id.clone(),
         restored,
         parallelism,
         before: before.cloned(),
@@ -398,6 +399,6 @@ mod tests {
     }
 
     fn checkpoint_location() -> JobCheckpointLocation {
-        JobCheckpointLocation { directory: "/c".into(), lineage: "l".into() }
+        JobCheckpointLocation { directory: "/c".into(), chain_id: "l".into() }
     }
 }

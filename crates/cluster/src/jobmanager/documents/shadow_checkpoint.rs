@@ -4,12 +4,12 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 
 pub(crate) fn store(spec: &mut JobSpec, location: &CheckpointLocation) {
-    let CheckpointLocation { directory, lineage, checkpoint } = location.clone();
-    spec.details.shadow_checkpoint = Some((directory, lineage, checkpoint));
+    let CheckpointLocation { directory, chain_id, checkpoint } = location.clone();
+    spec.details.shadow_checkpoint = Some((directory, chain_id, checkpoint));
 }
 
 /// Removes and returns the checkpoint, which is deleted after the takeover.
 pub(crate) fn take(spec: &mut JobSpec) -> Option<CheckpointLocation> {
-    let (directory, lineage, checkpoint) = spec.details.shadow_checkpoint.take()?;
-    Some(CheckpointLocation { directory, lineage, checkpoint })
+    let (directory, chain_id, checkpoint) = spec.details.shadow_checkpoint.take()?;
+    Some(CheckpointLocation { directory, chain_id, checkpoint })
 }

@@ -85,7 +85,7 @@ pub(crate) struct ManagedJob {
     pub(crate) last_fetch_ms: Option<u64>,
     /// Whether the job refreshes a materialized table. Such a job takes no slot at parallelism 1.
     pub(crate) is_table: bool,
-    /// Whether the job's submission or takeover has been journaled.
+    /// Whether the job's submission or adoption has been journaled.
     pub(crate) is_journaled: bool,
     /// Whether the job had no live task when its master last started, and no master has since reported that
     /// all tasks are running.

@@ -4,8 +4,8 @@
 //! Invariant: if the cluster's own checkpoint directory holds what a job needs, the cluster neither writes
 //! nor deletes anything at the old path, where the original may still be in use.
 //!
-//! A job [claims](crate::lineage_owner) its lineage (its checkpoint subdirectory) before it writes there. The
-//! lineage is named after the job's id, unless another cluster's job owns that name.
+//! A job [claims](crate::chain_owner) its checkpoint chain before it writes there. The
+//! chain is named after the job's id, unless another cluster's job owns that name.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files, job_config};
 
 use super::LeaderContext;
+use crate::chain_owner::ChainOwner;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::services::Services;
-use crate::lineage_owner::LineageOwner;
 use crate::planner::JobCheckpointLocation;
 
 /// Whether TaskManagers have running or exited tasks of a job that is being started.
@@ -64,13 +64,13 @@ impl JobCheckpoints {
             None => {
                 let mut new = Self::claim(context, &owner, configured()?, &owner.job)?;
                 if let Some(path) = &settings.recovery_path {
-                    let lineage = new.location.lineage.clone();
+                    let chain_id = new.location.chain_id.clone();
                     new.restored = Some(match FlinkRestore::open(path)? {
                         Some(flink) => {
-                            let job = job_config(&recovered.spec.name, lineage, settings, config.clone());
+                            let job = job_config(&recovered.spec.name, chain_id, settings, config.clone());
                             flink.import(&new.storage, graph, &job)?
                         }
-                        None => import(&new.storage, &lineage, path, settings.claim)?,
+                        None => import(&new.storage, &chain_id, path, settings.claim)?,
                     });
                 }
                 new
@@ -81,12 +81,12 @@ impl JobCheckpoints {
                     && tasks == ExistingTasks::None
                     && configured()? != details.directory =>
             {
-                Self::claim(context, &owner, configured()?, &details.lineage)?
+                Self::claim(context, &owner, configured()?, &details.chain_id)?
             }
             Some(details) => {
                 let location = JobCheckpointLocation {
                     directory: details.directory.clone(),
-                    lineage: details.lineage.clone(),
+                    chain_id: details.chain_id.clone(),
                 };
                 let storage = context.services.storage(&location)?;
                 check_owner(context, &owner, &location, false)?;
@@ -115,30 +115,32 @@ impl JobCheckpoints {
         recovered: &RecoveredJob,
         details: &AssignmentDetails,
     ) -> Result<Self, StartError> {
-        let location =
-            JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+        let location = JobCheckpointLocation {
+            directory: details.directory.clone(),
+            chain_id: details.chain_id.clone(),
+        };
         check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location, true)?;
         let storage = context.services.unchecked_storage(&location)?;
         Ok(Self { location, storage, restored: details.restored })
     }
 
-    /// Claims an unused lineage in `directory`: the `preferred` one if it is free.
+    /// Claims an unused chain in `directory`: the `preferred` one if it is free.
     fn claim(
         context: &LeaderContext,
-        owner: &LineageOwner,
+        owner: &ChainOwner,
         directory: PathBuf,
         preferred: &str,
     ) -> Result<Self, StartError> {
         let taken = directory.join(preferred);
-        for lineage in [preferred.to_owned(), owner.alternative_lineage()] {
-            let path = directory.join(&lineage).display().to_string();
-            let location = JobCheckpointLocation { directory: directory.clone(), lineage };
+        for chain_id in [preferred.to_owned(), owner.alternative_chain_id()] {
+            let path = directory.join(&chain_id).display().to_string();
+            let location = JobCheckpointLocation { directory: directory.clone(), chain_id };
             let storage = context.services.storage(&location)?;
             let failed = |reason| RuntimeError::CheckpointDirectory { location: path.clone(), reason };
             if !context.services.claim_new(&location, owner).map_err(failed)? {
                 continue;
             }
-            if location.lineage != preferred {
+            if location.chain_id != preferred {
                 let reason = format!(
                     "{} belongs to another job with the same id, so this job's checkpoints are in {path}",
                     taken.display()
@@ -156,15 +158,15 @@ impl JobCheckpoints {
     }
 }
 
-/// Makes sure that no other job has claimed the lineage that a job's documents name. A job whose tasks still
+/// Makes sure that no other job has claimed the chain that a job's documents name. A job whose tasks still
 /// run passed this check when they started, so it survives an outage of the storage.
 fn check_owner(
     context: &LeaderContext,
-    owner: &LineageOwner,
+    owner: &ChainOwner,
     location: &JobCheckpointLocation,
     is_running: bool,
 ) -> Result<(), StartError> {
-    let path = location.directory.join(&location.lineage);
+    let path = location.directory.join(&location.chain_id);
     match context.services.claim_existing(location, owner) {
         Ok(None) => Ok(()),
         Ok(Some(other)) => Err(StartError::Recoverable(format!(
@@ -193,8 +195,10 @@ pub(super) fn locate_resume_checkpoint(
     if let (Some(details), Some(checkpoint)) = (&mut recovered.details, checkpoint) {
         let services = &*context.services;
         let cluster_directory = &context.checkpoint_directory;
-        let stored =
-            JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+        let stored = JobCheckpointLocation {
+            directory: details.directory.clone(),
+            chain_id: details.chain_id.clone(),
+        };
         // Existing tasks keep writing to their original directory.
         let location = if has_tasks {
             stored
@@ -224,9 +228,11 @@ pub(super) fn current_location(
     stored: JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> JobCheckpointLocation {
-    let own_location =
-        JobCheckpointLocation { directory: cluster_directory.to_path_buf(), lineage: stored.lineage.clone() };
-    let belongs_to_other_job = || match (LineageOwner::read(&own_location), LineageOwner::read(&stored)) {
+    let own_location = JobCheckpointLocation {
+        directory: cluster_directory.to_path_buf(),
+        chain_id: stored.chain_id.clone(),
+    };
+    let belongs_to_other_job = || match (ChainOwner::read(&own_location), ChainOwner::read(&stored)) {
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is_submission(&ours.job, ours.submitted_ms),
         _ => false,
     };
@@ -253,7 +259,7 @@ pub(super) fn check_exists(
     }
 
     let checkpoint_path =
-        |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
+        |directory: &Path| directory.join(&location.chain_id).join(format!("chk-{checkpoint}"));
     if let Err(error) =
         streamkeeper_files::disk::try_is_file(&checkpoint_path(&location.directory).join("_metadata"))
     {
@@ -283,7 +289,7 @@ mod tests {
     fn moved_or_copied_checkpoint_is_used_at_its_new_location() {
         let root = tempfile::tempdir().expect("a directory");
         let location =
-            |name: &str| JobCheckpointLocation { directory: root.path().join(name), lineage: "l".into() };
+            |name: &str| JobCheckpointLocation { directory: root.path().join(name), chain_id: "l".into() };
         let complete = |name: &str| {
             let checkpoint: PathBuf = location(name).directory.join("l/chk-6");
             std::fs::create_dir_all(&checkpoint).expect("created");
@@ -317,7 +323,7 @@ mod tests {
         );
 
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
-            LineageOwner::new("l", submitted_ms, String::new())
+            ChainOwner::new("l", submitted_ms, String::new())
                 .claim_existing(&location(name))
                 .expect("writable");
         }

@@ -3,7 +3,7 @@
 //! Invariant: checkpoints are deleted only after a result that does not reference them is known to be stored.
 //! Checkpoints from which lost rows can be recovered are never deleted. Savepoints belong to the user and are
 //! kept; so is one that the job claimed, unless one of the job's own checkpoints has superseded it. Nothing
-//! is deleted in a checkpoint lineage that another job owns. Checkpoints that are newer than the latest one
+//! is deleted in a checkpoint chain that another job owns. Checkpoints that are newer than the latest one
 //! recorded in ZooKeeper are retained.
 
 use std::path::Path;
@@ -30,6 +30,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
+use crate::chain_owner::{self, ChainOwner};
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
@@ -41,7 +42,6 @@ use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
 use crate::jobmanager::view::CheckpointSettingsView;
-use crate::lineage_owner::{self, LineageOwner};
 use crate::plan_version::generations;
 use crate::planner::JobCheckpointLocation;
 use crate::tables::plain;
@@ -108,7 +108,7 @@ fn write_result(
         context.owner(termination.job, documents.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
     let mut remaining = RemainingCheckpoints::from_job(&documents, owner)
         .relocated(context)
-        .or_claimed_lineage(context, termination.settings.as_ref());
+        .or_claimed_chain(context, termination.settings.as_ref());
     let is_discarded =
         documents.desired.as_ref().is_some_and(|request| desired::discards_checkpoints(&request.value));
     let is_pointer_outdated = remaining.roll_forward(context);
@@ -243,7 +243,7 @@ pub(crate) fn check_export(context: &LeaderContext, job: JobId, savepoint: &Path
             context.store.read(&job.to_string()).map_err(|_| "the job's documents cannot be read")?;
         let recovered = RecoveredJob::from_documents(documents)?;
         let Some(point) = restore_point(&recovered.documents, now_ms()) else { return Ok(()) };
-        let location = JobCheckpointLocation { directory: point.directory, lineage: point.lineage };
+        let location = JobCheckpointLocation { directory: point.directory, chain_id: point.chain_id };
         let storage = context.services.storage(&location);
         storage
             .and_then(|storage| storage.check_readable(point.checkpoint))
@@ -273,15 +273,15 @@ struct RemainingCheckpoints {
     pointer: CheckpointPointer,
     /// The checkpoint that the job was started from, if it has completed none.
     restored: Option<CheckpointId>,
-    owner: LineageOwner,
-    /// Whether the job has no assignment. Such a job may have claimed a lineage that none of its documents
+    owner: ChainOwner,
+    /// Whether the job has no assignment. Such a job may have claimed a chain that none of its documents
     /// names.
     is_unplaced: bool,
     expires_ms: Option<u64>,
 }
 
 impl RemainingCheckpoints {
-    fn from_job(job: &Job, owner: LineageOwner) -> Self {
+    fn from_job(job: &Job, owner: ChainOwner) -> Self {
         let none = Self {
             pointer: CheckpointPointer::default(),
             restored: None,
@@ -289,7 +289,7 @@ impl RemainingCheckpoints {
             is_unplaced: false,
             expires_ms: None,
         };
-        // A corrupt pointer may have referenced any checkpoint. Return no lineage, so that nothing is
+        // A corrupt pointer may have referenced any checkpoint. Return no chain, so that nothing is
         // deleted.
         if job.problems.contains_key(&JobPart::Checkpoint) {
             return none;
@@ -297,7 +297,7 @@ impl RemainingCheckpoints {
         let mut pointer = job.checkpoint.as_ref().map(|pointer| pointer.value.clone()).unwrap_or_default();
         let assignment =
             job.assignment.as_ref().map(|assignment| AssignmentDetails::from_assignment(&assignment.value));
-        let is_unplaced = pointer.lineage.is_empty() && matches!(assignment, None | Some(Ok(None)));
+        let is_unplaced = pointer.chain_id.is_empty() && matches!(assignment, None | Some(Ok(None)));
         if !pointer.retained.is_empty() {
             return Self { pointer, is_unplaced, ..none };
         }
@@ -306,7 +306,7 @@ impl RemainingCheckpoints {
             return Self { pointer, is_unplaced, ..none };
         };
         pointer.directory = details.directory.display().to_string();
-        pointer.lineage = details.lineage;
+        pointer.chain_id = details.chain_id;
         pointer.retained = details.restored.into_iter().collect();
         Self { pointer, restored: details.restored, ..none }
     }
@@ -314,8 +314,8 @@ impl RemainingCheckpoints {
     /// Updates the checkpoint path, in case the cluster's directory was moved.
     fn relocated(mut self, context: &LeaderContext) -> Self {
         if let Some(latest) = self.pointer.latest() {
-            let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-            let stored = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+            let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
+            let stored = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
             let location = checkpoints::current_location(
                 &*context.services,
                 &context.checkpoint_directory,
@@ -327,19 +327,19 @@ impl RemainingCheckpoints {
         self
     }
 
-    /// Finds the lineage of a job that was never placed. It may hold an imported checkpoint.
-    fn or_claimed_lineage(mut self, context: &LeaderContext, settings: Option<&JobSettings>) -> Self {
+    /// Finds the chain of a job that was never placed. It may hold an imported checkpoint.
+    fn or_claimed_chain(mut self, context: &LeaderContext, settings: Option<&JobSettings>) -> Self {
         if !self.is_unplaced {
             return self;
         }
         let configured = settings.and_then(|settings| settings.checkpoint_directory.as_ref());
         let directory = configured.unwrap_or(&context.checkpoint_directory);
         let Ok(directory) = streamkeeper_files::path::absolute(directory) else { return self };
-        for lineage in [self.owner.job.clone(), self.owner.alternative_lineage()] {
-            let location = JobCheckpointLocation { directory: directory.clone(), lineage };
-            if LineageOwner::read(&location).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
+        for chain_id in [self.owner.job.clone(), self.owner.alternative_chain_id()] {
+            let location = JobCheckpointLocation { directory: directory.clone(), chain_id };
+            if ChainOwner::read(&location).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
                 self.pointer.directory = directory.display().to_string();
-                self.pointer.lineage = location.lineage;
+                self.pointer.chain_id = location.chain_id;
             }
         }
         self
@@ -348,9 +348,9 @@ impl RemainingCheckpoints {
     /// Advances the job's checkpoint pointer to the newest checkpoint that has a completion marker. Returns
     /// whether the pointer was outdated.
     fn roll_forward(&mut self, context: &LeaderContext) -> bool {
-        let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-        let location = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
-        if lineage.is_empty() || !context.services.may_exist(&location) {
+        let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
+        let location = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
+        if chain_id.is_empty() || !context.services.may_exist(&location) {
             return false;
         }
 
@@ -371,8 +371,8 @@ impl RemainingCheckpoints {
 
     /// Whether the version that wrote the last checkpoint had this generation. `None` if that cannot be read.
     fn has_generation(&self, context: &LeaderContext, generation: &str) -> Option<bool> {
-        let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-        let location = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+        let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
+        let location = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
         let checkpoint = self.pointer.latest()?;
         let manifest = context.services.storage(&location).ok()?.manifest(checkpoint).ok()?;
         Some(recorded_generations(&manifest).contains(generation))
@@ -389,8 +389,8 @@ impl RemainingCheckpoints {
             return context.notify_dispatcher(Event::Exported(job, Ok(0)));
         };
 
-        let CheckpointPointer { directory, lineage, .. } = self.pointer.clone();
-        let from = CheckpointLocation { directory: directory.into(), lineage, checkpoint };
+        let CheckpointPointer { directory, chain_id, .. } = self.pointer.clone();
+        let from = CheckpointLocation { directory: directory.into(), chain_id, checkpoint };
         let outcome = match export::export(&from, savepoint, true) {
             Ok(()) => {
                 termination.state = JobState::Finished;
@@ -405,24 +405,24 @@ impl RemainingCheckpoints {
         context.notify_dispatcher(Event::Exported(job, outcome));
     }
 
-    /// Deletes the checkpoints unless they are retained, and releases the lineage if none remain. Files that
+    /// Deletes the checkpoints unless they are retained, and releases the chain if none remain. Files that
     /// cannot be deleted are left to `gc`, which finds their directory in the job's result.
     fn clean_up(self, context: &LeaderContext, is_retained: bool) {
-        let CheckpointPointer { lineage, directory, retained, kept } = self.pointer;
-        if lineage.is_empty() {
+        let CheckpointPointer { chain_id, directory, retained, kept } = self.pointer;
+        if chain_id.is_empty() {
             return;
         }
-        let location = JobCheckpointLocation { directory: directory.into(), lineage };
+        let location = JobCheckpointLocation { directory: directory.into(), chain_id };
         let failed = |error: &dyn std::fmt::Display| {
-            let lineage_path = location.directory.join(&location.lineage);
+            let chain_path = location.directory.join(&location.chain_id);
             warn!(
                 Growth,
                 "cannot clean up the checkpoints of an ended job in {}: {error}",
-                lineage_path.display()
+                chain_path.display()
             );
         };
 
-        let owner = match LineageOwner::read(&location) {
+        let owner = match ChainOwner::read(&location) {
             Ok(Some(other)) if !other.is_submission(&self.owner.job, self.owner.submitted_ms) => {
                 return failed(&"they belong to another job with the same id");
             }
@@ -438,7 +438,7 @@ impl RemainingCheckpoints {
                 failed(&error);
             }
         }
-        // A job that has completed no checkpoint may still have files of a killed process. In the lineage of
+        // A job that has completed no checkpoint may still have files of a killed process. In the chain of
         // an unplaced job, they may be the checkpoint that it was to start from.
         let is_unused = latest.is_none() && kept.is_empty() && owner.is_some() && !self.is_unplaced;
         if !to_delete.is_empty() || (is_unused && !is_retained) {
@@ -450,14 +450,14 @@ impl RemainingCheckpoints {
 
         let released = match owner {
             None => Ok(()),
-            Some(_) if to_keep.is_empty() && kept.is_empty() => lineage_owner::release(&location),
+            Some(_) if to_keep.is_empty() && kept.is_empty() => chain_owner::release(&location),
             Some(owner) if kept.is_empty() => {
-                LineageOwner { expires_ms: self.expires_ms, ..owner }.mark_ended(&location)
+                ChainOwner { expires_ms: self.expires_ms, ..owner }.mark_ended(&location)
             }
             Some(owner) => owner.mark_ended(&location),
         };
         released.unwrap_or_else(|error| failed(&error));
-        prune_archive(&location.directory, &location.lineage);
+        prune_archive(&location.directory, &location.chain_id);
     }
 }
 

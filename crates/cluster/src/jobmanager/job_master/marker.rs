@@ -7,13 +7,13 @@
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::checkpoint::listing::LineageListing;
+use streamkeeper_dataflow::checkpoint::listing::ChainListing;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 
 /// The content of the file `chk-N/_completed`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct CompletionMarker {
-    /// Identifies the submission, because a later job may reuse the id and the lineage.
+    /// Identifies the submission, because a later job may reuse the id and the checkpoint chain.
     submitted_ms: u64,
     /// Identifies the version of the job that took the checkpoint.
     statements_hash: u64,
@@ -42,7 +42,7 @@ impl CompletionMarker {
         latest: Option<CheckpointId>,
         submitted_ms: u64,
         storage: &CheckpointStorage,
-        listing: &LineageListing,
+        listing: &ChainListing,
     ) -> Result<Option<Self>, String> {
         for checkpoint in listing.marked.iter().copied().rev().take_while(|id| Some(*id) > latest) {
             let content = storage.read_marker(checkpoint).map_err(|error| error.to_string())?;

@@ -35,7 +35,7 @@ use super::event::Event;
 use super::leader_store::LeaderStore;
 use super::services::Services;
 use super::slot_manager::SlotManager;
-use crate::lineage_owner::LineageOwner;
+use crate::chain_owner::ChainOwner;
 use crate::planner::Planner;
 
 /// The services that all jobs of a leader share.
@@ -59,9 +59,9 @@ impl LeaderContext {
         let _ = self.events.send(Event::Dispatcher(self.store.epoch(), event));
     }
 
-    /// Builds the record that identifies a job of this cluster as the owner of a checkpoint lineage.
-    fn owner(&self, job: JobId, submitted_ms: u64) -> LineageOwner {
-        LineageOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
+    /// Builds the record that identifies a job of this cluster as the owner of a checkpoint chain.
+    fn owner(&self, job: JobId, submitted_ms: u64) -> ChainOwner {
+        ChainOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
     }
 
     /// Appends an entry to the journal.

@@ -24,7 +24,7 @@ pub(super) fn read_progress(store: &dyn LeaderStore, job: &str) -> Result<Vec<So
         };
         let Some(latest) = restore_point(&documents, now_ms()) else { return Ok(Vec::new()) };
 
-        let storage = CheckpointStorage::directory(&latest.directory, &latest.lineage);
+        let storage = CheckpointStorage::directory(&latest.directory, &latest.chain_id);
         match storage.and_then(|storage| stored_progress(&storage, latest.checkpoint)) {
             Ok((_, sources)) => return Ok(sources.into_values().collect()),
             Err(error) => failure = error.to_string(),

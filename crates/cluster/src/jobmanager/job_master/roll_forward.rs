@@ -10,7 +10,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::CheckpointPointer;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::checkpoint::listing::LineageListing;
+use streamkeeper_dataflow::checkpoint::listing::ChainListing;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 
 use super::LeaderContext;
@@ -54,8 +54,8 @@ pub(super) fn roll_forward_unplaced_job(
     vertex_count: usize,
 ) -> Result<bool, String> {
     let owner = context.owner(job, recovered.spec.submitted_ms);
-    for lineage in [owner.job.clone(), owner.alternative_lineage()] {
-        let location = JobCheckpointLocation { directory: directory.to_owned(), lineage };
+    for chain_id in [owner.job.clone(), owner.alternative_chain_id()] {
+        let location = JobCheckpointLocation { directory: directory.to_owned(), chain_id };
         if context
             .services
             .owner(&location)
@@ -64,7 +64,7 @@ pub(super) fn roll_forward_unplaced_job(
             let details = AssignmentDetails {
                 attempts: (0..vertex_count).map(|vertex| (vertex, 0)).collect(),
                 directory: location.directory,
-                lineage: location.lineage,
+                chain_id: location.chain_id,
                 ..AssignmentDetails::default()
             };
             return roll_forward(context, job, recovered, details, ExistingTasks::None);
@@ -73,7 +73,7 @@ pub(super) fn roll_forward_unplaced_job(
     Ok(false)
 }
 
-/// Whether the cluster's own checkpoint directory holds an up-to-date copy of the job's lineage.
+/// Whether the cluster's own checkpoint directory holds an up-to-date copy of the job's checkpoint chain.
 fn has_own_copy(
     context: &LeaderContext,
     job: JobId,
@@ -81,7 +81,7 @@ fn has_own_copy(
     details: &AssignmentDetails,
 ) -> bool {
     let directory = context.checkpoint_directory.clone();
-    let location = JobCheckpointLocation { directory, lineage: details.lineage.clone() };
+    let location = JobCheckpointLocation { directory, chain_id: details.chain_id.clone() };
     if location.directory == details.directory || !context.services.may_exist(&location) {
         return false;
     }
@@ -104,11 +104,11 @@ fn roll_forward(
     tasks: ExistingTasks,
 ) -> Result<bool, String> {
     let location =
-        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
-    let lineage_path = location.directory.join(&location.lineage);
+        JobCheckpointLocation { directory: details.directory.clone(), chain_id: details.chain_id.clone() };
+    let chain_path = location.directory.join(&location.chain_id);
     let submitted_ms = recovered.spec.submitted_ms;
 
-    // Skip a lineage that is missing or belongs to another job, because the caller reports that.
+    // Skip a chain that is missing or belongs to another job, because the caller reports that.
     if !context.services.may_exist(&location) {
         return Ok(false);
     }
@@ -117,7 +117,7 @@ fn roll_forward(
         Some(owner) if owner.has_ended => {
             return Err(format!(
                 "the job ended after ZooKeeper's data was backed up; cancel it. Its checkpoints stay in {}",
-                lineage_path.display()
+                chain_path.display()
             ));
         }
         _ => {}
@@ -135,7 +135,7 @@ fn roll_forward(
         return Err(format!(
             "the job was upgraded after ZooKeeper's data was backed up; cancel it, and submit its current \
              version with --from-savepoint {}",
-            lineage_path.display()
+            chain_path.display()
         ));
     }
 
@@ -151,7 +151,7 @@ fn roll_forward(
         *attempt = (*attempt).max(marker.attempt.saturating_add(SKIPPED_ATTEMPTS));
     }
     let pointer = CheckpointPointer {
-        lineage: location.lineage,
+        chain_id: location.chain_id,
         directory: location.directory.display().to_string(),
         retained: marker.retained,
         kept: marker.kept,
@@ -171,7 +171,7 @@ fn confirm_pointer(
     recovered: &RecoveredJob,
     details: &AssignmentDetails,
     storage: &CheckpointStorage,
-    listing: &LineageListing,
+    listing: &ChainListing,
     tasks: ExistingTasks,
 ) -> Result<(), String> {
     let pointer = recovered.pointer();

@@ -184,7 +184,7 @@ fn try_start(
         job,
         spec: serde_json::to_string(&sealed::spec_for_workers(&spec)?).map_err(|e| e.to_string())?,
         checkpoint_directory: location.directory.clone(),
-        lineage: location.lineage.clone(),
+        chain_id: location.chain_id.clone(),
         fingerprint: graph.fingerprint(),
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
@@ -236,7 +236,7 @@ fn try_start(
     let aligned_timeout = aligned_timeout(&graph);
     let status_context = context.clone();
     let setup = MasterSetup {
-        config: job_config(&name, location.lineage, &settings, config),
+        config: job_config(&name, location.chain_id, &settings, config),
         storage,
         pointer: Arc::new(pointer),
         begin,

@@ -166,7 +166,7 @@ pub(super) fn check_program_plan(
 fn latest_manifest(context: &LeaderContext, recovered: &RecoveredJob) -> Option<Manifest> {
     let details = recovered.details.as_ref()?;
     let location =
-        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+        JobCheckpointLocation { directory: details.directory.clone(), chain_id: details.chain_id.clone() };
     context.services.storage(&location).ok()?.manifest(recovered.resume_checkpoint()?).ok()
 }
 
@@ -318,7 +318,7 @@ fn prepare_checkpoint(
     };
 
     let location =
-        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+        JobCheckpointLocation { directory: details.directory.clone(), chain_id: details.chain_id.clone() };
     let storage = context.services.storage(&location)?;
     if point.fallback == Some(Obstacle::Backpressure)
         && loses_in_flight_rows(graph, &storage.manifest(checkpoint)?)
@@ -345,8 +345,8 @@ fn prepare_checkpoint(
         .map_err(SwitchError::Rejected)?;
 
     if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
-        let JobCheckpointLocation { directory, lineage } = location;
-        export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint, false)?;
+        let JobCheckpointLocation { directory, chain_id } = location;
+        export(&CheckpointLocation { directory, chain_id, checkpoint }, savepoint, false)?;
     }
     if let Some(shadow) = shadow {
         graft(graph, &storage, checkpoint, shadow)?;

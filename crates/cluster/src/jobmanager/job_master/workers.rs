@@ -363,7 +363,7 @@ impl CheckpointStore for PointerInZooKeeper {
     /// Writes the checkpoint pointer to ZooKeeper. Blocks until the outcome is known or leadership is lost.
     fn publish(&self, pointer: &Pointer) -> Result<(), String> {
         let new_pointer = CheckpointPointer {
-            lineage: self.location.lineage.clone(),
+            chain_id: self.location.chain_id.clone(),
             directory: self.location.directory.display().to_string(),
             retained: pointer.retained.clone(),
             kept: pointer.kept.clone(),

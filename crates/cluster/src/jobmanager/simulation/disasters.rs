@@ -207,8 +207,8 @@ fn rollback_duplicates_rows_if_the_checkpoint_pointer_is_not_checked_against_sto
 #[test]
 fn storage_loss_discards_tasks_if_the_restore_point_is_not_checked() {
     assert_some_seed_fails_with("healthy tasks are discarded", |world| {
-        let lineage = lock(&world.zookeeper).id.to_string();
-        world.storages.insert(&lineage, &world.object_store, false);
+        let chain_id = lock(&world.zookeeper).id.to_string();
+        world.storages.insert(&chain_id, &world.object_store, false);
         simulate_storage_loss(world);
     });
 }

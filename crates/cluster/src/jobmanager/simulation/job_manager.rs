@@ -22,12 +22,12 @@ use streamkeeper_test_rounds::Random;
 use super::job::SimulatedJob;
 use super::storages::Storages;
 use super::zookeeper::{DeposedWrite, SimulatedStore, ZooKeeper};
+use crate::chain_owner::ChainOwner;
 use crate::jobmanager::event::Event;
 use crate::jobmanager::io_executor::{BlockingWork, IoExecutor};
 use crate::jobmanager::main_thread::{MainThread, MainThreadOptions};
 use crate::jobmanager::services::Services;
 use crate::jobmanager::watches::JobManagerWatches;
-use crate::lineage_owner::LineageOwner;
 use crate::planner::JobCheckpointLocation;
 use crate::rpc::Heartbeat;
 
@@ -72,30 +72,30 @@ impl Services for SimulatedServices {
     }
 
     fn storage(&self, location: &JobCheckpointLocation) -> Result<Arc<CheckpointStorage>, Error> {
-        Ok(self.0.storages.of(&location.lineage))
+        Ok(self.0.storages.of(&location.chain_id))
     }
 
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
-        self.0.storages.of(&location.lineage).manifest(checkpoint).is_ok()
+        self.0.storages.of(&location.chain_id).manifest(checkpoint).is_ok()
     }
 
     fn may_exist(&self, _: &JobCheckpointLocation) -> bool {
         !self.0.trusts_pointer
     }
 
-    fn owner(&self, location: &JobCheckpointLocation) -> Option<LineageOwner> {
-        Some(LineageOwner::new(&location.lineage, 0, String::new()))
+    fn owner(&self, location: &JobCheckpointLocation) -> Option<ChainOwner> {
+        Some(ChainOwner::new(&location.chain_id, 0, String::new()))
     }
 
-    fn claim_new(&self, _: &JobCheckpointLocation, _: &LineageOwner) -> std::io::Result<bool> {
+    fn claim_new(&self, _: &JobCheckpointLocation, _: &ChainOwner) -> std::io::Result<bool> {
         Ok(true)
     }
 
     fn claim_existing(
         &self,
         _: &JobCheckpointLocation,
-        _: &LineageOwner,
-    ) -> std::io::Result<Option<LineageOwner>> {
+        _: &ChainOwner,
+    ) -> std::io::Result<Option<ChainOwner>> {
         Ok(None)
     }
 

@@ -424,7 +424,7 @@ impl TaskManager {
             .flat_map(|slot_index| tasks(*slot_index, executor.slots[slot_index].attempt))
             .collect();
         let states = passed.into_values().flatten().collect();
-        let storage = self.storages.of(&executor.open.lineage);
+        let storage = self.storages.of(&executor.open.chain_id);
         let report = match write_model_state(&storage, checkpoint, &self.me.id, states) {
             Ok(entries) => {
                 Report::Snapshot { checkpoint, tasks, state: entries.into(), status: Default::default() }

@@ -326,7 +326,7 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         checkpoint_directory: pointer
             .or(result.map(|r| &r.checkpoint))
             .filter(|pointer| !pointer.directory.is_empty())
-            .map(|pointer| format!("{}/{}", pointer.directory, pointer.lineage))
+            .map(|pointer| format!("{}/{}", pointer.directory, pointer.chain_id))
             .unwrap_or_default(),
         parallelism: spec.map(|s| s.parallelism).or(result.map(|r| r.parallelism)).unwrap_or(0),
         wanted_parallelism: 0,

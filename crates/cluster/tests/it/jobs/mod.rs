@@ -299,7 +299,7 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
 }
 
 /// Runs a job, removes the leader, and asserts that another JobManager adopts the job unchanged.
-fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>) {
+fn assert_failover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>) {
     let cluster = TestCluster::start();
     let first = cluster.job_manager("first");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -333,7 +333,7 @@ fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>)
 
 #[test]
 fn stopped_leader_is_replaced_without_restarting_tasks() {
-    assert_takeover(|leader| {
+    assert_failover(|leader| {
         leader.stop();
         None
     });
@@ -341,7 +341,7 @@ fn stopped_leader_is_replaced_without_restarting_tasks() {
 
 #[test]
 fn dead_leader_is_deposed_before_its_session_expires_and_no_task_restarts() {
-    assert_takeover(|leader| {
+    assert_failover(|leader| {
         // Keep the session alive.
         let session = leader.zookeeper().clone();
         drop(leader);
@@ -352,7 +352,7 @@ fn dead_leader_is_deposed_before_its_session_expires_and_no_task_restarts() {
 
 #[test]
 fn a_leader_that_has_lost_its_session_steps_down_and_no_task_restarts() {
-    assert_takeover(|leader| {
+    assert_failover(|leader| {
         block_on(leader.zookeeper().expire_session()).unwrap();
         Some(leader)
     });
@@ -537,7 +537,7 @@ fn zookeeper_writes_stay_within_their_budget() {
     finish(&cluster, &second.handle());
     // Five transactions: the session's close, the new leadership, the new leader's checkpoint, the final
     // checkpoint, and the result. Allow a sixth: if the old leader's exit is detected in two ways, the second
-    // takeover attempt fails but still consumes a zxid.
+    // failover attempt fails but still consumes a zxid.
     let cost = transaction_count(&cluster) - before;
     assert!((5..=6).contains(&cost), "the failover and the end of the job took {cost} transactions");
 }

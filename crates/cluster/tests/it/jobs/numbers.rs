@@ -287,7 +287,7 @@ impl Committer for Numbers {
 
     fn recover(
         &self,
-        _lineage: &str,
+        _chain_id: &str,
         _attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {

@@ -61,7 +61,7 @@ fn clusters_sharing_a_job_id_do_not_delete_each_others_checkpoints() {
             let checkpoint = run_checkpointed_job(&staging, &theirs);
             theirs.cancel(JOB).unwrap();
             wait_for_state(&theirs, JobState::Canceled);
-            wait_for("the lineage to be deleted", || !checkpoint.parent().unwrap().exists());
+            wait_for("the checkpoint chain to be deleted", || !checkpoint.parent().unwrap().exists());
         };
         if staging_ends_first {
             run_and_cancel();

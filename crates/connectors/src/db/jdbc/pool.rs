@@ -36,7 +36,7 @@ pub(super) enum Purpose {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PoolKey {
-    lineage: String,
+    chain_id: String,
     connection_settings: String,
     purpose: Purpose,
 }
@@ -44,7 +44,7 @@ struct PoolKey {
 /// A sink's access to its job's connections.
 pub(super) struct ConnectionPool {
     database: JdbcTable,
-    lineage: String,
+    chain_id: String,
     size: usize,
 }
 
@@ -53,8 +53,8 @@ impl ConnectionPool {
         Self { size: MAX_CONNECTIONS.max(context.parallelism), ..Self::of_job(database, &context.lineage) }
     }
 
-    pub(super) fn of_job(database: &JdbcTable, lineage: &str) -> Self {
-        Self { database: database.clone(), lineage: lineage.to_owned(), size: MAX_CONNECTIONS }
+    pub(super) fn of_job(database: &JdbcTable, chain_id: &str) -> Self {
+        Self { database: database.clone(), chain_id: chain_id.to_owned(), size: MAX_CONNECTIONS }
     }
 
     /// Returns a connection to a writable server. It connects unless the shared connection is open.
@@ -73,7 +73,7 @@ impl ConnectionPool {
         });
 
         let connection_settings = self.database.connection_settings.clone();
-        let key = PoolKey { lineage: self.lineage.clone(), connection_settings, purpose };
+        let key = PoolKey { chain_id: self.chain_id.clone(), connection_settings, purpose };
         let pool = pools.entry(key).or_default();
         let mut usable: Vec<_> = pool.iter().filter_map(Weak::upgrade).collect();
         usable.retain(|connection| !connection.has_lost_tables.load(Ordering::Relaxed));

@@ -58,8 +58,8 @@ pub(super) enum CommitStatus {
 }
 
 /// Identifies a sink in a job and all its restores.
-pub(super) fn sink_id(lineage: &str, uid: &str) -> String {
-    format!("{lineage}/{uid}")
+pub(super) fn sink_id(chain_id: &str, uid: &str) -> String {
+    format!("{chain_id}/{uid}")
 }
 
 pub(super) fn decode_error(error: impl std::fmt::Display) -> OperatorError {

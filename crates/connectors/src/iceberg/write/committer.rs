@@ -404,11 +404,11 @@ fn scoped_files<'a>(
 }
 
 impl Committer for IcebergCommitter {
-    fn on_fresh_start(&self, lineage: &str, uid: &str) -> OperatorResult<()> {
+    fn on_fresh_start(&self, chain_id: &str, uid: &str) -> OperatorResult<()> {
         if !self.target.is_serializable() {
             return Ok(());
         }
-        isolation::record_base(&self.target.open()?, &self.target.branch, &sink_id(lineage, uid))
+        isolation::record_base(&self.target.open()?, &self.target.branch, &sink_id(chain_id, uid))
     }
 
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {

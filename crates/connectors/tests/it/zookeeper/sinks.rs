@@ -13,7 +13,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use super::server::{ExternalClient, quorum, start_server};
 use crate::harness::context;
 
-const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
+const CHAIN_ID: &str = "0123456789abcdef0123456789abcdef";
 
 fn table(keeper: &Keeper, extra_options: &[(&str, &str)]) -> TableDescriptor {
     let quorum = quorum(keeper);
@@ -120,7 +120,7 @@ fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
     // Killed between prepare and commit; the next attempt restores checkpoint 1.
     let restored_sink = sink(&keeper, &[]);
     let committer = restored_sink.committer().unwrap();
-    committer.recover(LINEAGE, None, &checkpointed).unwrap();
+    committer.recover(CHAIN_ID, None, &checkpointed).unwrap();
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
     let mut writer = restored_sink.writer(&context(0, 1)).unwrap();
 
@@ -135,13 +135,13 @@ fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":3}"#));
 
     // A second restore repeats a commit that has already succeeded.
-    committer.recover(LINEAGE, None, &second).unwrap();
+    committer.recover(CHAIN_ID, None, &second).unwrap();
     let version = streamkeeper_zookeeper::block_on(client.0.get("/out/a")).unwrap().1.version;
     assert_eq!(version, 1);
 
     // A consumer has deleted the znode in the meantime.
     streamkeeper_zookeeper::block_on(client.0.delete("/out/a", None)).unwrap();
-    sink(&keeper, &[]).committer().unwrap().recover(LINEAGE, None, &second).unwrap();
+    sink(&keeper, &[]).committer().unwrap().recover(CHAIN_ID, None, &second).unwrap();
     assert_eq!(client.get("/out/a"), None);
 }
 

@@ -178,16 +178,16 @@ impl ErrorMonitor {
         Self { may_have_skipped_rows, ..Self::default() }
     }
 
-    pub(crate) fn add_operator(&mut self, uid: &str, name: &str, policy: BadRowPolicy, lineage: &str) {
+    pub(crate) fn add_operator(&mut self, uid: &str, name: &str, policy: BadRowPolicy, chain_id: &str) {
         let timeout = policy.timeout.map_or(Duration::ZERO, |timeout| timeout.idle);
         let state = MonitorState {
             ledger: Ledger::new(timeout, policy.disposal == Disposal::DeadLetter),
-            idle_time: IdleTimeMeter::new(lineage),
+            idle_time: IdleTimeMeter::new(chain_id),
             checked_at: None,
             pending_duration: Duration::ZERO,
             has_warned: false,
         };
-        let history_of = |source: &CopiedSource| RecentBatches::shared(lineage, &source.uid);
+        let history_of = |source: &CopiedSource| RecentBatches::shared(chain_id, &source.uid);
         self.operators.push(Arc::new(OperatorErrors {
             uid: uid.to_owned(),
             name: name.to_owned(),

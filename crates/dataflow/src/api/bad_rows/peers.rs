@@ -34,7 +34,7 @@ pub(crate) struct PeerSetup<'a> {
     pub(crate) network: &'a dyn Network,
     /// The edge of the requests. The responses use the next index.
     pub(crate) edge: EdgeId,
-    pub(crate) lineage: &'a str,
+    pub(crate) chain_id: &'a str,
     pub(crate) own_slot: usize,
     /// The address of each other process.
     pub(crate) addresses: BTreeMap<usize, &'a str>,
@@ -130,7 +130,7 @@ impl PeerBatches {
         let response_edge = request_edge + 1;
 
         let histories =
-            setup.sources.keys().map(|uid| (uid.clone(), RecentBatches::shared(setup.lineage, uid)));
+            setup.sources.keys().map(|uid| (uid.clone(), RecentBatches::shared(setup.chain_id, uid)));
         let server = Arc::new(Server { histories: histories.collect(), ..Server::default() });
         let clients = setup.connect(response_edge, request_edge, &server.signal);
         let running = Arc::clone(&server);

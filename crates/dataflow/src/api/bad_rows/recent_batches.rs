@@ -22,7 +22,7 @@ const MIN_ROW_BYTES: usize = 128;
 /// The minimum size that a batch counts for, for the same reason.
 const MIN_BATCH_BYTES: usize = 16 << 10;
 
-/// The histories of this process, by lineage and source uid.
+/// The histories of this process, by checkpoint chain and source uid.
 static HISTORIES: Mutex<BTreeMap<(String, String), Weak<RecentBatches>>> = Mutex::new(BTreeMap::new());
 
 /// Relates the rows of an operator to the source that they copy.
@@ -73,11 +73,11 @@ struct RetainedBatch {
 }
 
 impl RecentBatches {
-    pub(super) fn shared(lineage: &str, source_uid: &str) -> Arc<Self> {
+    pub(super) fn shared(chain_id: &str, source_uid: &str) -> Arc<Self> {
         let mut histories = lock(&HISTORIES);
         histories.retain(|_, history| history.strong_count() > 0);
 
-        let entry = histories.entry((lineage.to_owned(), source_uid.to_owned())).or_default();
+        let entry = histories.entry((chain_id.to_owned(), source_uid.to_owned())).or_default();
         let history = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&history);
         history

@@ -7,7 +7,7 @@ use crate::checkpoint::storage::{CheckpointStore, Pointer};
 use crate::snapshot::manifest::VERSION;
 use crate::snapshot::manifest::tests::manifest;
 
-/// The backing store of one lineage. Each storage opens it as a separate process would.
+/// The backing store of one checkpoint chain. Each storage opens it as a separate process would.
 enum Backend {
     Directory(tempfile::TempDir),
     S3(Arc<InMemory>),
@@ -47,7 +47,7 @@ fn owner_with_checkpoints(backend: &Backend) -> CheckpointStorage {
     for checkpoint in 1..=3 {
         write(&owner, checkpoint, "old").expect("the write succeeds");
     }
-    owner.publish(&pointer(&[1, 2])).expect("the lineage is new");
+    owner.publish(&pointer(&[1, 2])).expect("the chain is new");
     owner
 }
 
@@ -63,7 +63,7 @@ fn claim_outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<Che
 }
 
 #[test]
-fn lineage_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
+fn chain_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
     for backend in Backend::all() {
         let owner = owner_with_checkpoints(&backend);
         assert!(backend.open().has_live_owner().expect("the pointer is readable"));
@@ -80,7 +80,7 @@ fn lineage_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
         assert!(
             claim_outcome(&backend.open(), named_resume_point(2)).is_err_and(|why| why.contains("newer"))
         );
-        assert_eq!(owner.checkpoint_ids().expect("the lineage is listed"), [1, 2, 3].into());
+        assert_eq!(owner.checkpoint_ids().expect("the chain is listed"), [1, 2, 3].into());
     }
 }
 
@@ -91,12 +91,12 @@ fn claim_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
         // The owner dies before it deletes checkpoint 1.
         owner.publish(&pointer(&[2])).expect("the storage is the owner");
         owner.release();
-        // Take over twice. The first successor dies before it completes a checkpoint.
+        // Acquire the chain twice. The first successor dies before it completes a checkpoint.
         for _ in 0..2 {
             let successor = backend.open();
             assert_eq!(claim_outcome(&successor, ResumePoint::Latest), Ok(2));
-            assert_eq!(successor.checkpoint_ids().expect("the lineage is listed"), [2].into());
-            assert_eq!(successor.last_checkpoint_id().expect("the lineage is listed"), 3);
+            assert_eq!(successor.checkpoint_ids().expect("the chain is listed"), [2].into());
+            assert_eq!(successor.last_checkpoint_id().expect("the chain is listed"), 3);
         }
     }
 }

@@ -96,7 +96,8 @@ impl FileRegistry {
         self.large.get(&file.id())?.stored.clone()
     }
 
-    /// Decides how a large file gets into the lineage. `file_name` names its object if it needs a new one.
+    /// Decides how a large file gets into the checkpoint chain. `file_name` names its object if it needs a
+    /// new one.
     pub(super) fn begin_upload(&mut self, file: &SharedFile, file_name: &str, is_listed: bool) -> UploadStep {
         let unknown = || LargeFile { file: file.downgrade(), stored: None, upload: None, is_listed };
         let large = self.large.entry(file.id()).or_insert_with(unknown);

@@ -355,9 +355,9 @@ fn only_lost_files_are_uploaded_again() {
 fn savepoint_outlives_its_job_and_the_restored_job_outlives_the_savepoint() {
     for is_durable in [true, false] {
         let directory = tempfile::tempdir().unwrap();
-        let storage = |lineage| match is_durable {
-            true => CheckpointStorage::directory(&directory.path().join("checkpoints"), lineage).unwrap(),
-            false => CheckpointStorage::in_memory(lineage).unwrap(),
+        let storage = |chain_id| match is_durable {
+            true => CheckpointStorage::directory(&directory.path().join("checkpoints"), chain_id).unwrap(),
+            false => CheckpointStorage::in_memory(chain_id).unwrap(),
         };
         let mut old = worker_with_files(storage("old"), &[LARGE, 8]);
         complete(&old, 1, 0);

@@ -93,8 +93,8 @@ impl SharedFiles {
         self.store(&storage, file, false).map(drop)
     }
 
-    /// Puts a large file into the lineage, unless it is there. Returns `None` if the file was unregistered during
-    /// its upload.
+    /// Puts a large file into the checkpoint chain, unless it is there. Returns `None` if the file was
+    /// unregistered during its upload.
     pub(super) fn store(
         &self,
         storage: &CheckpointStorage,

@@ -193,8 +193,8 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
     assert!(read("chk-1/imported-1").expect_err("the file is missing").to_string().contains("missing"));
 }
 
-/// Copies a recorded checkpoint into the lineage `l`. The first one is a base, and the two others add a delta
-/// each. Their writer no longer exists.
+/// Copies a recorded checkpoint into the checkpoint chain `l`. The first one is a base, and the two others
+/// add a delta each. Their writer no longer exists.
 fn copy_recorded_checkpoint(directory: &FilePath, checkpoint: CheckpointId) {
     let name = format!("chk-{checkpoint}");
     let source = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/deltas").join(&name);

@@ -1,10 +1,10 @@
 //! Stores [undo logs](crate::snapshot::undo_log) beside the checkpoints. No manifest lists their files.
 //!
-//! - `<lineage>/undo/` has the segments that follow a barrier. They are imported and deleted with the
+//! - `<chain>/undo/` has the segments that follow a barrier. They are imported and deleted with the
 //!   checkpoints.
 //! - `_undo/<target>/` has the *initial* segments, which precede a job's first completed
-//!   checkpoint. They belong to no lineage, so that a new run with the same result finds them.
-//! - `.log-archive/<lineage>/` has copies of the segments that follow a savepoint; see `archive`.
+//!   checkpoint. They belong to no checkpoint chain, so that a new run with the same result finds them.
+//! - `.log-archive/<chain>/` has copies of the segments that follow a savepoint; see `archive`.
 //!
 //! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
 //! segments with at least a checkpoint's id are therefore exactly those that were written after it.
@@ -28,12 +28,12 @@ pub use self::archive::{Garbage, StaleCause, StaleSink, find_garbage, find_stale
 use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
 pub(crate) use self::subtask_log::has_initial_log;
-use super::listing::LineageListing;
+use super::listing::ChainListing;
 use super::storage::CheckpointStorage;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 
-/// The log's directory within a lineage or a savepoint.
+/// The log's directory within a chain or a savepoint.
 const LOG_DIRECTORY: &str = "undo";
 
 /// Segments are read concurrently, and merged by a copy, in groups of up to this size.
@@ -77,7 +77,7 @@ fn or_empty<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
     }
 }
 
-/// Deletes the undo log in the directory of a savepoint, or of a lineage that has no checkpoint left.
+/// Deletes the undo log in the directory of a savepoint, or of a chain that has no checkpoint left.
 ///
 /// # Errors
 /// When the files cannot be listed or deleted.
@@ -101,7 +101,7 @@ pub fn discard(directory: &FilePath) -> io::Result<()> {
 /// The segments that are no longer needed once the `expired` checkpoints are deleted. A checkpoint that is
 /// pinned while later ones expire does not retain its log, which would grow forever.
 pub(super) fn expired_segments(
-    listing: &LineageListing,
+    listing: &ChainListing,
     expired: &[CheckpointId],
     retained: &[CheckpointId],
 ) -> Vec<Path> {
@@ -168,7 +168,7 @@ impl CheckpointStorage {
         target.import_undo_log(FilePath::new(&self.location), checkpoint)
     }
 
-    /// Copies the log from the directory of another lineage, or of a savepoint.
+    /// Copies the log from the directory of another chain, or of a savepoint.
     pub(super) fn import_undo_log(&self, source: &FilePath, checkpoint: CheckpointId) -> Result<(), Error> {
         let log = source.join(LOG_DIRECTORY);
         let read_error = |error: io::Error| Error::CheckpointRead {

@@ -33,7 +33,7 @@ use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::sink_results::SinkResult;
 use crate::snapshot::undo_log::{LogPosition, UndoLog, UndoLogScope, UndoLogStore};
 
-/// The directory of the initial segments, beside the lineages.
+/// The directory of the initial segments, beside the checkpoint chains.
 const INITIAL_DIRECTORY: &str = "_undo";
 
 /// Any job that starts without state deletes initial segments of this age. Their job ended without a checkpoint, and was not rerun.
@@ -76,7 +76,7 @@ pub struct StoredUndoLogs {
 /// What the logs of one task share, so that many sinks need neither many threads nor many listings.
 struct TaskLogs {
     storage: CheckpointStorage,
-    /// The segments of the lineage, from the first restore of a log until the task's first append.
+    /// The segments of the chain, from the first restore of a log until the task's first append.
     listing: Mutex<Option<Vec<Segment>>>,
     /// Whether a log has looked for the abandoned segments of other jobs.
     has_swept: AtomicBool,

@@ -39,7 +39,7 @@ impl Master {
             (snapshot, _) => snapshot,
         };
 
-        self.take_over(&adoption);
+        self.register_reported_tasks(&adoption);
         if latest.as_ref().is_some_and(|latest| latest.has_in_flight) {
             self.coordinator.start_replay(None, self.clock.steady_ms());
         }
@@ -86,7 +86,7 @@ impl Master {
         tracing::info!(
             tasks = self.tasks.values().filter(|task| !task.exited).count(),
             restarting = self.restarting.len(),
-            "took over the job's tasks"
+            "adopted the job's tasks"
         );
         if !self.restarting.is_empty() {
             return None;
@@ -96,7 +96,7 @@ impl Master {
     }
 
     /// Registers the tasks that the workers have reported.
-    fn take_over(&mut self, adoption: &Adoption) {
+    fn register_reported_tasks(&mut self, adoption: &Adoption) {
         self.attempts.clone_from(&adoption.attempts);
         self.deployed_vertices.extend(adoption.attempts.keys());
         for (slot, worker) in self.slots.iter_mut().zip(&adoption.slots) {

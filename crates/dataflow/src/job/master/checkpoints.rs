@@ -217,7 +217,7 @@ impl Master {
         }
         let mut manifest = Manifest {
             v: VERSION,
-            lineage: self.config.lineage.clone(),
+            chain_id: self.config.chain_id.clone(),
             job: self.config.name.clone(),
             checkpoint,
             kind: pending.barrier.kind,

@@ -265,8 +265,8 @@ impl Master {
         let vertex = &self.graph.vertices[v];
         let attempt = self.attempts.get(&v).copied().unwrap_or(0);
         for (uid, committer) in vertex.committers.clone() {
-            let lineage = self.config.lineage.clone();
-            self.run_committer(move || committer.on_fresh_start(&lineage, &uid)).map_err(|source| {
+            let chain_id = self.config.chain_id.clone();
+            self.run_committer(move || committer.on_fresh_start(&chain_id, &uid)).map_err(|source| {
                 Error::Task { operator: vertex.name.clone(), subtask: 0, attempt, source }
             })?;
         }
@@ -330,8 +330,8 @@ impl Master {
                         .map_err(fail)?;
                 }
                 let committer = committer.clone();
-                let lineage = self.config.lineage.clone();
-                let recover = move || committer.recover(&lineage, before_attempt, &committables);
+                let chain_id = self.config.chain_id.clone();
+                let recover = move || committer.recover(&chain_id, before_attempt, &committables);
                 self.run_committer(recover).map_err(fail)?;
             }
         }

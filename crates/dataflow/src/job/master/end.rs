@@ -231,8 +231,8 @@ impl Master {
             for (uid, committer) in &vertex.committers {
                 let committables = items(&last.segments, uid, COMMITTABLES.0);
                 let committer = committer.clone();
-                let lineage = self.config.lineage.clone();
-                let commit = move || committer.commit_last(&lineage, &committables);
+                let chain_id = self.config.chain_id.clone();
+                let commit = move || committer.commit_last(&chain_id, &committables);
                 self.run_committer(commit).map_err(|source| Error::Task {
                     operator: vertex.name.clone(),
                     subtask: 0,

@@ -276,7 +276,7 @@ impl Master {
         // that neither the checkpoint pointer nor a worker knows of.
         let is_fresh = matches!(begin, StartMode::Fresh);
         let mut listed = if is_fresh { Ok(0) } else { storage.last_checkpoint_id() };
-        // Only SQL jobs have an undo log, and a fresh run without a cluster has a new lineage.
+        // Only SQL jobs have an undo log, and a fresh run without a cluster has a new checkpoint chain.
         if graph.plan_info().is_some() && !(is_fresh && workers.is_in_process()) {
             listed = listed.and_then(|id| Ok(id.max(storage.last_logged_barrier()?)));
         }
@@ -685,7 +685,7 @@ fn task_workers(tasks: &HashMap<Subtask, Task>) -> BTreeSet<&WorkerId> {
 
 /// The name of a job in the log.
 fn job_log_label(workers: &dyn Workers, job: &JobConfig) -> String {
-    workers.job_id().unwrap_or_else(|| job.lineage.clone())
+    workers.job_id().unwrap_or_else(|| job.chain_id.clone())
 }
 
 impl Drop for Master {

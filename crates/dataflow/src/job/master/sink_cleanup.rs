@@ -28,7 +28,7 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The cleanup work of one sink.
 struct SinkCleanup {
     committer: std::sync::Arc<dyn Committer>,
-    lineage: String,
+    chain_id: String,
     attempt: u32,
     /// The committables of the last completed checkpoint, which are committed.
     committables: Vec<Committable>,
@@ -39,8 +39,8 @@ struct SinkCleanup {
 impl SinkCleanup {
     fn run(&self, deadline: Instant) -> Result<(), OperatorError> {
         loop {
-            let Self { committer, lineage, attempt, committables, held } = self;
-            match committer.conclude(lineage, *attempt, committables, held) {
+            let Self { committer, chain_id, attempt, committables, held } = self;
+            match committer.conclude(chain_id, *attempt, committables, held) {
                 Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < deadline => {
                     std::thread::sleep(CLEANUP_RETRY_DELAY);
                 }
@@ -162,7 +162,7 @@ impl Master {
             for (uid, committer) in &vertex.committers {
                 let cleanup = SinkCleanup {
                     committer: committer.clone(),
-                    lineage: self.config.lineage.clone(),
+                    chain_id: self.config.chain_id.clone(),
                     attempt: attempt + 1,
                     committables: items(last, uid, COMMITTABLES.0),
                     held: items(later_savepoint, uid, COMMITTABLES.0),

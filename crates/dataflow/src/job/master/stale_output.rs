@@ -37,8 +37,8 @@ impl Master {
         let before_attempt = if is_new_run { None } else { Some(attempt) };
         for (vertex, committer) in namespaces.into_values() {
             let committer = Arc::clone(committer);
-            let lineage = self.config.lineage.clone();
-            self.run_committer(move || committer.abort_stale_output(&lineage, before_attempt)).map_err(
+            let chain_id = self.config.chain_id.clone();
+            self.run_committer(move || committer.abort_stale_output(&chain_id, before_attempt)).map_err(
                 |source| Error::Task { operator: vertex.name.clone(), subtask: 0, attempt, source },
             )?;
         }
@@ -52,12 +52,12 @@ impl Master {
             return;
         }
 
-        let lineage = self.config.lineage.clone();
+        let chain_id = self.config.chain_id.clone();
         let notices = Notices::current();
         let abort = move || {
             notices.enter();
             for committer in committers {
-                if let Err(error) = committer.abort_stale_output(&lineage, Some(attempt)) {
+                if let Err(error) = committer.abort_stale_output(&chain_id, Some(attempt)) {
                     warn_abort_failed(&error);
                 }
             }

@@ -1,7 +1,7 @@
 //! Records which server and ensemble own a data directory, in a file in `dataDir` next to `version-2`.
 //!
 //! A server's epochs and log must count towards a quorum only once, and only for that server. If another
-//! server, or a member of another ensemble, took them over, a quorum could accept uncommitted transactions or
+//! server, or a member of another ensemble, used them, a quorum could accept uncommitted transactions or
 //! lose committed ones. Both cases are rejected before anything is written.
 
 use std::io::{self, Read};

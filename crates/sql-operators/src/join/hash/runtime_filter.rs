@@ -40,13 +40,13 @@ const MAX_SKIPPED_BATCHES: usize = 32;
 /// together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Attempt {
-    lineage: String,
+    chain_id: String,
     number: u32,
 }
 
 impl Attempt {
     pub(super) fn from_context(context: &OperatorContext) -> Self {
-        Self { lineage: context.lineage.clone(), number: context.attempt }
+        Self { chain_id: context.lineage.clone(), number: context.attempt }
     }
 }
 

@@ -7,7 +7,7 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::queryable::TableLocation;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
@@ -33,7 +33,7 @@ impl LocalTable {
         rows: impl Iterator<Item = OperatorResult<RecordBatch>>,
     ) -> OperatorResult<Self> {
         let context =
-            OperatorContext { lineage: new_lineage(), ..OperatorContext::detached("plain table", 0, 1) };
+            OperatorContext { lineage: new_chain_id(), ..OperatorContext::detached("plain table", 0, 1) };
         let mut state = ShardState::open(shape, &context)?;
         for batch in rows {
             state.apply(batch?)?;

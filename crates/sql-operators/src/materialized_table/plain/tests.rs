@@ -17,7 +17,7 @@ use crate::harness::{Harness, batch};
 use crate::materialized_table::ShardWriter;
 use crate::materialized_table::rows::with_count_column;
 use crate::materialized_table::shard::Committer;
-use crate::materialized_table::tests::{HARNESS_LINEAGE, lock_harness_lineage};
+use crate::materialized_table::tests::{HARNESS_CHAIN_ID, lock_harness_chain_id};
 
 const WRITE: WriteId = WriteId([1; 16]);
 
@@ -32,12 +32,12 @@ fn start_task(state: &[StateSegment]) -> Harness {
 }
 
 fn open_session() -> Box<dyn WriteSession> {
-    served(HARNESS_LINEAGE, 0).unwrap().open_write(WRITE, &shape().wanted(&[0])).unwrap()
+    served(HARNESS_CHAIN_ID, 0).unwrap().open_write(WRITE, &shape().wanted(&[0])).unwrap()
 }
 
 fn visible_rows() -> u64 {
     let request = Request { wanted: &shape().wanted(&[0]), seen: None, question: ShardQuery::Status };
-    served(HARNESS_LINEAGE, 0).unwrap().ask(&request).unwrap().head().unwrap().rows
+    served(HARNESS_CHAIN_ID, 0).unwrap().ask(&request).unwrap().head().unwrap().rows
 }
 
 fn stage(session: &mut dyn WriteSession) {
@@ -97,7 +97,7 @@ fn check_retry(last_step: LastStep, restarts: bool) {
 
 #[test]
 fn write_retried_after_any_step_is_applied_once() {
-    let _lineage = lock_harness_lineage();
+    let _chain_id = lock_harness_chain_id();
     for last_step in [LastStep::Stage, LastStep::Commit, LastStep::Checkpoint] {
         check_retry(last_step, false);
         check_retry(last_step, true);

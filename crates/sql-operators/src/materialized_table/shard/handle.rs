@@ -71,7 +71,7 @@ impl queryable::Shard for ShardHandle {
     ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
         let is_resumable = version.is_some();
         let version =
-            version.filter(|version| version.lineage == self.0.lineage).map(|version| version.version);
+            version.filter(|version| version.chain_id == self.0.chain_id).map(|version| version.version);
         let shard = &self.0;
         let columns = self.0.column_positions(request.wanted)?;
 

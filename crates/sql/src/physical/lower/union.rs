@@ -97,7 +97,7 @@ impl Lowering<'_> {
         };
         let is_stateless = nodes()
             .all(|node| matches!(node.kind, K::Calc | K::Inserts | K::Project | K::DropWatermarkColumn));
-        // The Expand takes over the input queue of a slow operator, so both must have the same input.
+        // The Expand inherits the input queue of a slow operator, so both must have the same input.
         let can_share_queue = nodes().enumerate().all(|(position, PhysicalNode { pacing, .. })| {
             !pacing.may_be_slow || (position == 0 && !pacing.reads_config)
         });

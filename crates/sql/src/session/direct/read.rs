@@ -2,7 +2,7 @@
 //!
 //! Invariant: an execution returns the same rows as the job of the query with its values as literals. Where that is
 //! not certain, it returns no result, and the caller runs that job. The job also reports errors of expressions, and
-//! takes over what is too large for a thread that cannot be cancelled.
+//! runs what is too large for a thread that cannot be cancelled.
 
 use std::borrow::Cow;
 use std::cell::Cell;

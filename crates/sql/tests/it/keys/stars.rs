@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::open;
@@ -130,9 +130,9 @@ fn delete_all_rows(changing: &Scripts, settled: &mut Scripts, name: &str) {
 /// Runs a job, and returns the keyed states of its final checkpoint that have rows.
 fn final_states(scripts: &mut Scripts, script: &str) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
-    let lineage = new_lineage();
-    let storage = CheckpointStorage::directory(directory.path(), &lineage).unwrap();
-    run_job_on(plan_job(scripts, script), storage, lineage);
+    let chain_id = new_chain_id();
+    let storage = CheckpointStorage::directory(directory.path(), &chain_id).unwrap();
+    run_job_on(plan_job(scripts, script), storage, chain_id);
 
     let has_rows = |state: &StateEntry| {
         state.kind == StateKind::Keyed && state.name != "watermark" && state.rows != Some(0)

@@ -1,6 +1,6 @@
 //! Tests which operators apply the state TTL. The expectations are those of Flink 2.3's `StreamExec*` nodes.
 
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job;
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
@@ -24,14 +24,14 @@ CREATE TABLE keyed (k BIGINT, n BIGINT, PRIMARY KEY (k) NOT ENFORCED) WITH ('con
 /// Runs a job, and returns the manifest of its final checkpoint.
 fn final_manifest(statements: &str) -> Manifest {
     let directory = tempfile::tempdir().unwrap();
-    let lineage = new_lineage();
+    let chain_id = new_chain_id();
     let mut session = Session::new(config::new());
     let text = format!("{SETUP} {statements}");
     for statement in parse_script(&text).unwrap() {
         let result = session.execute(&statement.node).unwrap_or_else(|e| panic!("{}", e.render(&text, None)));
         if let StatementResult::Job(job) = result {
-            let storage = CheckpointStorage::directory(directory.path(), &lineage).unwrap();
-            run_job_on(*job, storage, lineage.clone());
+            let storage = CheckpointStorage::directory(directory.path(), &chain_id).unwrap();
+            run_job_on(*job, storage, chain_id.clone());
         }
     }
     job::open(directory.path()).unwrap().1

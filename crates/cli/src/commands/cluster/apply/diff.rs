@@ -55,7 +55,7 @@ impl<'a> Apply<'a> {
         Ok(plan)
     }
 
-    /// The project's objects that its files no longer define, and that no other project has taken over.
+    /// The project's objects that its files no longer define, and that no other project has claimed.
     fn removed_objects(&self) -> Vec<&Owned> {
         let defined =
             BTreeSet::from_iter(self.project.objects.iter().map(|object| key(object.kind, &object.name)));

@@ -1,4 +1,4 @@
-//! Takes the steps of a plan. Each request is fenced, so it fails once another apply has taken the project over.
+//! Takes the steps of a plan. Each request is fenced, so it fails once another apply has superseded this one.
 //!
 //! Documents come first, because jobs read them. Jobs come after the tables that they read have their new rows.
 

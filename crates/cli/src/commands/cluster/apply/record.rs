@@ -34,7 +34,7 @@ pub(super) struct Record {
 pub(super) struct JobHistory {
     /// Whether the job is known to have started. An interrupted apply may have started it all the same.
     pub(super) has_started: bool,
-    /// The digests of the addresses of its sinks, except those that another job has taken over.
+    /// The digests of the addresses of its sinks, except those that another job has claimed.
     pub(super) sinks: BTreeSet<String>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Owned {
     /// The digest of a definition that the cluster does not store, such as that of a function.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) digest: Option<String>,
-    /// Whether the files no longer define the object. Another project can then take it over.
+    /// Whether the files no longer define the object. Another project can then claim it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_removed: bool,
 }
@@ -103,8 +103,8 @@ impl Records {
         Ok(records)
     }
 
-    /// Takes the project over from any earlier apply, and claims the objects of `planned`. Returns the version that
-    /// the steps of this apply must name.
+    /// Supersedes any earlier apply of the project, and claims the objects of `planned`. Returns the version
+    /// that the steps of this apply must name.
     pub(super) fn begin(&self, client: &Client, planned: &Record) -> Result<i32, Failure> {
         let mut record = Record { apply: Some(JobId::random().to_string()), ..self.own.clone() };
         for (key, object) in &planned.objects {
@@ -131,7 +131,7 @@ impl Records {
             client.put_unless_changed(&path, &json!({ "record": record, "version": version }))?
         else {
             return Err(Failure::job(format!(
-                "another apply of the project `{}` has taken over, so this one ends here",
+                "another apply of the project `{}` has started, so this one ends here",
                 self.name
             )));
         };

@@ -27,7 +27,8 @@ const MIN_MEASURED_ROWS: usize = 1000;
 pub(super) struct PendingBatch {
     /// The quoted name of the pending table.
     pub(super) table: String,
-    pub(super) lineage: String,
+    #[serde(rename = "lineage")]
+    pub(super) chain_id: String,
     pub(super) batch: String,
     /// The numbers of the chunks to commit. Any other chunk is left from an insert with an unknown outcome.
     pub(super) chunks: BTreeSet<u32>,
@@ -80,10 +81,10 @@ impl JdbcCommitter {
         (nanos > 0).then(|| Duration::from_nanos(nanos.saturating_mul(row_count as u64)))
     }
 
-    fn connect(&self, lineage: &str) -> SinkConnection {
+    fn connect(&self, chain_id: &str) -> SinkConnection {
         SinkConnection {
             database: self.database.clone(),
-            shared: ConnectionPool::of_job(&self.database, lineage).choose_connection(Purpose::Writing),
+            shared: ConnectionPool::of_job(&self.database, chain_id).choose_connection(Purpose::Writing),
             max_retries: self.max_retries,
             is_idempotent: true,
         }
@@ -113,7 +114,7 @@ impl JdbcCommitter {
     }
 
     fn commit_batch(&self, batch: &PendingBatch, successor: Successor) -> OperatorResult<()> {
-        let connection = self.connect(&batch.lineage);
+        let connection = self.connect(&batch.chain_id);
         let table = PendingTable { name: batch.table.clone(), ..self.table.clone() };
         let chunks_in = |state| connection.write(|session| table.chunks_of(session, &batch.batch, state));
 
@@ -154,20 +155,20 @@ impl JdbcCommitter {
             (Successor::SameWriter, Some(ended_subtask)) => ended_subtask,
             (Successor::None, _) => (0, 1),
         };
-        self.fail_at_rejected_rows(&connection, &table, &batch.lineage, subtask, parallelism)
+        self.fail_at_rejected_rows(&connection, &table, &batch.chain_id, subtask, parallelism)
     }
 
     fn fail_at_rejected_rows(
         &self,
         connection: &SinkConnection,
         table: &PendingTable,
-        lineage: &str,
+        chain_id: &str,
         subtask: usize,
         parallelism: usize,
     ) -> OperatorResult<()> {
         let target = &self.database.table;
         for id in connection
-            .write(|session| table.rejected_chunks(session, lineage, target, subtask, parallelism))?
+            .write(|session| table.rejected_chunks(session, chain_id, target, subtask, parallelism))?
         {
             if let Some(row) = Self::retry_rejected(connection, table, &id)?.first() {
                 return Err(self.rejection_error(table, &id, &row.failure.message));
@@ -184,8 +185,8 @@ impl JdbcCommitter {
         })
     }
 
-    fn abort(&self, lineage: &str, uid: Option<&str>, attempt: Option<u32>) -> OperatorResult<()> {
-        self.connect(lineage).write(|session| self.table.abort(session, lineage, uid, attempt))
+    fn abort(&self, chain_id: &str, uid: Option<&str>, attempt: Option<u32>) -> OperatorResult<()> {
+        self.connect(chain_id).write(|session| self.table.abort(session, chain_id, uid, attempt))
     }
 }
 
@@ -195,7 +196,7 @@ enum Successor {
     /// It reports nothing once its input has ended.
     SameWriter,
     NextAttempt,
-    /// A job that restores a savepoint has another lineage.
+    /// A job that restores a savepoint has another checkpoint chain.
     OtherJob,
     /// The job has finished or stopped, so the commit fails.
     None,
@@ -212,7 +213,7 @@ impl Committer for JdbcCommitter {
 
     fn recover(
         &self,
-        lineage: &str,
+        chain_id: &str,
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
@@ -221,15 +222,15 @@ impl Committer for JdbcCommitter {
             return self.commit_all(committables, Successor::None);
         }
         self.commit_all(committables, Successor::NextAttempt)?;
-        self.abort(lineage, Some(&self.uid), attempt)
+        self.abort(chain_id, Some(&self.uid), attempt)
     }
 
     fn output_namespace(&self) -> Option<&str> {
         Some(&self.namespace)
     }
 
-    fn abort_stale_output(&self, lineage: &str, attempt: Option<u32>) -> OperatorResult<()> {
-        self.abort(lineage, None, attempt)
+    fn abort_stale_output(&self, chain_id: &str, attempt: Option<u32>) -> OperatorResult<()> {
+        self.abort(chain_id, None, attempt)
     }
 
     fn is_latency_sensitive(&self) -> bool {

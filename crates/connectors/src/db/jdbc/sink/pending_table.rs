@@ -60,7 +60,7 @@ impl ChunkId {
 
 /// The subtask that writes a chunk.
 pub(super) struct ChunkOwner {
-    pub(super) lineage: String,
+    pub(super) chain_id: String,
     pub(super) uid: String,
     pub(super) attempt: u32,
     pub(super) subtask: usize,
@@ -165,8 +165,8 @@ impl PendingTable {
         target: &JdbcWriteTarget,
         lines: &[u8],
     ) -> Result<(), DatabaseError> {
-        let ChunkOwner { lineage, uid, attempt, subtask } = owner;
-        let [job, sink, table] = [lineage, uid, &target.name].map(|name| hash_literal(name));
+        let ChunkOwner { chain_id, uid, attempt, subtask } = owner;
+        let [job, sink, table] = [chain_id, uid, &target.name].map(|name| hash_literal(name));
         session.execute(&format!(
             "INSERT INTO {} ({COLUMNS}) VALUES ('{}', {}, {job}, {sink}, {table}, {attempt}, {subtask}, '{}', {}, '{}')",
             self.name,
@@ -216,18 +216,18 @@ impl PendingTable {
     pub(super) fn rejected_chunks(
         &self,
         session: &mut dyn Session,
-        lineage: &str,
+        chain_id: &str,
         table: &str,
         subtask: usize,
         parallelism: usize,
     ) -> Result<Vec<ChunkId>, DatabaseError> {
-        let [job, target] = [lineage, table].map(hash_literal);
+        let [job, target] = [chain_id, table].map(hash_literal);
         let condition =
             format!("job IN ({job}, '') AND target = {target} AND MOD(subtask, {parallelism}) = {subtask}");
         self.find(session, ChunkState::Rejected, &condition)
     }
 
-    /// Lets any job that writes their table take over the rejected chunks of a batch.
+    /// Lets any job that writes their table claim the rejected chunks of a batch.
     pub(super) fn release_rejected_chunks(
         &self,
         session: &mut dyn Session,
@@ -247,11 +247,11 @@ impl PendingTable {
     pub(super) fn abort(
         &self,
         session: &mut dyn Session,
-        lineage: &str,
+        chain_id: &str,
         uid: Option<&str>,
         attempt: Option<u32>,
     ) -> Result<(), DatabaseError> {
-        let mut conditions = vec![format!("job = {}", hash_literal(lineage))];
+        let mut conditions = vec![format!("job = {}", hash_literal(chain_id))];
         conditions.extend(uid.map(|uid| format!("sink = {}", hash_literal(uid))));
         conditions.extend(attempt.map(|attempt| format!("attempt < {attempt}")));
         let stale = match self.find(session, ChunkState::Pending, &conditions.join(" AND ")) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::Committable;
-use streamkeeper_dataflow::base::random::new_lineage;
+use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -42,7 +42,7 @@ struct OpenBatch {
 impl OpenBatch {
     fn new() -> Self {
         Self {
-            id: new_lineage(),
+            id: new_chain_id(),
             next_number: 0,
             chunks: BTreeSet::new(),
             row_count: 0,
@@ -99,7 +99,7 @@ impl PendingWriter {
         })?;
 
         let owner = ChunkOwner {
-            lineage: context.lineage.clone(),
+            chain_id: context.lineage.clone(),
             uid: committer.uid.clone(),
             attempt: context.attempt,
             subtask: context.subtask,
@@ -190,7 +190,7 @@ impl PendingWriter {
 
         let batch = PendingBatch {
             table: table.name.clone(),
-            lineage: self.owner.lineage.clone(),
+            chain_id: self.owner.chain_id.clone(),
             batch: id,
             chunks,
             reported,
@@ -221,7 +221,13 @@ impl PendingWriter {
         let Self { committer, connection, owner, bad_rows, .. } = self;
         let table = &committer.table;
         let rejected = connection.write(|session| {
-            table.rejected_chunks(session, &owner.lineage, &self.target.name, owner.subtask, self.parallelism)
+            table.rejected_chunks(
+                session,
+                &owner.chain_id,
+                &self.target.name,
+                owner.subtask,
+                self.parallelism,
+            )
         })?;
         self.reported.retain(|id| rejected.contains(id));
         for id in rejected {

@@ -12,7 +12,7 @@ use super::super::target::ForeignKey;
 use super::relations::{TableGraph, TableList};
 use super::table_writer::TableWriter;
 
-/// The registries by lineage and connection settings.
+/// The registries by checkpoint chain and connection settings.
 static REGISTRIES: Mutex<BTreeMap<[String; 2], Weak<Registry>>> = Mutex::new(BTreeMap::new());
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -124,11 +124,11 @@ struct Tables {
 }
 
 impl Registry {
-    pub(super) fn of_job(lineage: &str, connection_settings: &str) -> Arc<Self> {
+    pub(super) fn of_job(chain_id: &str, connection_settings: &str) -> Arc<Self> {
         let mut registries = lock(&REGISTRIES);
         registries.retain(|_, registry| registry.strong_count() > 0);
 
-        let entry = registries.entry([lineage.to_owned(), connection_settings.to_owned()]).or_default();
+        let entry = registries.entry([chain_id.to_owned(), connection_settings.to_owned()]).or_default();
         let registry = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&registry);
         registry

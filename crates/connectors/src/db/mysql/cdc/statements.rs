@@ -555,7 +555,8 @@ impl DdlApplier<'_> {
         Ok(())
     }
 
-    /// Records a rewrite unless `copy`, which takes over the name of `table`, is declared to be an identical copy.
+    /// Records a rewrite unless `copy`, which inherits the name of `table`, is declared to be an identical
+    /// copy.
     fn check_identical_copy(&mut self, copy: &Name, table: &Name, change: &str) {
         // Even an identical copy may have other column types, which a mirror must follow.
         let cause = if self.divergence == DivergenceMode::Suspend {

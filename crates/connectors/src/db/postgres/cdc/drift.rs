@@ -277,8 +277,8 @@ impl Settings {
 
             // Check the ancestors too, because a subpartition may have been attached together with its
             // parent.
-            let lineage = std::iter::successors(Some(leaf), |table| catalog.table(table.parent?));
-            for attached in lineage.filter(|table| table.was_attached) {
+            let ancestry = std::iter::successors(Some(leaf), |table| catalog.table(table.parent?));
+            for attached in ancestry.filter(|table| table.was_attached) {
                 let oid = attached.oid;
                 let predates_attach =
                     format!("age(xmin) >= (SELECT age(xmin) FROM pg_inherits WHERE inhrelid = {oid})");

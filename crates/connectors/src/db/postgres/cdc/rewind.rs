@@ -73,7 +73,7 @@ pub(super) struct Rewind {
     router: Router,
     undos: Undos,
     /// The current transaction's changes of each DEFERRABLE key. The first change of such a key may be another
-    /// row taking it over, so only the whole transaction reveals the original row.
+    /// row reusing it, so only the whole transaction reveals the original row.
     deferred: BTreeMap<(TableId, Key), RowCounts>,
     num_bytes: usize,
     /// The transactions that are visible to the snapshot query.
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn deferrable_key_that_is_taken_over_is_not_removed() {
+    fn deferrable_key_that_is_reused_is_not_removed() {
         let mut table = Table::new("public".into(), "t".into(), false);
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
         table.deferrable_since = Some((0, 0));

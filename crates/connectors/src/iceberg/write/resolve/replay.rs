@@ -64,7 +64,7 @@ pub(in crate::iceberg::write) fn rebuild_commit(
     Ok(Commit { files, replacement_rounds, ..commit.clone() })
 }
 
-/// The positions that a snapshot deletes, without those that its vectors took over from earlier deletes.
+/// The positions that a snapshot deletes, without those that its vectors inherited from earlier deletes.
 fn newly_deleted_rows(
     table: &Table,
     snapshot: &Snapshot,

@@ -18,14 +18,14 @@ use crate::checkpoint::savepoint::try_is_savepoint;
 use crate::checkpoint::undo_log::or_empty;
 use crate::checkpoint::undo_log::segment::SegmentName;
 
-/// Where 0.3.0 retained its logs, beside the lineages. Nothing reads them.
+/// Where 0.3.0 retained its logs, beside the checkpoint chains. Nothing reads them.
 const LEGACY_DIRECTORY: &str = ".history";
 
 /// Files of retained undo logs that can be deleted.
 #[derive(Debug)]
 pub struct Garbage {
-    /// The lineage that wrote the files. It is empty if they are those of several.
-    pub lineage: String,
+    /// The chain that wrote the files. It is empty if they are those of several.
+    pub chain_id: String,
     /// The directory that holds the files.
     pub directory: PathBuf,
     /// The paths of the files.
@@ -36,8 +36,8 @@ pub struct Garbage {
 
 impl Garbage {
     /// The files in `directory` whose names are selected.
-    fn list(lineage: &str, directory: PathBuf, is_selected: impl Fn(&str) -> bool) -> io::Result<Self> {
-        let mut garbage = Self { lineage: lineage.to_owned(), directory, files: Vec::new(), bytes: 0 };
+    fn list(chain_id: &str, directory: PathBuf, is_selected: impl Fn(&str) -> bool) -> io::Result<Self> {
+        let mut garbage = Self { chain_id: chain_id.to_owned(), directory, files: Vec::new(), bytes: 0 };
         for (name, metadata) in or_empty(disk::list(&garbage.directory))? {
             if metadata.kind == Kind::File && is_selected(&name) {
                 garbage.files.push(garbage.directory.join(name));
@@ -55,13 +55,13 @@ impl Garbage {
 /// When a directory cannot be read.
 pub fn find_garbage(directory: &Path) -> io::Result<Vec<Garbage>> {
     let mut found = Vec::new();
-    for lineage in subdirectories(&directory.join(ARCHIVE_DIRECTORY))? {
-        found.extend(find_in_archive(directory, &lineage)?);
+    for chain_id in subdirectories(&directory.join(ARCHIVE_DIRECTORY))? {
+        found.extend(find_in_archive(directory, &chain_id)?);
     }
 
     let legacy = directory.join(LEGACY_DIRECTORY);
-    for lineage in subdirectories(&legacy.join("logs"))? {
-        found.push(Garbage::list(&lineage, legacy.join("logs").join(&lineage), |_| true)?);
+    for chain_id in subdirectories(&legacy.join("logs"))? {
+        found.push(Garbage::list(&chain_id, legacy.join("logs").join(&chain_id), |_| true)?);
     }
     for name in ["records", "starts"] {
         found.push(Garbage::list("", legacy.join(name), |_| true)?);
@@ -70,10 +70,11 @@ pub fn find_garbage(directory: &Path) -> io::Result<Vec<Garbage>> {
     Ok(found)
 }
 
-/// Deletes what the archive of `lineage` in a checkpoint directory no longer needs. `gc` makes up for a failure.
-pub fn prune_archive(directory: &Path, lineage: &str) {
+/// Deletes what the archive of `chain_id` in a checkpoint directory no longer needs. `gc` makes up for a
+/// failure.
+pub fn prune_archive(directory: &Path, chain_id: &str) {
     let prune = || {
-        for garbage in find_in_archive(directory, lineage)? {
+        for garbage in find_in_archive(directory, chain_id)? {
             disk::remove_files(&garbage.files)?;
             // Ignore the errors, which mean that a directory is missing or has other files.
             let _ = disk::remove_directory(&garbage.directory);
@@ -82,17 +83,17 @@ pub fn prune_archive(directory: &Path, lineage: &str) {
         io::Result::Ok(())
     };
     if let Err(error) = prune() {
-        warn!(Growth, "cannot delete the undo log of {lineage} in {}: {error}", directory.display());
+        warn!(Growth, "cannot delete the undo log of {chain_id} in {}: {error}", directory.display());
     }
 }
 
-fn find_in_archive(directory: &Path, lineage: &str) -> io::Result<Vec<Garbage>> {
-    let archive = directory.join(ARCHIVE_DIRECTORY).join(lineage);
-    // List the lineage first, because a job that ends completes its record before it deletes the lineage.
-    let has_lineage = !or_empty(disk::list(&directory.join(lineage)))?.is_empty();
+fn find_in_archive(directory: &Path, chain_id: &str) -> io::Result<Vec<Garbage>> {
+    let archive = directory.join(ARCHIVE_DIRECTORY).join(chain_id);
+    // List the chain first, because a job that ends completes its record before it deletes the chain.
+    let has_chain = !or_empty(disk::list(&directory.join(chain_id)))?.is_empty();
     let record = read_if_present(&archive.join(RECORD_FILE))?.and_then(|bytes| parse_record(&bytes));
     let record = record.unwrap_or_default();
-    if has_lineage && record.ended_at.is_none() {
+    if has_chain && record.ended_at.is_none() {
         return Ok(Vec::new());
     }
 
@@ -101,17 +102,17 @@ fn find_in_archive(directory: &Path, lineage: &str) -> io::Result<Vec<Garbage>> 
     let exists = |path: &PathBuf| try_is_savepoint(path).unwrap_or(true);
     let mut savepoints = Vec::from_iter(record.savepoints.iter().filter(|savepoint| exists(&savepoint.path)));
     let has_state =
-        has_lineage || !savepoints.is_empty() || mark.iter().flat_map(|mark| &mark.savepoints).any(exists);
+        has_chain || !savepoints.is_empty() || mark.iter().flat_map(|mark| &mark.savepoints).any(exists);
 
-    // Without its lineage, the log of a job that has not completed its record lacks the last segments.
+    // Without its chain, the log of a job that has not completed its record lacks the last segments.
     let is_followed = |taken_ms| mark.as_ref().is_some_and(|mark| mark.follows(taken_ms));
     savepoints.retain(|savepoint| record.ended_at.is_some() && !is_followed(savepoint.taken_ms));
     let first = savepoints.first().map_or(CheckpointId::MAX, |savepoint| savepoint.checkpoint);
     let is_unneeded = |name: &str| SegmentName::parse(name).is_none_or(|name| name.barrier < first);
 
-    let mut found = vec![Garbage::list(lineage, archive.join(SEGMENT_DIRECTORY), is_unneeded)?];
+    let mut found = vec![Garbage::list(chain_id, archive.join(SEGMENT_DIRECTORY), is_unneeded)?];
     if !has_state {
-        found.push(Garbage::list(lineage, archive, |_| true)?);
+        found.push(Garbage::list(chain_id, archive, |_| true)?);
     }
     Ok(found)
 }

@@ -13,10 +13,10 @@ use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::sink_results::SinkResult;
 
-/// The number of savepoints for which a lineage retains its log.
+/// The number of savepoints for which a checkpoint chain retains its log.
 const MAX_SAVEPOINTS: usize = 100;
 
-/// What the log of one lineage can revert.
+/// What the log of one chain can revert.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ArchiveRecord {
     /// The savepoints to which the log leads back, oldest first.
@@ -44,10 +44,10 @@ pub(super) struct SinkRecord {
     pub(super) logs: BTreeMap<u64, String>,
 }
 
-/// Shows that a run has started from a state of the lineage, and has written its sinks.
+/// Shows that a run has started from a state of the chain, and has written its sinks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct StartMark {
-    /// The time of the lineage's newest state at that start. A lineage that continues gets newer ones.
+    /// The time of the chain's newest state at that start. A chain that continues gets newer ones.
     pub(super) after_ms: Timestamp,
     /// The savepoints from which runs have started. The mark lasts while one of them exists.
     pub(super) savepoints: BTreeSet<PathBuf>,

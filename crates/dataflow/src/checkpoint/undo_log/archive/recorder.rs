@@ -45,13 +45,13 @@ impl ArchiveSize {
     }
 }
 
-/// Writes the archive of one lineage, for one job master.
+/// Writes the archive of one checkpoint chain, for one job master.
 pub(crate) struct ArchiveRecorder {
     storage: Arc<CheckpointStorage>,
     plan: PlanInfo,
     /// The logs of the tables whose sinks all have a complete log, by target.
     logs: BTreeMap<String, BTreeMap<u64, String>>,
-    /// Whether this master has taken over the log of the state that the job has imported, and has marked it.
+    /// Whether this master has inherited the log of the state that the job has imported, and has marked it.
     has_started: bool,
     is_loaded: bool,
     record: ArchiveRecord,
@@ -117,7 +117,7 @@ impl ArchiveRecorder {
     /// When that log cannot be imported.
     pub(crate) fn on_restore(&mut self, restored: Option<&Manifest>) -> Result<(), Error> {
         if let Some(manifest) = restored.filter(|_| !self.has_started) {
-            self.take_over_origin(manifest)?;
+            self.inherit_origin_log(manifest)?;
         }
         self.has_started = true;
 
@@ -130,7 +130,7 @@ impl ArchiveRecorder {
     }
 
     /// The mark comes last, so a later master that finds it has nothing left to import.
-    fn take_over_origin(&self, manifest: &Manifest) -> Result<(), Error> {
+    fn inherit_origin_log(&self, manifest: &Manifest) -> Result<(), Error> {
         let (Some(source), Some(point)) = (&manifest.origin, RestorePoint::imported_as(manifest)) else {
             return Ok(());
         };

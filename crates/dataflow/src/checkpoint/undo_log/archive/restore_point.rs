@@ -9,25 +9,26 @@ use crate::base::time::Timestamp;
 use crate::data::element::BarrierKind;
 use crate::snapshot::manifest::{Manifest, PLAN_KEY};
 
-/// This key in [`Manifest::names`] confirms that the lineage's archive is complete up to the manifest's barrier.
+/// This key in [`Manifest::names`] confirms that the checkpoint chain's archive is complete up to the
+/// manifest's barrier.
 const CONFIRMATION_KEY: &str = "$undo-history";
 
 /// The key in [`Manifest::names`] that holds the [`RestorePoint`] of an import.
 const IMPORT_KEY: &str = "$imported";
 
-/// The key in [`Manifest::names`] that holds the checkpoint directory of the lineage.
+/// The key in [`Manifest::names`] that holds the checkpoint directory of the chain.
 const DIRECTORY_KEY: &str = "$directory";
 
-/// A savepoint or checkpoint, as the lineage that wrote it knows it.
+/// A savepoint or checkpoint, as the chain that wrote it knows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::checkpoint) struct RestorePoint {
-    pub(super) lineage: String,
+    pub(super) chain_id: String,
     pub(super) checkpoint: CheckpointId,
     pub(super) taken_ms: Timestamp,
     /// Whether the job kept running after this savepoint. It is false for a checkpoint, and for a stop.
     #[serde(default)]
     pub(in crate::checkpoint) is_outlived: bool,
-    /// The checkpoint directory of the lineage, if it is known.
+    /// The checkpoint directory of the chain, if it is known.
     pub(in crate::checkpoint) directory: Option<PathBuf>,
 }
 
@@ -37,7 +38,7 @@ impl RestorePoint {
         // Only the checkpoint that a stop has exported has a directory without a confirmation.
         let is_exported_by_stop = directory.is_some() && !Self::is_confirmed(manifest);
         Self {
-            lineage: manifest.lineage.clone(),
+            chain_id: manifest.chain_id.clone(),
             checkpoint: manifest.checkpoint,
             taken_ms: manifest.timestamp_ms,
             is_outlived: manifest.kind == BarrierKind::Savepoint && !is_exported_by_stop,
@@ -56,7 +57,7 @@ impl RestorePoint {
         insert_for_sql_job(manifest, IMPORT_KEY, point.to_string());
     }
 
-    /// Records in a SQL job's manifest where the archive of its lineage is.
+    /// Records in a SQL job's manifest where the archive of its chain is.
     pub(in crate::checkpoint) fn set_directory(manifest: &mut Manifest, directory: &Path) {
         insert_for_sql_job(manifest, DIRECTORY_KEY, directory.display().to_string());
     }

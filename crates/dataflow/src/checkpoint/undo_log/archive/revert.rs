@@ -1,8 +1,8 @@
 //! Decides which sinks a restore can revert, imports their undo logs, and marks the restored state.
 //!
-//! The latest state of a lineage continues, as after a crash. An older one needs the lineage's complete log since,
-//! with the same query. Neither holds once another run has started from the lineage, because its writes are in no
-//! log that the restore reads.
+//! The latest state of a checkpoint chain continues, as after a crash. An older one needs the chain's
+//! complete log since, with the same query. Neither holds once another run has started from the chain,
+//! because its writes are in no log that the restore reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +20,7 @@ use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::checkpoint::backfill::rewritten_sinks;
-use crate::checkpoint::listing::LineageListing;
+use crate::checkpoint::listing::ChainListing;
 use crate::checkpoint::location::{RestoreSource, checkpoint_read_error, find};
 use crate::checkpoint::savepoint::{START_MARK_FILE, is_checkpoint_directory, write_mark};
 use crate::checkpoint::storage::CheckpointStorage;
@@ -34,7 +34,7 @@ use crate::snapshot::sink_results::SinkResult;
 /// Why a restore cannot revert a sink. It displays as a clause about the sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleCause {
-    /// Another run has started from the restored state, or from another state of its lineage.
+    /// Another run has started from the restored state, or from another state of its chain.
     AnotherRun,
     /// The job has continued, and the sink has no undo log of all its changes.
     Unlogged,
@@ -100,7 +100,7 @@ pub fn find_stale_sinks(
     Ok(sinks.into_iter().filter_map(stale_sink).collect())
 }
 
-/// The sinks that another run has written since the `latest` checkpoint of the lineage in `storage`.
+/// The sinks that another run has written since the `latest` checkpoint of the chain in `storage`.
 pub(crate) fn find_stale_sinks_on_resume(
     plan: &PlanInfo,
     storage: &CheckpointStorage,
@@ -146,7 +146,7 @@ impl PlanLogs {
     }
 }
 
-/// A restored state, and what its lineage has done since.
+/// A restored state, and what its chain has done since.
 pub(super) struct Origin {
     point: RestorePoint,
     /// The directory of the savepoint or checkpoint.
@@ -155,11 +155,11 @@ pub(super) struct Origin {
     record: Option<ArchiveRecord>,
     mark: Option<StartMark>,
     is_marked: bool,
-    /// The last completed checkpoint of the lineage, or 0.
+    /// The last completed checkpoint of the chain, or 0.
     latest: CheckpointId,
-    /// The time of the lineage's newest known state.
+    /// The time of the chain's newest known state.
     newest_ms: Timestamp,
-    /// Whether the lineage and its archive have all segments that follow the state.
+    /// Whether the chain and its archive have all segments that follow the state.
     has_log: bool,
 }
 
@@ -171,10 +171,10 @@ impl Origin {
         own_directory: Option<&Path>,
     ) -> Result<Self, Error> {
         let storage = match locate_archive(&point, &path).or(own_directory) {
-            Some(directory) => CheckpointStorage::unchecked(directory, &point.lineage)?,
-            None => CheckpointStorage::in_memory(&point.lineage)?,
+            Some(directory) => CheckpointStorage::unchecked(directory, &point.chain_id)?,
+            None => CheckpointStorage::in_memory(&point.chain_id)?,
         };
-        // List the lineage first, because a job that ends completes its record before it deletes the lineage.
+        // List the chain first, because a job that ends completes its record before it deletes the chain.
         let listing = storage.list()?;
         let record = storage.read_record()?;
         let mark = storage.read_start_mark()?;
@@ -227,7 +227,7 @@ impl Origin {
         is_checkpoint_directory(&self.path)
     }
 
-    /// Whether the lineage would itself resume from the state.
+    /// Whether the chain would itself resume from the state.
     fn is_latest(&self) -> bool {
         !self.point.is_outlived && self.latest <= self.point.checkpoint
     }
@@ -237,7 +237,7 @@ impl Origin {
         self.is_checkpoint() && self.is_latest()
     }
 
-    fn check_log(&self, listing: &LineageListing) -> Result<bool, Error> {
+    fn check_log(&self, listing: &ChainListing) -> Result<bool, Error> {
         let Some(record) = &self.record else { return Ok(false) };
         let checkpoint = self.point.checkpoint;
         if self.is_checkpoint() {
@@ -308,7 +308,7 @@ impl Origin {
             return Ok(());
         }
 
-        // The barrier from which the segments are read in the lineage, instead of in the archive.
+        // The barrier from which the segments are read in the chain, instead of in the archive.
         let restored = self.point.checkpoint;
         let boundary = match (self.is_checkpoint(), self.has_ended()) {
             (true, _) => restored,
@@ -336,7 +336,7 @@ impl Origin {
     }
 
     /// Marks that a run starts from the state. The mark beside the state outlasts the checkpoint directory. That in
-    /// the archive applies to the lineage's other states too, and to a read-only savepoint.
+    /// the archive applies to the chain's other states too, and to a read-only savepoint.
     pub(super) fn mark_started(self) -> Result<(), Error> {
         let beside_state = write_mark(&self.path, START_MARK_FILE)
             .map_err(|error| checkpoint_read_error(&self.path, &error));
@@ -355,7 +355,7 @@ impl Origin {
         mark.after_ms = mark.after_ms.max(self.newest_ms);
         mark.savepoints.extend(is_savepoint.then_some(self.path));
         self.storage.write_start_mark(&mark)?;
-        prune_archive(&directory, &self.point.lineage);
+        prune_archive(&directory, &self.point.chain_id);
         Ok(())
     }
 }
@@ -364,8 +364,8 @@ impl Origin {
 fn locate_archive<'a>(point: &'a RestorePoint, path: &Path) -> Option<&'a Path> {
     let directory = point.directory.as_deref()?;
     let trace = match is_checkpoint_directory(path) {
-        true => directory.join(&point.lineage),
-        false => directory.join(ARCHIVE_DIRECTORY).join(&point.lineage),
+        true => directory.join(&point.chain_id),
+        false => directory.join(ARCHIVE_DIRECTORY).join(&point.chain_id),
     };
     match disk::about(&trace) {
         Ok(_) => Some(directory),

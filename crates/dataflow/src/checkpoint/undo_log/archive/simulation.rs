@@ -83,8 +83,8 @@ impl World {
         world
     }
 
-    fn new_run(directory: &Path, lineage: &str, query: usize) -> Run {
-        let storage = Arc::new(CheckpointStorage::directory(directory, lineage).unwrap());
+    fn new_run(directory: &Path, chain_id: &str, query: usize) -> Run {
+        let storage = Arc::new(CheckpointStorage::directory(directory, chain_id).unwrap());
         let recorder = ArchiveRecorder::new(&plan(query, true), &storage, true).unwrap();
         Run { storage, recorder, logs: Vec::new(), query, barrier: 0, latest: None }
     }
@@ -159,10 +159,10 @@ impl World {
 
         self.now_ms += 1;
         let run = &mut self.run;
-        let lineage = run.storage.lineage.clone();
+        let chain_id = run.storage.chain_id.clone();
         let timestamp_ms = self.now_ms;
         let mut taken =
-            Manifest { lineage, checkpoint, kind, timestamp_ms, states: Vec::new(), ..manifest() };
+            Manifest { chain_id, checkpoint, kind, timestamp_ms, states: Vec::new(), ..manifest() };
         let PlanInfo { record, results, .. } = plan(run.query, self.is_logged);
         taken
             .names
@@ -198,7 +198,7 @@ impl World {
             storage.delete_after_end(&[latest], &[], false);
             discard(Path::new(storage.location())).unwrap();
         }
-        prune_archive(&self.directory(), &storage.lineage);
+        prune_archive(&self.directory(), &storage.chain_id);
     }
 
     fn stale_cause(&self, state: &State) -> Option<StaleCause> {
@@ -212,7 +212,7 @@ impl World {
         self.now_ms += 1;
         self.run = Self::new_run(&self.directory(), &format!("run-{}", self.now_ms), state.query);
         let storage = &self.run.storage;
-        let checkpoint = import(storage, &storage.lineage, &state.path, false).unwrap();
+        let checkpoint = import(storage, &storage.chain_id, &state.path, false).unwrap();
         let manifest = storage.manifest(checkpoint).unwrap();
         self.run.latest = Some(State { path: storage.path_of(checkpoint).into(), manifest, ..state.clone() });
         self.run.barrier = checkpoint;
@@ -279,7 +279,7 @@ fn restore_reverts_the_table_or_reports_it_and_leaves_no_log_behind() {
             }
             if random.one_in(6) {
                 let archives = world.directory().join(ARCHIVE_DIRECTORY);
-                drop(std::fs::remove_dir_all(archives.join(&world.run.storage.lineage)));
+                drop(std::fs::remove_dir_all(archives.join(&world.run.storage.chain_id)));
                 states.iter_mut().rev().skip(1).for_each(|(_, has_log)| *has_log = false);
             }
 
@@ -378,7 +378,7 @@ fn savepoint_is_reported_if_a_part_of_its_log_is_lost() {
     let losses: [fn(&mut World); 3] = [
         |world| std::fs::remove_dir_all(world.run.storage.location()).unwrap(),
         |world| {
-            let unconfirmed = Manifest { lineage: "first".into(), checkpoint: 9, ..manifest() };
+            let unconfirmed = Manifest { chain_id: "first".into(), checkpoint: 9, ..manifest() };
             world.run.storage.write_manifest(&unconfirmed).unwrap();
         },
         |world| {

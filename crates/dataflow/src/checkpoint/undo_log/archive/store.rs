@@ -22,7 +22,7 @@ use crate::checkpoint::undo_log::segment::SegmentName;
 use crate::checkpoint::undo_log::{LOG_DIRECTORY, Segment, child, group_segments};
 use crate::snapshot::manifest::Manifest;
 
-/// The directory of the archives, beside the lineages.
+/// The directory of the archives, beside the checkpoint chains.
 pub(super) const ARCHIVE_DIRECTORY: &str = ".log-archive";
 pub(super) const RECORD_FILE: &str = "record";
 pub(super) const ARCHIVE_MARK_FILE: &str = "started";
@@ -46,7 +46,7 @@ pub(super) fn parse_mark(bytes: &[u8]) -> StartMark {
 }
 
 impl CheckpointStorage {
-    /// The directory that contains this lineage. `None` if it is in memory, or its path is not UTF-8.
+    /// The directory that contains this chain. `None` if it is in memory, or its path is not UTF-8.
     pub(super) fn checkpoint_directory(&self) -> Option<PathBuf> {
         if !self.is_durable() {
             return None;
@@ -56,7 +56,7 @@ impl CheckpointStorage {
     }
 
     pub(super) fn archive_path(&self, name: &str) -> Path {
-        child(&self.root, format_args!("{ARCHIVE_DIRECTORY}/{}/{name}", self.lineage))
+        child(&self.root, format_args!("{ARCHIVE_DIRECTORY}/{}/{name}", self.chain_id))
     }
 
     fn read_document(&self, name: &str) -> Result<Option<Bytes>, Error> {
@@ -100,7 +100,7 @@ impl CheckpointStorage {
         }
     }
 
-    /// The segments in this lineage's log that follow `barriers`.
+    /// The segments in this chain's log that follow `barriers`.
     pub(super) fn logged_segments(&self, barriers: Range<CheckpointId>) -> Result<Vec<Segment>, Error> {
         let mut segments = self.list_segments(&self.path(LOG_DIRECTORY))?;
         segments.retain(|segment| barriers.contains(&segment.name.barrier));
@@ -111,7 +111,7 @@ impl CheckpointStorage {
         self.list_segments(&self.archive_path(SEGMENT_DIRECTORY))
     }
 
-    /// Copies segments of this lineage's log to its archive. Returns the new files.
+    /// Copies segments of this chain's log to its archive. Returns the new files.
     pub(super) fn archive(&self, segments: Vec<Segment>) -> Result<Vec<Segment>, Error> {
         // No file may span a barrier, because a restore selects files by their barrier.
         let mut by_barrier: BTreeMap<CheckpointId, Vec<Segment>> = BTreeMap::new();
@@ -144,7 +144,7 @@ impl CheckpointStorage {
         self.write_record(&record)
     }
 
-    /// Archives the log after an ended job's `latest` checkpoint, so that it outlives the job's lineage.
+    /// Archives the log after an ended job's `latest` checkpoint, so that it outlives the job's chain.
     ///
     /// # Errors
     /// When the storage fails.

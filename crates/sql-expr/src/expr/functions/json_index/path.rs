@@ -6,7 +6,7 @@ use crate::expr::eval::Args;
 use crate::expr::functions::json_path::{Path, SimpleStep};
 
 /// Maximum size of the matches of an indefinite path. They can be much larger than their document, so the full
-/// evaluator, which has a memory budget, takes over.
+/// evaluator, which has a memory budget, is used instead.
 const MAX_MATCH_BYTES: usize = 1 << 20;
 
 /// Why a path has no value in a row.

@@ -33,38 +33,39 @@ impl TableHost for RenewingHost<'_> {
     }
 }
 
-/// The lineage at each location in use. Requesting it for each write would make the shards retain old versions.
-static LINEAGES: Mutex<Vec<(Weak<TableLocation>, String)>> = Mutex::new(Vec::new());
+/// The checkpoint chain at each location in use. Requesting it for each write would make the shards retain
+/// old versions.
+static CHAIN_IDS: Mutex<Vec<(Weak<TableLocation>, String)>> = Mutex::new(Vec::new());
 
-/// Identifies the job of a table. A restart can change its location, but not its lineage.
+/// Identifies the job of a table. A restart can change its location, but not its checkpoint chain.
 pub(super) struct TableJob {
     location: Arc<TableLocation>,
-    lineage: String,
+    chain_id: String,
 }
 
 impl TableJob {
     /// A local table never moves, so its location identifies it.
     pub(super) fn of_local(table: &LocalTable) -> Self {
-        Self { location: table.location(), lineage: String::new() }
+        Self { location: table.location(), chain_id: String::new() }
     }
 
     /// Returns `None` if the table has no job, or the job does not respond.
     pub(super) fn at(location: &Arc<TableLocation>) -> Option<Self> {
-        let lineages = || LINEAGES.lock().unwrap_or_else(PoisonError::into_inner);
+        let chain_ids = || CHAIN_IDS.lock().unwrap_or_else(PoisonError::into_inner);
         let key = Arc::downgrade(location);
-        if let Some((_, lineage)) = lineages().iter().find(|(known, _)| known.ptr_eq(&key)) {
-            return Some(Self { location: location.clone(), lineage: lineage.clone() });
+        if let Some((_, chain_id)) = chain_ids().iter().find(|(known, _)| known.ptr_eq(&key)) {
+            return Some(Self { location: location.clone(), chain_id: chain_id.clone() });
         }
 
         let responses = location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status).ok()?;
         let (_, response) = responses.into_iter().next()?;
-        let lineage = response.details()?.lineage.clone();
+        let chain_id = response.details()?.chain_id.clone();
         response.read(&mut |_| true).ok()?;
 
-        let mut cached = lineages();
+        let mut cached = chain_ids();
         cached.retain(|(known, _)| known.strong_count() > 0);
-        cached.push((key, lineage.clone()));
-        Some(Self { location: location.clone(), lineage })
+        cached.push((key, chain_id.clone()));
+        Some(Self { location: location.clone(), chain_id })
     }
 }
 
@@ -98,7 +99,7 @@ impl TableTransaction {
         let is_current = self.reader.locate(true).is_ok_and(|current| Arc::ptr_eq(&current, locked));
         let is_original = match &self.original_job {
             Some(original) if !Arc::ptr_eq(&original.location, locked) => {
-                TableJob::at(locked).map(|job| job.lineage == original.lineage)
+                TableJob::at(locked).map(|job| job.chain_id == original.chain_id)
             }
             _ => Some(true),
         };

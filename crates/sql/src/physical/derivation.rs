@@ -1,6 +1,6 @@
 //! Identifies the rows and columns of a plan independently of its spelling.
 //!
-//! Invariant: plans with equal lineage compute equal rows, unless a cast fails or state expires. Everything is
+//! Invariant: plans with equal derivation compute equal rows, unless a cast fails or state expires. Everything is
 //! included unless it is known not to matter: names, nullability, operational table options, the order of
 //! conjuncts, and the boundaries between projections.
 
@@ -21,7 +21,7 @@ use streamkeeper_types::schema::DataType;
 
 /// Describes how the rows of a plan are derived from its tables.
 #[derive(Clone, Default)]
-pub(super) struct Lineage {
+pub(super) struct Derivation {
     /// Identifies the rows before the `filters`.
     base: String,
     filters: BTreeSet<String>,
@@ -32,18 +32,18 @@ pub(super) struct Lineage {
     pub(super) calls_udf: bool,
 }
 
-impl Lineage {
+impl Derivation {
     pub(super) fn of(plan: &Plan) -> Self {
         let mut inputs = Self::of_operands(plan);
         match &plan.node {
             Node::Scan { table, columns } => Self::of_scan(table, columns),
             Node::Shared { .. } | Node::ExactRetractions { .. } => inputs.swap_remove(0),
             Node::Calc { filter, projection, .. } => {
-                let mut lineage = inputs.swap_remove(0);
-                let conjuncts = lineage.operands("AND", filter.as_slice());
-                lineage.filters.extend(conjuncts);
-                lineage.columns = lineage.expressions(projection);
-                lineage
+                let mut derivation = inputs.swap_remove(0);
+                let conjuncts = derivation.operands("AND", filter.as_slice());
+                derivation.filters.extend(conjuncts);
+                derivation.columns = derivation.expressions(projection);
+                derivation
             }
             _ => Self::of_operator(plan, &inputs),
         }
@@ -71,43 +71,43 @@ impl Lineage {
         }
     }
 
-    /// Derives the lineage of a node that produces new rows.
+    /// Derives the derivation of a node that produces new rows.
     fn of_operator(plan: &Plan, inputs: &[Self]) -> Self {
-        let mut lineage = Self::default();
+        let mut derivation = Self::default();
         for (index, input) in inputs.iter().enumerate() {
-            lineage.columns.extend(input.columns.iter().map(|column| format!("{index}.{column}")));
-            lineage.try_casts.extend(input.try_casts.iter().cloned());
-            lineage.calls_udf |= input.calls_udf;
+            derivation.columns.extend(input.columns.iter().map(|column| format!("{index}.{column}")));
+            derivation.try_casts.extend(input.try_casts.iter().cloned());
+            derivation.calls_udf |= input.calls_udf;
         }
 
         let operation = match &plan.node {
             Node::Join { kind, condition, .. } => {
-                format!("Join {} {:?}", kind_name(*kind), lineage.operands("AND", condition))
+                format!("Join {} {:?}", kind_name(*kind), derivation.operands("AND", condition))
             }
             Node::LookupJoin { kind, condition, .. } => {
-                format!("LookupJoin {} {:?}", kind_name(*kind), lineage.operands("AND", condition))
+                format!("LookupJoin {} {:?}", kind_name(*kind), derivation.operands("AND", condition))
             }
             Node::Aggregate { keys, calls, .. } => {
-                let keys = Vec::from_iter(keys.iter().map(|key| lineage.columns[*key].clone()));
+                let keys = Vec::from_iter(keys.iter().map(|key| derivation.columns[*key].clone()));
                 let operation = format!("Aggregate {:?}", BTreeSet::from_iter(&keys));
-                let results = Vec::from_iter(calls.iter().map(|call| lineage.aggregate(call)));
-                lineage.columns = [keys, results].concat();
+                let results = Vec::from_iter(calls.iter().map(|call| derivation.aggregate(call)));
+                derivation.columns = [keys, results].concat();
                 operation
             }
             // Any other node refers to its input by position, so it depends on all input columns.
             node => {
-                lineage.calls_udf |= may_call_udf(node);
-                format!("{} {:?}", positional_text(node), std::mem::take(&mut lineage.columns))
+                derivation.calls_udf |= may_call_udf(node);
+                format!("{} {:?}", positional_text(node), std::mem::take(&mut derivation.columns))
             }
         };
 
-        lineage.base = fingerprint(&format!("{operation} {}", list(inputs.iter().map(Self::rows))));
-        let column = |at: usize| match lineage.columns.get(at) {
+        derivation.base = fingerprint(&format!("{operation} {}", list(inputs.iter().map(Self::rows))));
+        let column = |at: usize| match derivation.columns.get(at) {
             Some(column) => fingerprint(column),
             None => format!("#{at}"),
         };
-        lineage.columns = (0..plan.schema.len()).map(column).collect();
-        lineage
+        derivation.columns = (0..plan.schema.len()).map(column).collect();
+        derivation
     }
 
     fn rows(&self) -> String {

@@ -1,9 +1,10 @@
-//! The file `<directory>/<lineage>/_owner`, which reserves a lineage for one submission of a job. A
-//! lineage is the subdirectory that holds a job's checkpoints.
+//! The file `<directory>/<chain>/_owner`, which reserves a checkpoint chain for one submission of a job. A
+//! chain is the subdirectory that holds a job's checkpoints.
 //!
 //! Job ids are unique only within one cluster's ZooKeeper data, while several clusters may share a checkpoint directory.
 //! Invariants: the file is created exclusively, before the first checkpoint, and stays as long as checkpoints do. A cluster
-//! writes and deletes nothing in a lineage whose file names another submission. Earlier releases wrote no such file.
+//! writes and deletes nothing in a chain whose file names another submission. Earlier releases wrote no such
+//! file.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -17,9 +18,9 @@ use streamkeeper_files::{disk, private};
 
 use crate::planner::JobCheckpointLocation;
 
-/// The submission of a job that owns a lineage.
+/// The submission of a job that owns a chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LineageOwner {
+pub(crate) struct ChainOwner {
     pub(crate) job: String,
     /// When the job was submitted; 0 if its spec is lost.
     pub(crate) submitted_ms: u64,
@@ -33,12 +34,12 @@ pub(crate) struct LineageOwner {
     pub(crate) expires_ms: Option<u64>,
 }
 
-impl LineageOwner {
+impl ChainOwner {
     pub(crate) fn new(job: &str, submitted_ms: u64, cluster: String) -> Self {
         Self { job: job.to_owned(), submitted_ms, cluster, has_ended: false, expires_ms: None }
     }
 
-    /// Reads the owner of a lineage; `None` if it has no owner file.
+    /// Reads the owner of a chain; `None` if it has no owner file.
     pub(crate) fn read(location: &JobCheckpointLocation) -> io::Result<Option<Self>> {
         match disk::read(&owner_file(location)) {
             Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(corrupt_file_error)?)),
@@ -52,15 +53,15 @@ impl LineageOwner {
         self.job == job && (submitted_ms == 0 || self.submitted_ms == submitted_ms)
     }
 
-    /// The lineage that the job uses if another submission owns the lineage named after the job id.
-    pub(crate) fn alternative_lineage(&self) -> String {
+    /// The chain that the job uses if another submission owns the chain named after the job id.
+    pub(crate) fn alternative_chain_id(&self) -> String {
         format!("{:032x}", xxhash_rust::xxh3::xxh3_128_with_seed(self.job.as_bytes(), self.submitted_ms))
     }
 
-    /// Claims a lineage for a job that has no checkpoints yet. Returns `false` if the lineage belongs to another submission,
-    /// or holds files of an unknown one. Idempotent.
+    /// Claims a chain for a job that has no checkpoints yet. Returns `false` if the chain belongs to another
+    /// submission, or holds files of an unknown one. Idempotent.
     pub(crate) fn claim_new(&self, location: &JobCheckpointLocation) -> io::Result<bool> {
-        let is_empty = match disk::list(&lineage_directory(location)) {
+        let is_empty = match disk::list(&chain_directory(location)) {
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             entries => entries?.is_empty(),
         };
@@ -74,16 +75,16 @@ impl LineageOwner {
         }
     }
 
-    /// Claims the lineage that the job's documents name, if it has no owner file. Returns the current owner
+    /// Claims the chain that the job's documents name, if it has no owner file. Returns the current owner
     /// if that is another submission. Fails if it is unknown whether there is one.
     pub(crate) fn claim_existing(&self, location: &JobCheckpointLocation) -> io::Result<Option<Self>> {
         let found = match Self::read(location) {
-            // No other submission can claim a lineage whose owner file is incomplete.
+            // No other submission can claim a chain whose owner file is incomplete.
             Err(error) if error.kind() == ErrorKind::InvalidData => None,
             Ok(None) => match self.create(location) {
                 Ok(true) => None,
                 Ok(false) => Self::read(location)?,
-                // The lineage has no owner, and a full disk must not stop the job.
+                // The chain has no owner, and a full disk must not stop the job.
                 Err(error) => {
                     warn!(Retry, "cannot write {}: {error}", owner_file(location).display());
                     None
@@ -94,7 +95,7 @@ impl LineageOwner {
         Ok(found.filter(|found| !found.is_submission(&self.job, self.submitted_ms)))
     }
 
-    /// Records that the job has ended and left checkpoints in its lineage.
+    /// Records that the job has ended and left checkpoints in its chain.
     pub(crate) fn mark_ended(&self, location: &JobCheckpointLocation) -> io::Result<()> {
         let text = serde_json::to_vec(&Self { has_ended: true, ..self.clone() })?;
         let path = owner_file(location);
@@ -116,28 +117,28 @@ impl LineageOwner {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
             file => file?,
         };
-        // Remove the file if the write fails, as on a full disk: an empty file would block the lineage.
+        // Remove the file if the write fails, as on a full disk: an empty file would block the chain.
         let written = file.write_all(&text).and_then(|()| file.sync_all());
         written.or_else(|error| std::fs::remove_file(&path).and(Err(error)))?;
         Ok(true)
     }
 }
 
-/// Frees a lineage whose checkpoints were deleted.
+/// Frees a chain whose checkpoints were deleted.
 pub(crate) fn release(location: &JobCheckpointLocation) -> io::Result<()> {
-    streamkeeper_dataflow::checkpoint::undo_log::discard(&lineage_directory(location))?;
+    streamkeeper_dataflow::checkpoint::undo_log::discard(&chain_directory(location))?;
     disk::remove_file(&owner_file(location))?;
     // Ignore a failure, as when files are left in the directory. `gc` finds those files later.
-    let _ = disk::remove_directory(&lineage_directory(location));
+    let _ = disk::remove_directory(&chain_directory(location));
     Ok(())
 }
 
-fn lineage_directory(location: &JobCheckpointLocation) -> PathBuf {
-    location.directory.join(&location.lineage)
+fn chain_directory(location: &JobCheckpointLocation) -> PathBuf {
+    location.directory.join(&location.chain_id)
 }
 
 fn owner_file(location: &JobCheckpointLocation) -> PathBuf {
-    lineage_directory(location).join(OWNER_FILE)
+    chain_directory(location).join(OWNER_FILE)
 }
 
 fn corrupt_file_error(error: serde_json::Error) -> io::Error {
@@ -149,19 +150,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lineage_has_one_owner_until_it_is_released() {
+    fn a_chain_has_one_owner_until_it_is_released() {
         let root = tempfile::tempdir().expect("a directory");
-        let location = JobCheckpointLocation { directory: root.path().join("c"), lineage: "a1".into() };
-        let owner = |submitted_ms, cluster: &str| LineageOwner::new("a1", submitted_ms, cluster.into());
-        let claims = |owner: LineageOwner| owner.claim_new(&location).expect("writable");
+        let location = JobCheckpointLocation { directory: root.path().join("c"), chain_id: "a1".into() };
+        let owner = |submitted_ms, cluster: &str| ChainOwner::new("a1", submitted_ms, cluster.into());
+        let claims = |owner: ChainOwner| owner.claim_new(&location).expect("writable");
         let all = [owner(1, "prod"), owner(1, "prod"), owner(2, "prod"), owner(1, "staging")];
         assert_eq!(all.map(claims), [true, true, false, false]);
         assert_eq!(owner(1, "moved").claim_existing(&location).expect("readable"), None);
         assert_eq!(owner(2, "prod").claim_existing(&location).expect("readable"), Some(owner(1, "prod")));
-        assert_ne!(owner(1, "prod").alternative_lineage(), owner(2, "prod").alternative_lineage());
+        assert_ne!(owner(1, "prod").alternative_chain_id(), owner(2, "prod").alternative_chain_id());
 
         owner(1, "prod").mark_ended(&location).expect("writable");
-        assert!(!claims(owner(2, "prod")), "retained checkpoints keep the lineage");
+        assert!(!claims(owner(2, "prod")), "retained checkpoints keep the chain");
         release(&location).expect("writable");
         assert!(claims(owner(2, "prod")));
     }
@@ -169,11 +170,11 @@ mod tests {
     #[test]
     fn checkpoints_of_an_earlier_release_are_claimed_only_by_their_job() {
         let root = tempfile::tempdir().expect("a directory");
-        let location = JobCheckpointLocation { directory: root.path().into(), lineage: "a1".into() };
+        let location = JobCheckpointLocation { directory: root.path().into(), chain_id: "a1".into() };
         std::fs::create_dir_all(root.path().join("a1/chk-3")).expect("writable");
-        let owner = LineageOwner::new("a1", 1, "prod".into());
+        let owner = ChainOwner::new("a1", 1, "prod".into());
         assert!(!owner.claim_new(&location).expect("readable"));
         assert_eq!(owner.claim_existing(&location).expect("writable"), None);
-        assert_eq!(LineageOwner::read(&location).expect("readable"), Some(owner));
+        assert_eq!(ChainOwner::read(&location).expect("readable"), Some(owner));
     }
 }
