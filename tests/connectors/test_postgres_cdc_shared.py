@@ -15,6 +15,7 @@ from harness.peers.postgres_drivers import connect
 from harness.proxies.delay_proxy import Stall, delayed
 
 COLUMNS = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
+FROM_NOW = "SET 'execution.state-recovery.from-now' = 'true';"
 SUSPEND = {"scan.divergence.mode": "suspend"}
 CREDENTIALS = {"username": "postgres", "password": ""}
 SESSIONS = "pg_stat_activity WHERE application_name = 'streamkeeper'"
@@ -271,7 +272,7 @@ def test_tables_are_added_and_removed_without_reading_the_others(shop):
 
     shop.execute("UPDATE copy.kept SET v = 'not read again' WHERE id = 1")
     shop.execute("".join(f"UPDATE {name} SET v = 'changed' WHERE id = 2;" for name in ["kept", "removed", "added"]))
-    shop.copy({"added": {}, "kept": {}})
+    shop.copy({"added": {}, "kept": {}}, FROM_NOW)
     shop.await_copies("added")
     shop.execute("DELETE FROM added WHERE id = 1; INSERT INTO kept VALUES (3, 'third')")
     shop.await_copies("added")
@@ -288,6 +289,7 @@ def test_added_table_loses_no_delete_in_a_crash_before_its_first_checkpoint(shop
     shop.await_checkpoint()
 
     tables = {"kept": {}, "added": {}}
+    keys += FROM_NOW
     shop.copy(tables, keys + "SET 'execution.checkpointing.interval' = '1 h';")
     shop.await_copies("added")
     shop.job.kill()

@@ -145,6 +145,17 @@ def test_an_empty_operator_needs_permission(job):
     assert "could not match the retractions" in job.log.read_text()
 
 
+def test_dropping_state_does_not_permit_stale_rows_in_a_keyed_sink(job):
+    script = lake_job(job.directory, "SELECT v, MAX(id), MIN(id) FROM o GROUP BY v")
+    assert runs(job, script), job.log.read_text()
+
+    changed = lake_job(job.directory, "SELECT cid, MAX(id), MIN(id) FROM o GROUP BY cid")
+    flags = ["--allow-non-restored-state", "--reset-event-time"]
+    assert not runs(job, changed, *flags)
+    assert "--from-now" in job.log.read_text()
+    assert runs(job, changed, *flags, "--from-now"), job.log.read_text()
+
+
 def test_an_empty_aggregation_over_a_changelog_prints_no_partial_sums(job):
     script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink SELECT "
     assert runs(job, script + "id, v, s FROM o"), job.log.read_text()

@@ -80,7 +80,7 @@ pub fn launch_with_reset(
         return start(graph, job, storage, Some(RestoredCheckpoint { manifest, segments: Arc::default() }));
     }
 
-    let local = LocalStart { graph: &graph, settings, resets_event_time: reset.is_some() };
+    let local = LocalStart { graph: &graph, settings };
     let StartingPoint { storage, chain_id, restore, decision } = match from {
         Some(path) => match find(path)? {
             RestoreSource::Checkpoint(location)

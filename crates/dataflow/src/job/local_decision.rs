@@ -14,7 +14,6 @@ use crate::snapshot::start::{Backfills, Decision, SinkFindings, Start};
 pub(super) struct LocalStart<'a> {
     pub(super) graph: &'a JobGraph,
     pub(super) settings: &'a JobSettings,
-    pub(super) resets_event_time: bool,
 }
 
 impl LocalStart<'_> {
@@ -71,7 +70,6 @@ impl LocalStart<'_> {
             findings,
             previous: restored.map(RestoredVersion::version),
             choice: &self.settings.choice,
-            accepts_changes: self.settings.allow_non_restored_state || self.resets_event_time,
             backfills: Backfills::Impossible("only a cluster can backfill it"),
         };
         let decision = start.decide().map_err(Error::InvalidJob)?;

@@ -88,8 +88,6 @@ pub struct Start<'a> {
     pub previous: Option<Version<'a>>,
     /// The user's choice.
     pub choice: &'a Choice,
-    /// Whether the user lets a changed query continue from the state, by dropping state or resetting event time.
-    pub accepts_changes: bool,
     /// When the start can backfill a sink.
     pub backfills: Backfills<'a>,
 }
@@ -117,12 +115,10 @@ struct Case<'a> {
 
 /// Why a sink does not hold its query's result.
 enum Cause {
-    /// The user has changed the job.
-    Change(String),
     /// An input is another table than the one that the stored positions refer to.
     OtherInput,
-    /// The user has changed nothing that explains the sink's rows.
-    Doubt(String),
+    /// The job has changed, or the sink may have rows that the state does not account for.
+    Difference(String),
 }
 
 impl Start<'_> {
@@ -215,12 +211,12 @@ impl Start<'_> {
         }
 
         let is_reread = self.is_reread(case.sink);
-        let request = is_reread.then(|| Cause::Doubt("a reread was requested".to_owned()));
+        let request = is_reread.then(|| Cause::Difference("a reread was requested".to_owned()));
         let Some(cause) = case.cause().or(request) else {
             return case.change(SinkAction::Keep, "no row can differ");
         };
         let reason = match &cause {
-            Cause::Change(reason) | Cause::Doubt(reason) => reason,
+            Cause::Difference(reason) => reason,
             Cause::OtherInput => "one of its inputs is another table than before, according to its server",
         };
 
@@ -231,7 +227,7 @@ impl Start<'_> {
             return case.keep_rows(reason);
         }
 
-        let refusal = match (self.obstacle(case), case.loss(self.backfills)) {
+        match (self.obstacle(case), case.loss(self.backfills)) {
             (Some(obstacle), _) => {
                 let can_resnapshot = case.sink.adds_snapshot && case.writer().is_none();
                 let remedies = [Remedy::Resnapshot, Remedy::FromNow];
@@ -240,11 +236,7 @@ impl Start<'_> {
             (None, Some(loss)) if !is_reread => {
                 case.refuse(reason, &loss, &[Remedy::FromNow, Remedy::Reread])
             }
-            (None, loss) => return case.backfill(reason, loss, self.backfills),
-        };
-        match cause {
-            Cause::Change(reason) if self.accepts_changes => case.keep_rows(&reason),
-            _ => refusal,
+            (None, loss) => case.backfill(reason, loss, self.backfills),
         }
     }
 
@@ -303,30 +295,30 @@ impl Case<'_> {
     }
 
     fn cause(&self) -> Option<Cause> {
-        let change = |reason: &str| Some(Cause::Change(reason.to_owned()));
-        let Some(old) = self.old else { return change("it is new") };
+        let differs = |reason: &str| Some(Cause::Difference(reason.to_owned()));
+        let Some(old) = self.old else { return differs("it is new") };
         if self.has_other_input() {
             return Some(Cause::OtherInput);
         }
         if let Some(error) = self.found.probe_error.as_ref().filter(|_| self.is_unidentified()) {
-            return Some(Cause::Doubt(format!("its new address does not respond ({error})")));
+            return differs(&format!("its new address does not respond ({error})"));
         }
         if !self.has_same_table {
-            return change("it has another target");
+            return differs("it has another target");
         }
         if !old.has_same_rows(self.sink) {
-            return change("its query or one of its tables has changed");
+            return differs("its query or one of its tables has changed");
         }
         if let Some(doubt) = &self.found.doubt {
-            return Some(Cause::Doubt(doubt.clone()));
+            return differs(doubt);
         }
         if self.known.rows == SinkRows::Mixed {
-            return Some(Cause::Doubt("an earlier backfill did not complete".to_owned()));
+            return differs("an earlier backfill did not complete");
         }
         if self.known.udfs.as_ref().zip(self.found.udfs.as_ref()).is_some_and(|(old, new)| old != new) {
-            return change("the files or parameters of the job's UDFs have changed");
+            return differs("the files or parameters of the job's UDFs have changed");
         }
-        self.found.change.as_deref().and_then(change)
+        self.found.change.as_deref().and_then(differs)
     }
 
     /// Whether an input has been exchanged for another table, although the SQL names the same one.

@@ -778,7 +778,6 @@ fn sink_keeps_its_state_unless_its_rows_can_change() {
             findings: &vec![SinkFindings::default(); new_info.results.len()],
             previous: Some(Version { sinks: &old_info.results, known: &old_info.known_sinks }),
             choice: &Choice::Automatic,
-            accepts_changes: false,
             backfills: Backfills::BeforeWriting,
         };
         let changes = start.decide().expect("a decision").changes;

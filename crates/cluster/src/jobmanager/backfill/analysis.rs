@@ -22,7 +22,6 @@ use crate::job_files::files_of;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::plan_version::{generations, store_generations, store_planned};
 use crate::planner::{JobPlan, Planner};
-use crate::spec_details::event_time_reset;
 
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
 
@@ -133,7 +132,6 @@ impl Analysis<'_> {
                 findings,
                 previous: Some(self.previous),
                 choice: self.choice,
-                accepts_changes: plan.settings.allow_non_restored_state || event_time_reset(spec).is_some(),
                 backfills: self.backfills,
             };
             start.decide()

@@ -90,7 +90,6 @@ impl JobManagerHandle {
             findings: &findings,
             previous: None,
             choice: &plan.settings.choice,
-            accepts_changes: false,
             backfills: Backfills::Impossible("the job has no state"),
         };
         let mut decision = start.decide().map_err(|reason| invalid(spec, reason))?;

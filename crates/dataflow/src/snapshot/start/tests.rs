@@ -16,7 +16,6 @@ struct Scenario {
     new: SinkResult,
     found: SinkFindings,
     choice: Choice,
-    accepts_changes: bool,
     backfills: Backfills<'static>,
 }
 
@@ -42,7 +41,6 @@ const GAP: Edit = |it| it.found.gap = Some("its topic has expired".to_owned());
 const LIVE_RUN: Edit = |it| it.found.live_run = Some("job 1".to_owned());
 const LOCAL: Edit = |it| it.backfills = Backfills::Impossible("only a cluster can backfill it");
 const RESTORE: Edit = |it| it.backfills = Backfills::WhileWriting;
-const ACCEPTED: Edit = |it| it.accepts_changes = true;
 const APPEND_ONLY: Edit = |it| it.new.is_append_only = true;
 const UNREACHABLE: Edit = |it| {
     it.found.table = None;
@@ -73,7 +71,6 @@ impl Scenario {
             new: sink,
             found,
             choice: Choice::Automatic,
-            accepts_changes: false,
             backfills: Backfills::BeforeWriting,
         };
         edits.into_iter().for_each(|edit| edit(&mut scenario));
@@ -90,7 +87,6 @@ impl Scenario {
                 .as_ref()
                 .map(|old| Version { sinks: std::slice::from_ref(old), known: &known }),
             choice: &self.choice,
-            accepts_changes: self.accepts_changes,
             backfills: self.backfills,
         };
         let mut decision = start.decide().unwrap();
@@ -118,8 +114,6 @@ fn usual_starts_get_their_verdict() {
         (&[CHANGED, NEW_IRREPRODUCIBLE], Refuse),
         (&[CHANGED, OLD_IRREPRODUCIBLE], Refuse),
         (&[CHANGED, LOCAL], Refuse),
-        (&[CHANGED, LOCAL, ACCEPTED], FromNow),
-        (&[DOUBTED, LOCAL, ACCEPTED], Refuse),
         (&[CHANGED, APPEND_ONLY], FromNow),
         (&[OTHER_INPUT, APPEND_ONLY], Refuse),
         (&[OTHER_INPUT, CHANGED, APPEND_ONLY], Refuse),
@@ -135,7 +129,7 @@ fn usual_starts_get_their_verdict() {
 
 #[test]
 fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
-    const EDITS: [Edit; 15] = [
+    const EDITS: [Edit; 14] = [
         CHANGED,
         DOUBTED,
         OTHER_SERVER,
@@ -149,14 +143,13 @@ fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
         EMPTY,
         RESTORE,
         LOCAL,
-        ACCEPTED,
         RESPELLED,
     ];
     for bits in 0..1_u32 << EDITS.len() {
         let has = |at: usize| bits >> at & 1 == 1;
         let [changed, doubted, other_server, other_input, new_unsafe, old_unsafe, kept, other_writer, gap] =
             std::array::from_fn(has);
-        let [live_run, empty, _, local, accepted] = std::array::from_fn(|at| has(9 + at));
+        let [live_run, empty, _, local] = std::array::from_fn(|at| has(9 + at));
         let live_run = live_run && !other_server;
         let mut scenario = Scenario::with((0..EDITS.len()).filter(|at| has(*at)).map(|at| &EDITS[at]));
 
@@ -165,9 +158,6 @@ fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
         assert_eq!(change.action == SinkAction::Keep, !differs && !live_run, "{bits:b}: {change}");
         match change.action {
             SinkAction::Keep => assert_eq!(rows == SinkRows::Kept, kept, "{bits:b}"),
-            SinkAction::FromNow => {
-                assert!(accepted && !live_run && rows == SinkRows::Kept, "{bits:b}: {change}")
-            }
             SinkAction::Backfill => {
                 let would_lose =
                     other_writer || if other_server { !empty } else { new_unsafe || old_unsafe || kept };
@@ -179,7 +169,7 @@ fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
                 );
             }
             SinkAction::Refuse => assert!(!change.remedies.is_empty(), "{bits:b}: {change}"),
-            SinkAction::Remove => panic!("{bits:b}: {change}"),
+            SinkAction::FromNow | SinkAction::Remove => panic!("{bits:b}: {change}"),
         }
 
         for (remedy, choice, action) in [
