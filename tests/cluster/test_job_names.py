@@ -125,9 +125,9 @@ def test_second_job_cannot_take_a_slot_or_the_name_of_a_mirror(host, postgres):
             INSERT INTO nowhere SELECT id FROM items WHERE {condition}"""
 
     job = submit(host, script("one", "TRUE"))["jobid"]
-    assert submit(host, script("one", "TRUE")) == {"jobid": job, "already": True}
     taken = f"job {job} already uses the replication slot 'one'"
-    assert taken in refusal(host, "run", "--detached", "-e", script("one", "id > 0"))
+    for condition in ["TRUE", "id > 0"]:
+        assert taken in refusal(host, "run", "--detached", "-e", script("one", condition))
     other = submit(host, script("other", "id > 0"))["jobid"]
     assert taken in refusal(host, "upgrade", other, "-e", script("one", "id > 0"), "--savepoint-dir", f"{host.directory}/savepoints")
 

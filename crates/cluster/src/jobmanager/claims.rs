@@ -224,11 +224,9 @@ impl JobManagerHandle {
 
             let is_repetition = claims.predecessor.is_none() && self.repeats(spec, &theirs.spec);
             match conflict {
-                Conflict::Name | Conflict::Resource(_) if is_repetition && !theirs.is_ending => {
-                    return Ok(Some(other));
-                }
+                Conflict::Name if is_repetition && !theirs.is_ending => return Ok(Some(other)),
                 // Different jobs derive different transactional ids from a default prefix.
-                Conflict::Resource(ExternalResource { value: None, .. }) => {}
+                Conflict::Resource(ExternalResource { value: None, .. }) if !is_repetition => {}
                 _ if theirs.is_ending => {
                     let reason =
                         format!("job {id} is still ending: retry once `streamkeeper list` shows its end");

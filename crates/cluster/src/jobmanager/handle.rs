@@ -166,11 +166,11 @@ impl JobManagerHandle {
         &self.services.checkpoint_directory
     }
 
-    /// Like [`Self::submit`], for a user's job, which may repeat a live job that has another id.
+    /// Like [`Self::submit`], for a user's job, which may repeat a live job that has its name but another id.
     ///
     /// # Errors
-    /// As [`Self::submit`], and [`Error::InvalidJob`] if a different live job has its name, one of its replication
-    /// slots or transactional id prefixes, or its state.
+    /// As [`Self::submit`], and [`Error::InvalidJob`] if a different live job has its name, or any live job
+    /// has its state, or one of its replication slots or transactional id prefixes.
     pub fn submit_or_find(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
         self.submit_job(job, spec, Sinks::Undecided)
     }
