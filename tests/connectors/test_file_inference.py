@@ -329,3 +329,15 @@ def test_a_column_of_only_nulls_is_a_string_unless_another_file_has_its_type(bin
 
     write(pa.table({"note": [7], "id": [2]}), tmp_path / f"b.{extension}")
     assert query(binary, tmp_path, f"SELECT SUM(note) AS total FROM '*.{extension}' HAVING COUNT(*) = 2").rows == [{"total": 7}]
+
+
+@pytest.mark.parametrize("statement", ["SELECT * FROM 'events'", "DESCRIBE 'events'"])
+def test_path_with_the_name_of_a_table_is_rejected(binary, directory, statement):
+    root = Path(directory)
+    (root / "events").mkdir()
+    (root / "events/a.csv").write_text("id,origin\n1,file\n")
+    view = "CREATE VIEW events AS SELECT 'view' AS origin;"
+
+    assert "write './events' to read the files" in query(binary, root, view + statement).error
+    assert query(binary, root, view + "SELECT origin FROM './events'").rows == [{"origin": "file"}]
+    assert query(binary, root, view + "SELECT origin FROM events").rows == [{"origin": "view"}]

@@ -81,6 +81,15 @@ pub(super) fn find(
     Ok((name, Some(table)))
 }
 
+/// The error for a quoted path that is also the name of a table or view.
+pub(super) fn ambiguous_path(path: &str, span: Span) -> SqlError {
+    let message = format!(
+        "'{path}' is a path, but a table or view has the same name: write './{path}' to read the files, or omit \
+         the single quotes to read the table"
+    );
+    SqlError::validation(message, span)
+}
+
 /// Makes `column` the rowtime attribute, with at most millisecond precision. The watermark does not advance
 /// until all rows have been read, so they may be in any order.
 pub(super) fn make_rowtime(table: &mut CatalogTable, column: &str) {
@@ -153,7 +162,7 @@ impl Session {
         // Drop the note about the inferred schema, because the statement's result already shows it.
         super::lock_lookups(&self.lookups).notes.clear();
         let mut catalog = self.catalog.clone();
-        let Some(table) = table else { return Ok(None) };
+        let table = table.ok_or_else(|| ambiguous_path(path, name.span()))?;
         if catalog.object(&catalog.path(name)?).is_none() {
             catalog.add_temporary_table(path, table)?;
         }

@@ -274,6 +274,10 @@ impl RelationResolver for CatalogResolver<'_> {
                 let resolved = self.resolve(&name, &table, hints)?;
                 Ok(ResolvedRelation::Table(Arc::new(Table { inferred: true, ..resolved })))
             }
+            None if self.settings.features.includes(PlanChange::StrictStatements) => {
+                Err(files::ambiguous_path(path, span))
+            }
+            // A job of an earlier plan version has read the table, and must still restore.
             None => self.find(database, &[path.to_owned()], hints, span),
         }
     }

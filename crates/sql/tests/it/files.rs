@@ -207,8 +207,8 @@ fn missing_file_error_suggests_similar_names() {
         execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("the file does not exist");
     assert!(error.contains("relative paths are resolved against /"), "{error}");
 
-    // A quoted name still resolves to an existing table of that name.
-    plan_job(&mut session, "SELECT * FROM 'customers'");
+    let error = execute(&mut session, "SELECT * FROM 'customers'").expect_err("a table has that name");
+    assert!(error.contains("write './customers' to read the files"), "{error}");
 }
 
 #[test]
