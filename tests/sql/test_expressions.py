@@ -132,3 +132,9 @@ def test_nested_intervals_and_bitmaps_are_printed_as_text(binary: str) -> None:
     query = "SELECT ARRAY[INTERVAL '14' MONTH], MAP['k', ROW(INTERVAL '90' MINUTE, BITMAP_BUILD(ARRAY[3]))]"
     done = subprocess.run([binary, "sql", "--quiet", "-e", query], check=True, capture_output=True, text=True, timeout=120)
     assert done.stdout == "+I[[P14M], {k=+I[PT1H30M, {3}]}]\n"
+
+
+@pytest.mark.parametrize("sql_type", ["BYTES", "DOUBLE", "DECIMAL(5, 2)", "BOOLEAN", "DATE", "ARRAY<INT>"])
+def test_hex_rejects_other_types_before_it_sees_a_row(binary, directory, sql_type):
+    done = execute(binary, directory, f"v {sql_type}", [], "SELECT HEX(v) FROM t")
+    assert done.returncode != 0 and "HEX(integer or STRING)" in done.stderr, done.stderr

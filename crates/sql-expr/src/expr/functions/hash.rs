@@ -37,7 +37,7 @@ pub(crate) const TABLE: &[Function] = &[
         encode,
     ),
     function("FROM_BASE64", "the string decoded from Base64", "E", string, OfArguments, from_base64),
-    function("HEX", "the integer or string in hexadecimal", "A", string, OfArguments, hex),
+    function("HEX", "the integer or string in hexadecimal", "H", string, OfArguments, hex),
     function(
         "MD5",
         "the MD5 hash in hexadecimal digits",
@@ -196,13 +196,10 @@ fn hex(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Some(())
         });
     }
-    let numbers = match array.data_type() {
-        ArrowType::Int8 | ArrowType::Int16 | ArrowType::Int32 | ArrowType::Int64 => {
-            arrow::compute::cast(array, &ArrowType::Int64)?
-        }
-        ArrowType::Null => return Ok(arrow::array::new_null_array(&ArrowType::Utf8, args.rows)),
-        other => return Err(EvalError::new(format!("takes an integer or a string, not {other}"))),
-    };
+    if *array.data_type() == ArrowType::Null {
+        return Ok(arrow::array::new_null_array(&ArrowType::Utf8, args.rows));
+    }
+    let numbers = arrow::compute::cast(array, &ArrowType::Int64)?;
     let numbers = numbers.as_primitive::<Int64Type>();
     string_column(args, |i, out| {
         let number = numbers.value(input.index(i)?);
@@ -330,7 +327,7 @@ fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Ok(true) => {}
             Ok(false) => {
                 failed = Some(EvalError::new(format!(
-                    "the bytes are not valid {name}; name their character set, or use HEX or TO_BASE64"
+                    "the bytes are not valid {name}; name their character set, or use TO_BASE64"
                 )));
             }
             Err(error) => failed = Some(error),
