@@ -295,7 +295,7 @@ def test_stop_passes_a_full_sink_and_posts_its_rows(cluster, receiver, directory
 def test_updating_query_is_posted_as_a_changelog(binary, receiver, directory):
     tables = hook(receiver.url, columns="op STRING, n BIGINT") + "CREATE TEMPORARY VIEW counts AS SELECT COUNT(*) AS n FROM numbers;"
     error = sql_error(binary, f"{watched_file(directory, 2)} {tables} INSERT INTO hook SELECT 'count', n FROM counts;")
-    assert "doesn't support consuming update" in error
+    assert "doesn't support consuming update" in error and "TO_CHANGELOG(input => TABLE" in error
     succeeds(binary, f"{numbers(2)} {tables} INSERT INTO hook SELECT * FROM TO_CHANGELOG(input => TABLE counts);")
     assert receiver.rows[-1]["n"] == 2
 

@@ -394,7 +394,7 @@ fn planning_errors_name_the_construct_and_its_location() {
          1 | EXPLAIN INSERT INTO files (nun) SELECT auction FROM bid
            |                            ^^^
 
-        1:13: Table sink 'default_catalog.default_database.files' doesn't support consuming update changes which is produced by node GroupAggregate(groupBy=[auction], select=[auction, COUNT(*) AS EXPR$0])
+        1:13: Table sink 'default_catalog.default_database.files' doesn't support consuming update changes which is produced by node GroupAggregate(groupBy=[auction], select=[auction, COUNT(*) AS EXPR$0]). To append each change as a row, put the query into a view, and select from TO_CHANGELOG(input => TABLE view)
            |
          1 | INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction
            |             ^^^^^

@@ -438,8 +438,10 @@ impl Lowering<'_> {
 fn unsupported_updates_error(sink: &str, plan: &Plan, span: Span) -> SqlError {
     let producer = changelog::update_producer(plan);
     let kinds = changelog::changes_of(producer);
-    SqlError::validation(
-        format!("{sink} doesn't support consuming {kinds} which is produced by node {}", describe(producer)),
-        span,
-    )
+    let message = format!(
+        "{sink} doesn't support consuming {kinds} which is produced by node {}. To append each change as a row, \
+         put the query into a view, and select from TO_CHANGELOG(input => TABLE view)",
+        describe(producer)
+    );
+    SqlError::validation(message, span)
 }
