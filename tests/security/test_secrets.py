@@ -43,6 +43,7 @@ class Cluster:
             process = subprocess.Popen([self.binary, *arguments], cwd=self.directory, stdout=log, stderr=log)
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
+        return process
 
     def start(self, role, *arguments):
         self.spawn(role, f"--set=rest.port={self.rest.split(':')[1]}", "--set=jobmanager.rpc.port=0", *arguments)
@@ -247,3 +248,38 @@ def test_job_manager_without_a_key_rejects_secrets(cluster):
     for script in [sink, sink.replace("CREATE", "CREATE TEMPORARY") + "INSERT INTO t VALUES (1)"]:
         assert "no key to encrypt it" in cluster.sql(script, "--detached", check=False)
     assert cluster.leaks() == {}
+
+
+def test_changed_shared_secret_names_its_remedy_and_loses_nothing(cluster):
+    cluster.spawn("keeper", "--data-dir=keeper", f"--client-port={cluster.keeper.split(':')[1]}")
+    for name in ["old", "new"]:
+        cluster.run("user", "generate-secret", name)
+
+    def keys(secret):
+        return [f"--set=high-availability.zookeeper.quorum={cluster.keeper}", f"--set=security.hosts.secret=file:{secret}"]
+
+    def sql(script):
+        return cluster.sql(script, "--detached", "--set=security.hosts.secret=file:old", check=False)
+
+    @contextlib.contextmanager
+    def job_manager(secret):
+        ports = [f"--set=rest.port={cluster.rest.split(':')[1]}", "--set=jobmanager.rpc.port=0"]
+        process = cluster.spawn("jobmanager", *ports, "--set=execution.checkpointing.dir=checkpoints", *keys(secret))
+        yield
+        process.terminate()
+        process.wait()
+
+    sink = table("kept", {"connector": "jdbc", "url": f"jdbc:postgresql://127.0.0.1:{free_port()}/d", "table-name": "t", "password": MARKER})
+    with job_manager("old"):
+        until("the leader is ready", lambda: "default_database" in sql("SHOW DATABASES"))
+        assert "kept" in sql(sink + "SHOW TABLES")
+
+    remedy = "put the old secret back"
+    with job_manager("new"):
+        until("the log names the remedy", lambda: remedy in (cluster.directory / "jobmanager.log").read_text())
+        assert remedy in cluster.run("config", "list", "--zookeeper", cluster.keeper, *keys("new"), check=False)
+
+    with job_manager("old"):
+        until("the catalog is back", lambda: "kept" in sql("SHOW TABLES"))
+        # A JobManager rejects a job whose password it cannot decrypt.
+        assert "JobID" in sql("CREATE TEMPORARY TABLE hole (n INT) WITH ('connector' = 'blackhole'); INSERT INTO hole SELECT n FROM kept")

@@ -197,7 +197,7 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     match opened.statements.iter().chain(opened.configuration.values()).any(has_ciphertext) {
         true => Err(format!(
             "cannot decrypt passwords that another process encrypted: give this process the same \
-             {KEY_ENV}"
+             {KEY_ENV}, or the same security.hosts.secret if the cluster has no such key"
         )),
         false => Ok(opened),
     }

@@ -161,8 +161,10 @@ pub enum Error {
 fn authentication_hint(error: &streamkeeper_zookeeper::Error) -> &'static str {
     match error {
         streamkeeper_zookeeper::Error::NoAuth { .. } => {
-            ": set high-availability.zookeeper.client.digest to the cluster's credentials, as \
-             file:PATH; for `standalone` they are in the file zookeeper-login in its data directory"
+            ". If the cluster has a shared secret, set security.hosts.secret to the one with which it last ran; \
+             after a change, put the old secret back. Otherwise set high-availability.zookeeper.client.digest to \
+             the cluster's credentials, as file:PATH; for `standalone` they are in the file zookeeper-login in \
+             its data directory"
         }
         streamkeeper_zookeeper::Error::Multi { source, .. } => authentication_hint(source),
         _ => "",
