@@ -221,7 +221,7 @@ def test_edited_mirror_copies_its_table_again(small, postgres):
     assert small.apply("", "--prune") == {"items": "drop"}
 
 
-def test_later_apply_takes_over_from_one_in_progress(cluster, small):
+def test_later_apply_supersedes_one_in_progress(cluster, small):
     # The table cannot get its slots, so the first apply waits for it before it submits its job.
     stuck = job("overtaken") + "SET 'parallelism.default' = '100'; CREATE MATERIALIZED TABLE waits AS SELECT n FROM numbers;"
     with cluster.begin("apply", small.check_out(stuck)) as first:

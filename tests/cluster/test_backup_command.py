@@ -233,7 +233,7 @@ def test_backup_in_an_object_store(start, s3):
     with connect(old.url("jm0")) as db:
         db.execute("CREATE TABLE stock (id int PRIMARY KEY)")
         db.execute("INSERT INTO stock VALUES (1), (2)")
-    command(old, "backup", "s3://data/backup")
+    assert "Saved 1 catalog object and 1 job to" in command(old, "backup", "s3://data/backup")
     lose_disk(old)
 
     new = start("new", keys=keys)

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use streamkeeper_cluster_alerts::rules::ZOOKEEPER_QUORUM;
 
 use super::facts::{Facts, ServerFacts};
-use super::finding::{Finding, count_with_noun};
+use super::finding::Finding;
+use crate::output::numbers::count_with_noun;
 
 /// The tolerated lag, in transactions. It allows for transactions that commit while `doctor` queries the
 /// servers one after another.

@@ -2,6 +2,8 @@
 
 use serde_json::json;
 
+use crate::output::numbers::count_with_noun;
+
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
@@ -68,13 +70,6 @@ impl Finding {
     ) -> Self {
         Self { severity: Severity::Error, ..Self::warn(check, observation, impact, remedy) }
     }
-}
-
-/// Formats a count with its noun, which must have a regular plural: `1 error`, `2 errors`.
-pub(super) fn count_with_noun(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    let suffix = if count == "1" { "" } else { "s" };
-    format!("{count} {noun}{suffix}")
 }
 
 /// Formats the findings as text, most severe first.

@@ -11,7 +11,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private::is_open_to_others;
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
-use super::finding::count_with_noun;
+use crate::output::numbers::count_with_noun;
 
 /// The result of one checklist item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use streamkeeper_cluster_alerts::rules::{
 };
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host};
-use super::finding::{Finding, count_with_noun};
+use super::finding::Finding;
+use crate::output::numbers::count_with_noun;
 
 /// The tolerated clock skew; more skew makes the timestamps of logs and events misleading. The limit allows
 /// for JobManagers reporting their time in whole seconds.

@@ -10,7 +10,8 @@ use streamkeeper_coordination::config::secret::KEY_FILE_ENV;
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
 
 use super::facts::{Facts, SlotFacts};
-use super::finding::{Finding, count_with_noun};
+use super::finding::Finding;
+use crate::output::numbers::count_with_noun;
 
 /// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;

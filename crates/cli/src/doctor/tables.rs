@@ -3,8 +3,8 @@
 use streamkeeper_cluster::{TableReport, TableStatus};
 
 use super::facts::Facts;
-use super::finding::{Finding, count_with_noun};
-use crate::output::numbers::{count, format_size};
+use super::finding::Finding;
+use crate::output::numbers::{count, count_with_noun, format_size};
 
 const CHECK_NAME: &str = "tables";
 

@@ -13,6 +13,13 @@ pub fn count(number: u64) -> String {
     out
 }
 
+/// Formats a count with its noun, which must have a regular plural: `1 error`, `2 errors`.
+pub(crate) fn count_with_noun(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
 /// Formats a human-readable byte size.
 pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {

@@ -12,6 +12,7 @@ use super::savepoint::{absolute_path, run_async_operation};
 use super::upgrade::print_warnings;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
+use crate::output::numbers::count_with_noun;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
 
@@ -99,8 +100,9 @@ fn print_backup(target: &ClusterTarget, response: &Value, directory: &str) -> Re
         return print(&format!("{response}\n"));
     }
     let mut text = format!(
-        "Saved {} catalog objects and {} jobs to {directory}\n",
-        response["objects"], response["jobs"]
+        "Saved {} and {} to {directory}\n",
+        count_with_noun(&response["objects"], "catalog object"),
+        count_with_noun(&response["jobs"], "job")
     );
     if response["needs_key"] == true {
         text += "Its secrets are encrypted: a restore needs this cluster's key, which the backup does not contain.\n";
@@ -150,8 +152,8 @@ pub(crate) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     match failed {
         0 => Ok(()),
         _ => Err(Failure::job(format!(
-            "{failed} of {} jobs were not restored: remove the causes, and repeat the command",
-            jobs.len()
+            "cannot restore {failed} of {}: remove the causes, and repeat the command",
+            count_with_noun(jobs.len(), "job")
         ))),
     }
 }
