@@ -12,7 +12,7 @@ use streamkeeper_coordination::config::secret::{Key, Secret};
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_diagnostics::secret::{HIDDEN, is_secret};
 
-use super::rules::{Rule, Severity, rule};
+use super::rules::{ALL_RULES, Rule, Severity, rule};
 
 /// Maximum number of receivers.
 const MAX_RECEIVERS: usize = 16;
@@ -216,11 +216,8 @@ impl Settings {
     /// # Errors
     /// When a setting is invalid. The error names it.
     pub fn read(data: &Value) -> Result<Self, String> {
-        let settings: Self = serde_json::from_value(data.clone()).map_err(|error| {
-            format!(
-                "{error}; the valid fields are `rules`, `receivers`, `repeat` and `settle` (docs/operations/alerts.md)"
-            )
-        })?;
+        let settings: Self = serde_json::from_value(data.clone())
+            .map_err(|error| format!("invalid alert settings: {error} (see docs/operations/alerts.md)"))?;
         for (name, overrides) in &settings.rules {
             let rule = rule(name)
                 .ok_or_else(|| format!("unknown rule `{name}`: `streamkeeper alerts` lists the rules"))?;
@@ -245,6 +242,25 @@ impl Settings {
                 return Err(format!("`{}` is not a valid receiver name", name.escape_debug()));
             }
             receiver.validate().map_err(|reason| format!("receiver {name}: {reason}"))?;
+        }
+        Ok(settings)
+    }
+
+    /// Like [`Settings::read`], for settings that are about to be stored. It also rejects a percentage above 100.
+    /// Stored settings may have one, and must remain in effect.
+    ///
+    /// # Errors
+    /// When a setting is invalid. The error names it.
+    pub fn read_new(data: &Value) -> Result<Self, String> {
+        let settings = Self::read(data)?;
+        for rule in ALL_RULES {
+            let name = rule.name;
+            let threshold = settings.threshold(rule);
+            if rule.threshold.is_some_and(|limit| limit.unit == "percent") && threshold > 100.0 {
+                return Err(format!(
+                    "{name}: its threshold of {threshold} percent must be at most 100. To turn the rule off, disable it"
+                ));
+            }
         }
         Ok(settings)
     }

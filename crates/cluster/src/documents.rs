@@ -107,7 +107,7 @@ pub fn write(
     };
 
     if *scope == Scope::Alerts {
-        Settings::read(&edit.data).map_err(invalid)?;
+        Settings::read_new(&edit.data).map_err(invalid)?;
     }
     block_on(store.write(scope, edit, &BTreeSet::new()))
 }
@@ -115,7 +115,7 @@ pub fn write(
 /// Validates a document as [`write()`] would.
 pub(crate) fn check(scope: &Scope, data: Value, schema: Option<Value>) -> std::result::Result<(), String> {
     if *scope == Scope::Alerts {
-        Settings::read(&data)?;
+        Settings::read_new(&data)?;
     }
     let author = String::new();
     let document =

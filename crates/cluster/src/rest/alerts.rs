@@ -131,6 +131,9 @@ struct AlertSettingsRequest {
     author: Option<String>,
     #[serde(default)]
     expected_revision: Option<u64>,
+    /// Whether the change is rejected if one of its receivers exists, instead of being merged into it.
+    #[serde(default)]
+    create_only: bool,
 }
 
 /// The revision and the content of the settings in ZooKeeper.
@@ -144,9 +147,18 @@ fn stored_settings(api: &ApiState) -> Result<(u64, Value), RestError> {
     })
 }
 
+fn check_receivers_are_new(stored: &Value, change: &Value) -> Result<(), RestError> {
+    let mut names = change["receivers"].as_object().into_iter().flat_map(|receivers| receivers.keys());
+    let Some(name) = names.find(|name| stored["receivers"].get(name.as_str()).is_some()) else {
+        return Ok(());
+    };
+    let message = format!("The receiver {name} already exists. Choose another name, or remove it first.");
+    Err(RestError::new(StatusCode::CONFLICT, message))
+}
+
 /// `POST /v1/streamkeeper/alerts`: changes a part of the settings.
 pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let AlertSettingsRequest { change, comment, author, expected_revision } =
+    let AlertSettingsRequest { change, comment, author, expected_revision, create_only } =
         serde_json::from_slice(&request.body).map_err(|e| {
             RestError::bad_request(format!("invalid request body for an alert settings change: {e}"))
         })?;
@@ -157,8 +169,11 @@ pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
     let store = store(api);
     for attempt in 1.. {
         let (revision, mut data) = stored_settings(api)?;
+        if create_only {
+            check_receivers_are_new(&data, &change)?;
+        }
         merge(&mut data, change.clone());
-        Settings::read(&data).map_err(RestError::bad_request)?;
+        Settings::read_new(&data).map_err(RestError::bad_request)?;
 
         let edit = Edit {
             author: request.author(author.clone()),
@@ -187,7 +202,7 @@ struct AlertActionRequest {
     subject: String,
     /// The duration of a silence; `0 s` ends it.
     #[serde(rename = "for")]
-    time: Option<ConfiguredDuration>,
+    time: Option<String>,
     author: Option<String>,
     comment: String,
 }
@@ -229,6 +244,10 @@ fn apply_action(
         )));
     }
 
+    let time = time
+        .map(ConfiguredDuration::try_from)
+        .transpose()
+        .map_err(|reason| RestError::bad_request(format!("invalid silence duration {reason}")))?;
     let action = to_action(time).map_err(|reason| RestError::bad_request(reason.to_owned()))?;
     let by = ActionAuthor { name: kept(&request.author(author)), at_ms: now_ms(), comment: kept(&comment) };
     let selector = AlertSelector { rule: name, subject: kept(&subject) };

@@ -196,7 +196,7 @@ impl RestRequest {
 
     /// The author of a change. The authenticated user takes precedence over the claimed name.
     pub(super) fn author(&self, claimed: Option<String>) -> String {
-        self.user.clone().or(claimed).unwrap_or_else(|| self.client.clone())
+        self.user.clone().or(claimed).unwrap_or_else(|| requests::host_of(&self.client))
     }
 
     /// Derives a request from the same client, with these path parameters.

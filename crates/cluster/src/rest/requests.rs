@@ -59,6 +59,12 @@ pub(super) fn describe_client(parts: &Parts) -> String {
     }
 }
 
+/// The IP address in the result of [`describe_client`], without the port and the user agent.
+pub(super) fn host_of(client: &str) -> String {
+    let (peer, _) = client.split_once(' ').unwrap_or((client, ""));
+    peer.parse::<SocketAddr>().map_or_else(|_| peer.to_owned(), |address| address.ip().to_string())
+}
+
 /// The journal entry for a request and its outcome.
 pub(super) fn journal_entry(
     uri: &Uri,

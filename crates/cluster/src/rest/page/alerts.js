@@ -7,8 +7,8 @@ import { firingAlerts } from "./firing.js";
 import { ruleGroups } from "./rules.js";
 
 /** Applies a partial update to the alert settings. */
-const updateSettings = async (what, change, expectedRevision = undefined) => {
-  const { revision } = await post(extension("alerts"), { change, expected_revision: expectedRevision });
+const updateSettings = async (what, change, options = {}) => {
+  const { revision } = await post(extension("alerts"), { change, ...options });
   notifySuccess(`${what}. The alert settings are at revision ${revision}.`);
 };
 
@@ -41,11 +41,9 @@ const addReceiver = async (kind, refresh) => {
     ...fields,
     field("Minimum severity", select("severity", ["warning", "error"])),
   ];
-  const perform = async ({ name, severity: from, to, ...rest }) => {
-    const current = await request(extension("alerts"));
-    if (current.receivers.some((one) => one.name === name)) throw new Error(`The receiver ${name} already exists. Choose another name, or remove it first.`);
+  const perform = ({ name, severity: from, to, ...rest }) => {
     const receiver = { [kind]: kind === "email" ? { ...rest, to: [to] } : rest, ...(from === "error" && { severity: from }) };
-    return updateSettings(`Added ${name}`, { receivers: { [name]: receiver } }, current.revision);
+    return updateSettings(`Added ${name}`, { receivers: { [name]: receiver } }, { create_only: true });
   };
   const message = "The receiver is notified when an alert fires, and when it resolves.";
   if (await confirm(kind === "email" ? "Add an email receiver" : "Add a webhook receiver", message, "Add", allFields, { perform })) refresh();

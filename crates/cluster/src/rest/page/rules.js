@@ -20,20 +20,21 @@ const setRule = async (rule, change, refresh) => {
     field(
       `Threshold (${rule.unit})`,
       el("input", { name: "threshold", type: "number", step: "any", value: rule.threshold }),
-      `Default: ${rule.default_threshold}`,
+      `Leave it empty for the default, ${rule.default_threshold}.`,
     );
   const fields = [
     threshold,
     field(
       rule.time === "for" ? "Pending period" : "Counting window",
       el("input", { name: "time", value: period(rule.time_ms) }),
-      `Default: ${period(rule.default_time_ms)}`,
+      `Leave it empty for the default, ${period(rule.default_time_ms)}.`,
     ),
     el("label", {}, el("input", { type: "checkbox", name: "enabled", checked: rule.enabled }), " Enabled"),
   ];
   const perform = (values) => {
-    const settings = { enabled: values.enabled === "on", [rule.time]: values.time };
-    if (threshold) settings.threshold = Number(values.threshold);
+    // Null removes a setting, so that its default applies. `for` is also the key of a counting window.
+    const settings = { enabled: values.enabled === "on", for: values.time.trim() || null };
+    if (threshold) settings.threshold = values.threshold === "" ? null : Number(values.threshold);
     return change(`Updated ${rule.name}`, { rules: { [rule.name]: settings } });
   };
   if (await confirm(`Rule ${rule.name}`, `${rule.when}: ${rule.means}.`, "Save", fields, { perform })) refresh();
