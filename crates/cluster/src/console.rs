@@ -11,8 +11,10 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
-use streamkeeper_coordination::catalog::{Catalog, Change, ObjectName};
+use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
+
+use crate::lineage::Lineage;
 
 /// How a script is planned.
 #[derive(Debug, Clone, Copy, Default)]
@@ -219,17 +221,6 @@ pub trait ScriptHost {
     fn report(&mut self, event: ScriptEvent);
 }
 
-/// A catalog object's direct neighbors and its definition.
-#[derive(Debug, Serialize)]
-pub struct Lineage {
-    /// The objects that its query names.
-    pub inputs: Vec<ObjectName>,
-    /// The views and materialized tables whose queries name it.
-    pub readers: Vec<ObjectName>,
-    /// Its statement, without secrets.
-    pub definition: String,
-}
-
 /// One string per column, or `None` for NULL. A query's row starts with its row kind, such as `+I`.
 pub type Row = Vec<Option<String>>;
 
@@ -372,6 +363,9 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// # Errors
     /// When no session can be opened.
     fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, String>;
+
+    /// The connector that the statement of a catalog table names.
+    fn connector_of(&self, statement: &str) -> Option<String>;
 
     /// Opens a session with the cluster's configuration and these settings. Process-level settings are
     /// ignored, because clients send their whole configuration.

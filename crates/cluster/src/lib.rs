@@ -13,7 +13,7 @@
 //!   directory
 //! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
-//! - [`console`]: server-side SQL planning; `trends`: recent metric history
+//! - [`console`]: server-side SQL planning; [`lineage`]: what reads and writes a table; `trends`: recent metric history
 //! - `isolated_planning`: planning that is isolated from the process; `sealed`: encryption of passwords in SQL
 //! - `rpc`: commands, reports and heartbeats; `cluster_key`: mutual authentication of processes
 //! - `leader_report`, `storage_probe`: whether TaskManagers reach the leader, and share its storage
@@ -39,6 +39,7 @@ mod isolated_planning;
 pub mod job_files;
 pub mod jobmanager;
 mod leader_report;
+pub mod lineage;
 pub mod peer;
 mod pending_output;
 pub mod pipeline;

@@ -19,6 +19,7 @@ use streamkeeper_diagnostics::sql_options::OptionList;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
+use crate::lineage::Flow;
 use crate::pipeline::PipelineController;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
@@ -38,6 +39,8 @@ pub struct JobPlan {
     pub config: Arc<ConfigSnapshot>,
     /// The names of the live configuration documents that the job reads.
     pub config_documents: BTreeSet<String>,
+    /// The tables that a user's SQL job or mirror reads and writes. Empty for any other job.
+    pub flows: Vec<Flow>,
 }
 
 /// Follows a job's name in the name of its backfill's shadow job.

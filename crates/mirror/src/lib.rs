@@ -24,6 +24,7 @@ pub use definition::{
 };
 pub use error::{Error, ErrorKind};
 pub use expansion::dead_letters::PIPELINE_DEAD_LETTER_TABLE;
+pub use expansion::script::{source_table_name, target_table_name};
 pub use expansion::state::State;
 pub use expansion::validation::check_options;
 pub use systems::inventory::SizeEstimate;

@@ -19,9 +19,9 @@ JOINED = "SELECT o.id, o.amount + c.bonus FROM orders o JOIN customers c ON o.cu
 TOTALS = "SELECT customer, SUM(CAST(note AS INT)) FROM orders WHERE amount > 0 AND id > 3 GROUP BY customer"
 
 
-def running_cluster(binary, module_directory, task_managers=1):
+def running_cluster(binary, module_directory, task_managers=1, slots=2):
     keys = ["execution.checkpointing.interval=300 ms", f"execution.checkpointing.savepoint-dir={module_directory}/savepoints"]
-    cluster = Cluster(binary, f"keeper:{binary}", f"{module_directory}/cluster", job_managers=1, task_managers=task_managers, keys=keys)
+    cluster = Cluster(binary, f"keeper:{binary}", f"{module_directory}/cluster", job_managers=1, task_managers=task_managers, slots=slots, keys=keys)
     try:
         cluster.start_all()
         cluster.leading()

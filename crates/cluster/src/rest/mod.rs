@@ -15,7 +15,7 @@
 //! - `results`: query results, restricted by `ownership`; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager
 //! - `writes`: writes to plain tables; `executions`: runs and tracks them, and scripts
 //! - `page`: the web UI; `scripts`: SQL planning for it; `restorable`: available checkpoints and savepoints;
-//!   `trend`: metric history for its charts
+//!   `trend`: metric history for its charts; `lineage`: what reads and writes each table
 //! - `throwable`: exceptions in the form that Flink's Java clients read
 //! - `events`: the journals of all JobManagers; `requests`: journal events for client requests
 //! - `prometheus`, `health`: monitoring endpoints, which each JobManager serves itself
@@ -39,6 +39,7 @@ mod health;
 mod job_info;
 mod job_list;
 mod jobs;
+mod lineage;
 mod login;
 mod logs;
 mod metrics;

@@ -15,9 +15,9 @@ use streamkeeper_cluster_access::Role;
 use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
     alerts, backup, checkpoints, cluster, configuration, documents, drain, events, extensions, files,
-    flame_graph, forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check,
-    page, pipelines, projects, prometheus, rerun, rescaling, restorable, results, savepoints, scripts,
-    task_managers, trend, upgrade, vertices, writes, zookeeper,
+    flame_graph, forward, gateway, health, job_info, job_list, jobs, lineage, login, logs, metrics,
+    origin_check, page, pipelines, projects, prometheus, rerun, rescaling, restorable, results, savepoints,
+    scripts, task_managers, trend, upgrade, vertices, writes, zookeeper,
 };
 use crate::peer::{self, forward_signature};
 
@@ -149,7 +149,8 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, OPERATE, "/v1/streamkeeper/scripts/{scriptid}", gateway::script::poll),
     (DELETE, OPERATE, "/v1/streamkeeper/scripts/{scriptid}", gateway::script::cancel),
     (POST, OPERATE, scripts::REDACT_PATH, scripts::redact),
-    (GET, OPERATE, "/v1/streamkeeper/lineage", scripts::lineage),
+    (GET, OPERATE, "/v1/streamkeeper/lineage", lineage::of_object),
+    (GET, OPERATE, "/v1/streamkeeper/lineage/overview", lineage::overview),
     (GET, SEE, "/v1/streamkeeper/overview", job_list::list),
     (GET, SEE, "/v1/streamkeeper/connectors", scripts::connectors),
     (GET, SEE, "/v1/streamkeeper/doctor", scripts::doctor),

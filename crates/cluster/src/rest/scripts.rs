@@ -1,5 +1,5 @@
-//! REST handlers for clients without a planner: they plan and redact scripts, and render jobs, lineage and query
-//! rows. `gateway::script` runs scripts.
+//! REST handlers for clients without a planner: they plan and redact scripts, and render jobs and query rows.
+//! `gateway::script` runs scripts.
 
 use std::sync::Arc;
 
@@ -65,17 +65,6 @@ pub(super) fn redact(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
     let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
     Ok(json!({ "script": console.redact(&script) }).into())
-}
-
-/// `GET /v1/streamkeeper/lineage?database=&name=`.
-pub(super) fn lineage(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let database = request.query("database").unwrap_or_default();
-    let name = request.query("name").unwrap_or_default();
-    let lineage =
-        console(api)?.lineage(&*api.handle.catalog()?, database, name).map_err(RestError::bad_request)?;
-    let missing =
-        || RestError::not_found(format!("There is no table or view `{name}` in database `{database}`."));
-    Ok(json!(lineage.ok_or_else(missing)?).into())
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script that `streamkeeper upgrade` accepts. Passwords

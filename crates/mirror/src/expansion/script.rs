@@ -234,15 +234,31 @@ fn converted(output: &Output, to: &ColumnType) -> String {
     format!("CASE WHEN {restored} = {text} THEN {narrowed} ELSE CAST({label} || {text} AS {sql_type}) END")
 }
 
+/// Precedes a target's name in the name of its SQL table.
+const SINK_PREFIX: &str = "sink ";
+
+/// Separates the names of a source table and of its target in the name of a SQL table.
+const ROUTE_SEPARATOR: &str = " -> ";
+
+/// The name of the target that a pipeline's SQL table `sink` writes.
+pub fn target_table_name(sink: &str) -> &str {
+    sink.strip_prefix(SINK_PREFIX).unwrap_or(sink)
+}
+
+/// The name of the source table that a pipeline's SQL table `source` reads for `target`.
+pub fn source_table_name<'a>(source: &'a str, target: &str) -> &'a str {
+    source.strip_suffix(target).and_then(|rest| rest.strip_suffix(ROUTE_SEPARATOR)).unwrap_or(source)
+}
+
 impl Target<'_> {
     /// The name of a shard's CDC table. A table with several targets has one for each, to be read again alone.
     fn source_name(&self, shard: &Shard<'_>) -> String {
         let source = &shard.table.id;
-        if *source == self.id { source.to_string() } else { format!("{source} -> {}", self.id) }
+        if *source == self.id { source.to_string() } else { format!("{source}{ROUTE_SEPARATOR}{}", self.id) }
     }
 
     fn sink_name(&self) -> String {
-        format!("sink {}", self.id)
+        format!("{SINK_PREFIX}{}", self.id)
     }
 
     /// The names of all SQL tables that belong to this target.

@@ -261,7 +261,14 @@ impl Planner for ProgramPlanner {
         }
         let (settings, _) = config.job_of(&graph);
         let config_documents = self.program_job.documents.clone();
-        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: initial_config, config_documents })
+        Ok(JobPlan {
+            name: spec.name.clone(),
+            graph,
+            settings,
+            config: initial_config,
+            config_documents,
+            flows: Vec::new(),
+        })
     }
 
     fn follow(

@@ -5,7 +5,7 @@
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
 //! - `catalog_validation`: checks the definitions that a catalog change affects
 //! - [`delegation`]: the planning steps that need the values of secrets
-//! - `pipelines`: the jobs that mirror a database
+//! - `pipelines`: the jobs that mirror a database; `lineage`: the tables that objects and jobs read and write
 //! - [`runner`]: the order in which every interface runs a script's statements
 //! - `scripts`: plans scripts for the web UI; `server_script`: runs them; `redaction`: hides their secrets
 //! - `session`, `gateway_rows`: SQL Gateway sessions and their results
@@ -22,6 +22,7 @@ mod external_resources;
 mod gateway_rows;
 pub mod job_files;
 pub mod job_spec;
+mod lineage;
 pub mod pipelines;
 mod planner;
 pub mod postgres;

@@ -50,7 +50,7 @@ use super::catalog_validation::ValidatedCatalog;
 use super::job_files::{LocalCopies, collect};
 use super::pipelines::{MirrorController, VersionObserver};
 use super::scripts::ScriptPlanner;
-use super::{shared_readers, table_inputs};
+use super::{lineage, shared_readers, table_inputs};
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
 
@@ -281,7 +281,17 @@ impl Planner for SqlPlanner {
         } else {
             Arc::default()
         };
-        Ok(JobPlan { name, graph: job.graph, settings, config, config_documents: job.config_documents })
+        // A shadow job writes no table.
+        let writes_tables = spec.is_user_job() && !Generations::of(&plan_record(spec)).is_shadow();
+        let flows = if writes_tables { lineage::of_job(spec, job.flows) } else { Vec::new() };
+        Ok(JobPlan {
+            name,
+            graph: job.graph,
+            settings,
+            config,
+            config_documents: job.config_documents,
+            flows,
+        })
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {

@@ -3,16 +3,16 @@
 //!
 //! Invariant: a script cannot change the process that plans it. Statements that would do so are rejected.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{
-    self, Lineage, PlannedScript, Row, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings,
-    SqlConsole, Step,
+    self, PlannedScript, Row, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings, SqlConsole, Step,
 };
+use streamkeeper_cluster::lineage::Lineage;
 use streamkeeper_cluster::shown_script;
 use streamkeeper_connectors::registry::{ConnectorDescription, describe};
 use streamkeeper_connectors::secrets::is_secret_in;
@@ -34,7 +34,7 @@ use streamkeeper_sql_parser::parser::{
     postgres_source,
 };
 use streamkeeper_sql_planner::catalog::{
-    CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges, ObjectPath, permanent_path,
+    CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges, permanent_path,
 };
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::zone::Zone;
@@ -44,7 +44,7 @@ use super::runner::ScriptPlan;
 use super::session::{
     ANALYZE_UNSUPPORTED, ClientSession, DIALECT_HINT, forbidden_reason, is_process_wide_key, to_columns,
 };
-use super::{Doctor, catalog, job_spec, redaction, server_script};
+use super::{Doctor, catalog, job_spec, lineage, redaction, server_script};
 
 /// Number of queries whose columns are cached.
 const MAX_CACHED_SCHEMAS: usize = 16;
@@ -143,16 +143,12 @@ impl SqlConsole for ScriptPlanner {
         session.set_base_directory(directory);
         catalog::load_from(catalog, &mut session);
 
-        let lineage = session.lineage(&permanent_path(database, name));
-        let names = |paths: BTreeSet<ObjectPath>| {
-            let stored = paths.into_iter().filter(|path| path.catalog == DEFAULT_CATALOG);
-            stored.map(|path| (path.database, path.object)).collect()
-        };
-        Ok(Some(Lineage {
-            inputs: names(lineage.inputs),
-            readers: names(lineage.readers),
-            definition: sql_options::redacted(&object.value.statement, &is_secret_in),
-        }))
+        let path = permanent_path(database, name);
+        Ok(Some(lineage::of_object(&session, &path, &object.value.statement)))
+    }
+
+    fn connector_of(&self, statement: &str) -> Option<String> {
+        lineage::connector_of(statement)
     }
 
     fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {

@@ -32,10 +32,14 @@ pub(super) struct Dependent {
 }
 
 /// The direct neighbors of a catalog object.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Lineage {
     /// The objects that its query names.
     pub inputs: BTreeSet<ObjectPath>,
+    /// The paths of the files that its query names.
+    pub files: BTreeSet<String>,
+    /// Why its query is invalid. Binding stops at the error, so later inputs are missing.
+    pub input_error: Option<SqlError>,
     /// The views and materialized tables whose queries name it.
     pub readers: BTreeSet<ObjectPath>,
 }
@@ -167,13 +171,21 @@ impl Session {
 
     /// The objects that an object reads directly, and those that read it directly.
     pub fn lineage(&self, path: &ObjectPath) -> Lineage {
-        let inputs_of = |path: &ObjectPath| -> BTreeSet<ObjectPath> {
-            let references = self.bind_queries_of(path).into_iter().flat_map(|lookups| lookups.references);
-            references.map(|(input, _)| input).collect()
+        let names_object = |reader: &ObjectPath| {
+            let mut references =
+                self.bind_queries_of(reader).into_iter().flat_map(|lookups| lookups.references);
+            references.any(|(input, _)| input == *path)
         };
         let dependents = self.dependents(path).into_iter().map(|dependent| dependent.path);
-        let readers = dependents.filter(|reader| inputs_of(reader).contains(path)).collect();
-        Lineage { inputs: inputs_of(path), readers }
+        let readers = dependents.filter(names_object).collect();
+
+        let mut lineage = Lineage { readers, ..Lineage::default() };
+        for (error, lookups) in self.bind_queries_with_errors(path) {
+            lineage.inputs.extend(lookups.references.into_iter().map(|(input, _)| input));
+            lineage.files.extend(lookups.file_references);
+            lineage.input_error = lineage.input_error.or(error);
+        }
+        lineage
     }
 
     /// The permanent objects that read an object, directly or through each other.
@@ -261,14 +273,19 @@ impl Session {
 
     /// Binds the query of a view or materialized table, and its pending one. Returns the names that each resolves.
     fn bind_queries_of(&self, path: &ObjectPath) -> Vec<StatementLookups> {
+        self.bind_queries_with_errors(path).into_iter().map(|(_, lookups)| lookups).collect()
+    }
+
+    /// Like [`Self::bind_queries_of`], with the error of each invalid query.
+    fn bind_queries_with_errors(&self, path: &ObjectPath) -> Vec<(Option<SqlError>, StatementLookups)> {
         let mut bound = Vec::new();
         if let Some((query, database)) = self.catalog.object(path).and_then(CatalogObject::query) {
-            bound.push(self.bind_stored(query, database, true).1);
+            bound.push(self.bind_stored(query, database, true));
         }
         if let Some((query, database)) = self.pending_query(path) {
-            bound.push(self.bind_stored(&query, &database, true).1);
+            bound.push(self.bind_stored(&query, &database, true));
         }
-        bound
+        bound.into_iter().map(|(plan, lookups)| (plan.err(), lookups)).collect()
     }
 
     /// Rejects a statement that makes a materialized table read its own rows through others. They would outlast the

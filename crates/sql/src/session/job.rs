@@ -15,7 +15,7 @@ use streamkeeper_sql_planner::plan::sink::SinkPlan;
 use streamkeeper_types::schema::Field;
 
 use super::statement_plan::StatementPlan;
-use super::{PlannedWrite, Result, Session, StatementResult};
+use super::{Flow, PlannedWrite, Result, Session, StatementResult};
 use crate::analysis::tables::{descriptor, input_paths};
 use crate::config;
 use crate::optimizer::Purpose;
@@ -28,6 +28,8 @@ pub struct PlannedJob {
     pub graph: JobGraph,
     /// The names of the sink tables, in statement order.
     pub sinks: Vec<String>,
+    /// The lineage of each INSERT, in statement order, and then of the dead-letter table.
+    pub flows: Vec<Flow>,
     /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     pub(super) outputs: Vec<TableDescriptor>,
     pub(super) sources: Vec<TableDescriptor>,
@@ -73,6 +75,7 @@ impl PlannedJob {
             name,
             graph: JobGraph::new(1),
             sinks: Vec::new(),
+            flows: Vec::new(),
             outputs: Vec::new(),
             sources: Vec::new(),
             subscriptions: BTreeMap::new(),
@@ -141,10 +144,14 @@ impl Session {
             );
         }
         self.choose_job_plan(|| self.bind(inserts))?;
-        let sinks = self.bind(inserts)?;
+        let bound = self.bind_with_lookups(inserts)?;
+        let mut flows = Vec::from_iter(bound.iter().map(|insert| self.flow_of(insert)));
+        let sinks = Vec::from_iter(bound.into_iter().map(|insert| insert.sink));
         let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
-        let job = self.job_for_sinks(sinks, &format!("insert-into_{}", names.join(",")))?;
-        Ok(StatementResult::Job(Box::new(job)))
+        let plan = self.plan(sinks, Purpose::Write)?;
+        let job = self.job_of(&plan, &format!("insert-into_{}", names.join(",")))?;
+        flows.extend(self.dead_letter_flow(&plan.bound)?);
+        Ok(StatementResult::Job(Box::new(PlannedJob { flows, ..job })))
     }
 
     /// Plans the job that writes these sinks.

@@ -14,7 +14,7 @@
 //! - `files`: files queried by path; `fixtures`: tables that a test replaces
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables; `plain`: tables without a connector
 //! - `ddl`: DDL with PostgreSQL's rules
-//! - `dependents`: what DROP and ALTER break, and which tables are stale
+//! - `dependents`: what DROP and ALTER break, and which tables are stale; `flows`: the lineage of a job
 //! - `queries`: SELECT and EXPLAIN ANALYZE; `direct`: prepared queries that run without a job
 //! - `effects`: what a statement does to stored rows, which decides when a script may run it
 //! - `plan_choice`: the plan version of each job
@@ -40,6 +40,7 @@ mod effects;
 mod explain;
 mod files;
 mod fixtures;
+mod flows;
 mod functions;
 mod inference;
 mod job;
@@ -100,6 +101,8 @@ pub use self::direct::arguments::Arguments;
 pub use self::direct::read::PreparedRead;
 pub use self::effects::{RowEffect, UsedTables, error_at};
 pub use self::fixtures::Fixtures;
+use self::flows::BoundInsert;
+pub use self::flows::{Flow, FlowRelation};
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::differ_only_in_query;
@@ -193,6 +196,8 @@ struct StatementLookups {
     references: Vec<(ObjectPath, Span)>,
     /// The references that have neither a database nor a catalog.
     unqualified_references: Vec<(ObjectPath, Span)>,
+    /// The paths of the files that the statement itself names.
+    file_references: BTreeSet<String>,
     /// The statement's start, if its plan has that as a literal.
     statement_time: Option<String>,
     /// The resolved plain tables, each with the storage of its rows.
@@ -369,6 +374,7 @@ impl Session {
         lookups.object_paths.clear();
         lookups.references.clear();
         lookups.unqualified_references.clear();
+        lookups.file_references.clear();
         lookups.statement_time = None;
         lookups.plain_tables.clear();
         lookups.files.clear();
@@ -523,10 +529,20 @@ impl Session {
     }
 
     fn bind(&self, inserts: &[Insert]) -> Result<Vec<SinkPlan>> {
+        Ok(self.bind_with_lookups(inserts)?.into_iter().map(|insert| insert.sink).collect())
+    }
+
+    fn bind_with_lookups(&self, inserts: &[Insert]) -> Result<Vec<BoundInsert>> {
         self.use_slots_of_job(inserts);
         let ctx = self.context();
         let names = self.resolver_for_writing(&ctx);
-        inserts.iter().map(|insert| Binder::new(&names, &ctx).insert(insert)).collect()
+        let bind_insert = |insert| {
+            let first_lookup = lock_lookups(&self.lookups).object_paths.len();
+            let sink = Binder::new(&names, &ctx).insert(insert)?;
+            let object_paths = lock_lookups(&self.lookups).object_paths[first_lookup..].to_vec();
+            Ok(BoundInsert { sink, object_paths })
+        };
+        inserts.iter().map(bind_insert).collect()
     }
 
     fn bind_query(&self, query: &Query) -> Result<Plan> {

@@ -261,6 +261,7 @@ impl RelationResolver for CatalogResolver<'_> {
             return Err(SqlError::validation(message, span));
         }
 
+        let is_in_view = database.is_some();
         let database = database.or(self.base_database);
         let (name, table) =
             files::find(self.catalog, self.lookups, database, path, hints, self.base_dir, span)?;
@@ -268,6 +269,9 @@ impl RelationResolver for CatalogResolver<'_> {
         match table {
             Some(mut table) => {
                 super::lock_lookups(self.lookups).object_paths.push(name.clone());
+                if !is_in_view {
+                    super::lock_lookups(self.lookups).file_references.insert(path.to_owned());
+                }
                 if let Some(column) = rowtime {
                     files::make_rowtime(&mut table, column);
                 }
@@ -283,7 +287,7 @@ impl RelationResolver for CatalogResolver<'_> {
     }
 }
 
-fn path_of(table: &Table) -> ObjectPath {
+pub(super) fn path_of(table: &Table) -> ObjectPath {
     let [catalog, database, object] = table.path.clone();
     ObjectPath { catalog, database, object }
 }

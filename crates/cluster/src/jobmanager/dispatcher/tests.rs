@@ -107,6 +107,7 @@ impl DispatcherFixture {
             settings: Config::default().job(),
             elasticity: None,
             plan: None,
+            flows: Vec::new(),
             aligned_timeout: None,
             is_query: false,
             trial: None,

@@ -22,6 +22,7 @@ use super::messages::MasterAction;
 use crate::jobmanager::view::{
     CheckpointHistory, CheckpointedSize, Failure, Failures, NoticeHistory, VertexDescription,
 };
+use crate::lineage::Flow;
 use crate::rpc::TaskProgress;
 
 /// A job's tasks and their history. It outlives individual job masters.
@@ -30,6 +31,8 @@ pub(crate) struct ExecutionGraph {
     pub(crate) created_ms: i64,
     /// The job's vertices; empty before the job is planned.
     pub(crate) vertices: Vec<Arc<VertexDescription>>,
+    /// The tables that the job reads and writes; empty before the job is planned.
+    pub(crate) flows: Arc<[Flow]>,
     pub(crate) max_parallelism: u16,
     /// The job's settings; `None` before the job is planned.
     pub(crate) settings: Option<JobSettings>,
@@ -46,6 +49,7 @@ impl ExecutionGraph {
         Self {
             created_ms: now.unix_ms,
             vertices: Vec::new(),
+            flows: Arc::default(),
             max_parallelism: 0,
             settings: None,
             checkpoints: Arc::default(),

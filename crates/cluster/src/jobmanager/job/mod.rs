@@ -180,6 +180,7 @@ impl ManagedJob {
         self.documents.spec = Some(started.spec);
         self.update_spec_written();
         self.graph.vertices = started.vertices;
+        self.graph.flows = started.flows.into();
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
 

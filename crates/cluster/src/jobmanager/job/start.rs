@@ -17,6 +17,7 @@ use super::scaling::Elasticity;
 use super::upgrade::NextVersion;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::view::VertexDescription;
+use crate::lineage::Flow;
 
 /// A request to start a job master.
 pub(crate) struct StartRequest {
@@ -48,6 +49,8 @@ pub(crate) struct StartedJob {
     pub(crate) elasticity: Option<Elasticity>,
     /// How the job's SQL was planned.
     pub(crate) plan: Option<PlanInfo>,
+    /// The tables that the job reads and writes.
+    pub(crate) flows: Vec<Flow>,
     /// The aligned checkpoint timeout, after which a barrier overtakes queued rows; `None` if it never does.
     pub(crate) aligned_timeout: Option<Duration>,
     /// Whether the job is a query, whose rows a client fetches.

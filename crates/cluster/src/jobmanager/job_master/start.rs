@@ -112,7 +112,7 @@ fn try_start(
         handover.reset_restarts();
     }
 
-    let JobPlan { name, graph, settings, config, config_documents } =
+    let JobPlan { name, graph, settings, config, config_documents, flows } =
         version::plan(context, job, &mut version, parallelism)?;
     version::check_program_plan(context, &recovered, &graph).map_err(StartError::Recoverable)?;
     let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled, .. } = version;
@@ -271,6 +271,7 @@ fn try_start(
         settings,
         elasticity,
         plan,
+        flows,
         aligned_timeout,
         is_query,
         trial,

@@ -166,6 +166,7 @@ impl Planner for SimulatedJob {
             settings,
             config: Arc::default(),
             config_documents: BTreeSet::new(),
+            flows: Vec::new(),
         })
     }
 

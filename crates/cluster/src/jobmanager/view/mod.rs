@@ -44,6 +44,7 @@ use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
 pub use super::job::execution::ExecutionState;
+use crate::lineage::Flow;
 use crate::tables::TableMarker;
 
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
@@ -139,6 +140,8 @@ pub struct JobView {
     pub next_try_ms: i64,
     /// The job's notices to the user since this JobManager became the leader.
     pub notices: Arc<NoticeHistory>,
+    /// The tables that a user's job reads and writes; empty on a standby, and before the job is planned.
+    pub flows: Arc<[Flow]>,
     /// `pipeline.max-parallelism`; 0 when this JobManager does not lead, or the job does not run.
     pub max_parallelism: u16,
     /// The job's vertices; empty on a standby, or if the job is not running.
@@ -338,6 +341,7 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         failures: Arc::default(),
         next_try_ms: 0,
         notices: Arc::default(),
+        flows: Arc::default(),
         max_parallelism: 0,
         vertices: Vec::new(),
     }

@@ -1,20 +1,21 @@
-// The Tables view: the status of the materialized and plain tables, and the catalog's other tables and views.
+// The Tables view: the status of the materialized and plain tables, the catalog's other tables and views, and the tables of jobs.
 
 import { extension, request } from "./api.js";
-import { el, link, table } from "./dom.js";
+import { el, link, table, withCode } from "./dom.js";
 import { bytes, lag, number } from "./format.js";
+import { flowsOfJobs, keyOf, stateOf, tableLink } from "./lineage.js";
 import { hasRole } from "./session.js";
-import { connectorOf, kindOf, pathOf, stateOf, tableDetails } from "./table_details.js";
+import { tableDetails } from "./table_details.js";
+
+const NEEDS_ROLE = "Listing them requires the role operate.";
 
 const shown = (value, format) => (value === null ? null : format(value));
 
-const tableLink = (database, name) => link(pathOf(database, name), database === "default_database" ? name : `${database}.${name}`);
-
 const statusRow = (status) => [
   [
-    tableLink(status.database, status.name),
+    tableLink(status),
     status.problem && el("div", { class: "bad" }, status.problem),
-    status.stale && el("div", { class: "bad" }, "Stale: " + status.stale),
+    status.stale && el("div", { class: "bad" }, withCode("Stale: " + status.stale)),
     status.refreshing && el("div", { class: "dim" }, link("jobs/" + status.refreshing, "Refreshing")),
   ],
   stateOf(status),
@@ -24,20 +25,23 @@ const statusRow = (status) => [
 
 const materializedRow = (status) => [...statusRow(status), shown(status.age_ms, lag), shown(status.lag_ms, lag)];
 
-const unwrittenRow = ({ database, object }) => [tableLink(database, object), el("span", { class: "dim" }, "Empty"), number(0), null];
+/** A plain table has no status until its first write. */
+const unwrittenRow = (object) => [tableLink(object), el("span", { class: "dim" }, "Empty"), number(0), null];
 
-const objectRow = (one) => [tableLink(one.database, one.object), one.content.kind, connectorOf(one)];
+const objectRow = (object) => [tableLink(object), object.kind, object.connector];
+
+const byKey = (entries) => new Map(entries.map((entry) => [keyOf(entry), entry]));
 
 export const tables = async (route, refresh) => {
-  const [{ tables: statuses }, catalog] = await Promise.all([
+  const canRead = hasRole("operate");
+  const [{ tables: statuses }, { objects, jobs }] = await Promise.all([
     request(extension("tables")),
-    hasRole("operate") ? request(extension("catalog")) : null,
+    canRead ? request(extension("lineage/overview")) : { objects: [], jobs: [] },
   ]);
-  const objects = catalog && catalog.objects.filter(({ content }) => /table|view/.test(content.kind));
-  if (route) return tableDetails(route, statuses, objects, refresh);
-  const withStatus = new Set(statuses.map(({ database, name }) => pathOf(database, name)));
-  const rest = (objects ?? []).filter(({ database, object }) => !withStatus.has(pathOf(database, object)));
-  const isPlain = (object) => kindOf(null, object) === "plain table";
+  const catalog = { statuses: byKey(statuses), objects: byKey(objects), jobs };
+  if (route) return tableDetails(route, catalog, refresh);
+  const rest = objects.filter((object) => !catalog.statuses.has(keyOf(object)));
+  const isPlain = (object) => object.kind === "plain table";
   const others = rest.filter((object) => !isPlain(object));
   return [
     el("h1", {}, "Tables"),
@@ -54,6 +58,8 @@ export const tables = async (route, refresh) => {
       "None yet. A table without a connector stores the rows that you insert.",
     ),
     el("h2", {}, "Other tables and views"),
-    table(["Name", "Kind", "Connector"], others.map(objectRow), objects ? "None yet." : "Listing them requires the role operate."),
+    table(["Name", "Kind", "Connector"], others.map(objectRow), canRead ? "None yet." : NEEDS_ROLE),
+    el("h2", {}, "Tables of jobs and mirrors"),
+    canRead ? flowsOfJobs(catalog) : el("p", { class: "dim" }, NEEDS_ROLE),
   ];
 };

@@ -134,6 +134,7 @@ impl Planner for Numbers {
             settings: config.job(),
             config: Arc::default(),
             config_documents: BTreeSet::new(),
+            flows: Vec::new(),
         })
     }
 }

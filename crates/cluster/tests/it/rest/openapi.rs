@@ -269,6 +269,7 @@ fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, j
     );
     assert_eq!(get_checked("/v1/streamkeeper/scaling", "").1["jobs"][0]["scheduler"], "default");
     assert_eq!(get_checked("/v1/streamkeeper/tables", "").1, json!({ "tables": [] }));
+    assert_eq!(get_checked("/v1/streamkeeper/lineage/overview", "").1["jobs"], json!([]));
     let needed = get_checked("/v1/streamkeeper/needed-checkpoints", "").1["needed"].clone();
     assert!(needed.as_array().is_some_and(|needed| needed.iter().any(|run| run["job"] == job)), "{needed}");
 
