@@ -75,7 +75,7 @@ retry has_event job-taken-over
 set_threshold 100
 
 if has_event job-restarting; then exit 1; fi
-echo "The standby has taken over, and no task was restarted."
+echo "The standby has become the leader, and no task was restarted."
 
 # Rows are id,amount,threshold,flagged. The threshold only ever falls.
 committed_rows | sort -n | awk -F, '

@@ -54,7 +54,7 @@ class Site(Cluster):
 
     def run(self, *options):
         self.id = json.loads(self.command("run", "-f", self.script, "--detached", "--json", *options))["jobid"]
-        self.lineage = self.root / "checkpoints" / self.id
+        self.chain = self.root / "checkpoints" / self.id
 
     def add_file(self, numbers):
         hidden = self.root / "in/.next"
@@ -82,7 +82,7 @@ class Site(Cluster):
         assert json.loads((self.newest() / "_metadata").read_text().splitlines()[0])["v"] == 4
 
     def newest(self):
-        return self.lineage / f"chk-{self.newest_checkpoint()}"
+        return self.chain / f"chk-{self.newest_checkpoint()}"
 
     def revision(self):
         """The revision of the configuration document in the newest checkpoint."""
@@ -124,7 +124,7 @@ class Site(Cluster):
     def block_markers(self):
         """Puts directories in the place of the next completion markers, and returns them."""
         newest = self.newest_checkpoint()
-        obstacles = [self.lineage / f"chk-{newest + n}/_completed" for n in range(1, 60)]
+        obstacles = [self.chain / f"chk-{newest + n}/_completed" for n in range(1, 60)]
         for obstacle in obstacles:
             obstacle.mkdir(parents=True)
         return obstacles
@@ -208,7 +208,7 @@ def test_job_that_was_upgraded_after_the_backup_waits(site):
     site.command("upgrade", site.id, "-f", site.script)
     site.advance()
     site.restore()
-    site.replace_waiting_job("was upgraded", site.lineage)
+    site.replace_waiting_job("was upgraded", site.chain)
 
 
 @pytest.mark.nightly
@@ -217,9 +217,9 @@ def test_job_that_ended_after_the_backup_waits(site):
     site.back_up()
     site.advance()
     site.cancel()
-    until("the end is recorded", lambda: '"has_ended":true' in (site.lineage / "_owner").read_text())
+    until("the end is recorded", lambda: '"has_ended":true' in (site.chain / "_owner").read_text())
     site.restore()
-    site.replace_waiting_job("the job ended", site.lineage)
+    site.replace_waiting_job("the job ended", site.chain)
 
 
 @pytest.mark.nightly
@@ -228,7 +228,7 @@ def test_job_that_was_submitted_after_the_backup_is_resubmitted(site):
     site.run_until_incremental()
     site.restore()
     assert site.id not in site.command("list")
-    site.run("--from-savepoint", site.lineage)
+    site.run("--from-savepoint", site.chain)
     site.advance()
 
 
@@ -324,10 +324,10 @@ def test_newer_checkpoints_without_markers_are_not_collected(site):
     site.advance()
     site.advance()
     site.stop_all()
-    for marker in site.lineage.glob("*/_completed"):
+    for marker in site.chain.glob("*/_completed"):
         marker.unlink()
     site.restore()
-    site.replace_waiting_job("without a completion marker", site.lineage)
+    site.replace_waiting_job("without a completion marker", site.chain)
 
 
 @pytest.mark.nightly
@@ -345,18 +345,18 @@ def test_job_directory_is_restored_after_losing_zookeeper(site):
     site.run_until_incremental()
     site.lose_zookeeper()
     # A manifest that no pointer has named, as a deposed leader leaves it.
-    (site.lineage / "chk-999").mkdir()
-    (site.lineage / "chk-999/_metadata").touch()
+    (site.chain / "chk-999").mkdir()
+    (site.chain / "chk-999/_metadata").touch()
 
     site.start_all()
-    assert "firsts" in site.command("savepoint", "inspect", site.lineage)
-    site.run("--from-savepoint", site.lineage)
+    assert "firsts" in site.command("savepoint", "inspect", site.chain)
+    site.run("--from-savepoint", site.chain)
     site.advance()
 
 
 def test_running_job_survives_lost_files_and_a_replaced_disk_and_moves_to_another_disk(site):
     site.run_until_incremental()
-    for path in list(site.lineage.glob("*/state-*")):
+    for path in list(site.chain.glob("*/state-*")):
         path.unlink(missing_ok=True)
     site.advance()
 

@@ -256,7 +256,7 @@ def test_processes_of_different_releases_never_share_a_cluster(binary, directory
         assert reason in get(cluster.addresses[1], "/v1/streamkeeper/leader")["problem"]
 
     start_outsiders(binary, "cannot share a cluster with this release: stop them all")
-    # The waiting processes take over once the last older one has stopped.
+    # The waiting processes start once the last older one has stopped.
     for name in ("jm0", "tm0"):
         cluster.stop(name)
     cluster.start_with(binary, "jm0", "tm0")

@@ -187,9 +187,9 @@ def test_a_job_leaves_a_host_that_cannot_write_checkpoints(start: StartFleet, di
     numbers.feed()
     # A directory in the way of its state file fails the snapshots of one TaskManager.
     broken = next(one["id"] for one in fleet.ask(PLACEMENT)["taskmanagers"] if one["resource_id"] == "tm0")
-    (lineage,) = glob.glob(f"{directory}/checkpoints/{numbers.job}*")
+    (chain,) = glob.glob(f"{directory}/checkpoints/{numbers.job}*")
     for checkpoint in range(1, 20):
-        os.makedirs(f"{lineage}/chk-{checkpoint}/state-{broken}/obstacle")
+        os.makedirs(f"{chain}/chk-{checkpoint}/state-{broken}/obstacle")
     until("a checkpoint succeeds", lambda: fleet.hosts(numbers.job) and fleet.command("checkpoint", numbers.job).returncode == 0)
     assert fleet.hosts(numbers.job) == {"tm1"}
     assert f"TaskManager {broken} is blocked for this job" in fleet.reasons("job-warning")

@@ -724,7 +724,7 @@ def test_checkpoints_of_a_cancelled_job_expire_under_the_next_leader(new_job, cl
     for job in default, brief:
         start_sums(job).command("cancel JOB")
         owner_file = checkpoints / job.id / "_owner"
-        until("the lineage is marked", lambda file=owner_file: not file.exists() or "expires_ms" in file.read_text())
+        until("the checkpoint chain is marked", lambda file=owner_file: not file.exists() or "expires_ms" in file.read_text())
     cluster.kill()
 
     # The result of this job was evicted, so only its owner file knows the expiry.
@@ -733,8 +733,8 @@ def test_checkpoints_of_a_cancelled_job_expire_under_the_next_leader(new_job, cl
     (evicted / "_owner").write_text(json.dumps(owner | {"job": evicted.name, "expires_ms": 1}))
     cluster.start()
 
-    for lineage in explicit.id, brief.id, evicted.name:
-        until(f"{lineage} is deleted", lambda lineage=lineage: not (checkpoints / lineage).exists())
+    for chain_id in explicit.id, brief.id, evicted.name:
+        until(f"{chain_id} is deleted", lambda chain_id=chain_id: not (checkpoints / chain_id).exists())
     assert "no longer retained" in brief.command("rerun JOB", succeeds=False)
     assert "no longer retained" in explicit.command("upgrade JOB -f job.sql", succeeds=False)
     default.command("rerun JOB")

@@ -85,12 +85,12 @@ def test_many_jobs_and_tables(parameters, directory):
         other = next(name for name in cluster.rest if name != victim)
         cluster.kill(victim)
 
-        def taken_over():
+        def is_adopted():
             try:
                 return ask("/v1/streamkeeper/leader", name=other)["leads"] and \
                     ask("/v1/streamkeeper/overview?limit=1", name=other)["summary"]["states"].get("RUNNING", 0) > args.jobs
             except OSError:
                 return False
-        timed("after the leader's death all run under the next one", lambda: cluster.until("a new leader", taken_over, 120))
+        timed("after the leader's death all run under the next one", lambda: cluster.until("a new leader", is_adopted, 120))
     finally:
         cluster.stop_all()

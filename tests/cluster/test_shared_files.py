@@ -102,12 +102,12 @@ class JoinCluster(Cluster):
         return until("only the files of the latest checkpoint remain", lambda: self.sole_manifest(job))
 
     def sole_manifest(self, job):
-        lineage = f"checkpoints/{job}/"
-        names = {name.removeprefix(lineage) for name in self.store.names() if name.startswith(lineage)}
+        chain = f"checkpoints/{job}/"
+        names = {name.removeprefix(chain) for name in self.store.names() if name.startswith(chain)}
         manifests = [name for name in names if name.endswith("/_metadata")]
         if len(manifests) != 1:
             return None
-        manifest = json.loads(self.store.read(lineage + manifests[0]).splitlines()[0])
+        manifest = json.loads(self.store.read(chain + manifests[0]).splitlines()[0])
         return manifest if {name for name in names if "/state-" in name} == {state["object"] for state in manifest["states"]} else None
 
 

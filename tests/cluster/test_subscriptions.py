@@ -86,8 +86,8 @@ class Writer:
 
 def incarnation(position: str) -> tuple[str, str]:
     """The attempt and the job of the table. While they stay the same, the table retains its history."""
-    attempt, *_, lineage = position.split("-", 4)
-    return attempt, lineage
+    attempt, *_, chain_id = position.split("-", 4)
+    return attempt, chain_id
 
 
 class Replica:
@@ -323,8 +323,8 @@ def test_a_version_that_was_retained_for_another_reader_resumes_without_a_gap(ho
             other.execute("FETCH 1 c")
 
         query = "(SELECT id FROM gap WHERE id > 0) WITH (RESUMABLE) AFTER %s"
-        attempt, latest, query_hash, _, lineage = first_rows(db, query, None)[1].split("-", 4)
-        empty_results = [f"{attempt}-{checkpoint:x}-{query_hash}-{0:016x}-{lineage}" for checkpoint in range(int(latest, 16))]
+        attempt, latest, query_hash, _, chain_id = first_rows(db, query, None)[1].split("-", 4)
+        empty_results = [f"{attempt}-{checkpoint:x}-{query_hash}-{0:016x}-{chain_id}" for checkpoint in range(int(latest, 16))]
         position = next(position for position in empty_results if first_rows(db, query, position) != CANNOT_RESUME)
         assert first_rows(db, query, position, awaits_change=True)[0] == [(1, id) for id in range(1, 5)]
 

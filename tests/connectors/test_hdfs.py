@@ -87,7 +87,7 @@ def test_resumed_run_fences_its_predecessor_and_survives_a_failover(sql, hdfs, d
     first.send_signal(signal.SIGSTOP)
     before = owner()
     second = start("second", "--from-checkpoint", "hdfs://test/fence/checkpoints")
-    until("the takeover", lambda: owner() != before, 120)
+    until("the change of owner", lambda: owner() != before, 120)
     first.send_signal(signal.SIGCONT)
     assert first.wait(120) != 0
     with open(f"{directory}/first.log") as log:

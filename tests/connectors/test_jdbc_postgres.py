@@ -375,7 +375,7 @@ def test_failover(runner):
         runner.rows(runner.table("many", "id BIGINT", url=url + "?targetServerType=secondary") + "SELECT COUNT(*) FROM many;", ["20007"])
 
         def hurt():
-            """a standby has taken over"""
+            """a standby has been promoted"""
             runner.database.stop()
             time.sleep(1)
             standby.control("pg_ctl", "-w", "promote")

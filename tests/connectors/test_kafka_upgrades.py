@@ -45,8 +45,8 @@ def test_upgrade_aborts_the_transactions_of_removed_sinks(binary: str, directory
     until("the first rows are committed", lambda: len(committed()) == 3, 120)
 
     # A writer leaves such a transaction if the upgrade cannot wait for a savepoint.
-    lineage = next(Path(directory).rglob("chk-*")).parent.name
-    producer = kafka.producer(**{"transactional.id": f"{topic}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
+    chain_id = next(Path(directory).rglob("chk-*")).parent.name
+    producer = kafka.producer(**{"transactional.id": f"{topic}-{chain_id[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
     producer.init_transactions(120)
     producer.begin_transaction()
     producer.produce(topic, '{"c": 0}')

@@ -723,7 +723,7 @@ def test_local_mirror_listens_on_no_port_and_resumes_after_a_signal_or_kill(crea
 
     source.run(table("daily", first=8))
     mirror.await_copy(source, target, "daily")
-    until("only one lineage remains", lambda: len(list(state.glob("*/*/_owner"))) == 1, 120)
+    until("only one checkpoint chain remains", lambda: len(list(state.glob("*/*/_owner"))) == 1, 120)
     assert not any(b"w0rd" in file.read_bytes() for file in [state / "pipeline.json", mirror.log])
 
 
@@ -746,7 +746,7 @@ def test_directory_of_the_previous_release_resumes_without_a_snapshot(create, mi
     mirror.await_copy(source, target, "t", "other")
     log = mirror.log.read_text()
     assert "Resuming" in log and "other is read again" in log and "public.t is read again" not in log, log
-    until("the old lineage is deleted", lambda: not list(mirror.directory.glob("*.mirror/*/*/_latest")), 120)
+    until("the old checkpoint chain is deleted", lambda: not list(mirror.directory.glob("*.mirror/*/*/_latest")), 120)
 
 
 @pytest.mark.parametrize(("side", "moment", "place"), [
@@ -1115,8 +1115,8 @@ def test_open_transaction_of_a_replaced_or_removed_sink_is_aborted(create, mirro
     # A writer on another machine leaves such a transaction when its checkpoint is aborted.
     topic = f"{target.schema}.t"
     pipeline = json.loads((mirror.directory / "pipeline.mirror/pipeline.json").read_text())["state"]["id"]
-    lineage = next(mirror.directory.glob("*.mirror/*/*/chk-*/_completed")).parents[1].name
-    producer = kafka.producer(**{"transactional.id": f"{pipeline}-{lineage[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
+    chain_id = next(mirror.directory.glob("*.mirror/*/*/chk-*/_completed")).parents[1].name
+    producer = kafka.producer(**{"transactional.id": f"{pipeline}-{chain_id[:16]}-olduid-a0-0-remote-0-0-1", "transaction.timeout.ms": 900_000})
     producer.init_transactions(120)
     producer.begin_transaction()
     producer.produce(topic, "{}", "{}")

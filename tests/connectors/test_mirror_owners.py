@@ -199,7 +199,7 @@ def test_iceberg_table_of_another_writer_is_rejected(source, binary, directory):
 
 @pytest.mark.nightly
 @needs_paimon
-def test_paimon_table_changes_its_owner_with_a_takeover(source, paimon, directory):
+def test_paimon_table_changes_its_owner_when_it_is_claimed(source, paimon, directory):
     first, second = source(), source()
     sink = {"type": "paimon", "catalog.properties.warehouse": f"{directory}/lake"}
     settings = [f"--set={key}={value}" for key, value in paimon_settings().items()]

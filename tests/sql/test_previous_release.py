@@ -51,7 +51,7 @@ def run_in_turns(releases, statements, directory, rate, write="CREATE TABLE sink
         return max((int(path.split("chk-")[1].split("/")[0]) for path in glob.glob(f"{directory}/state/*/chk-*/_metadata")), default=0)
 
     for turn, release in enumerate(releases, 1):
-        restore = [part for lineage in glob.glob(f"{directory}/state/*") for part in ("--from-checkpoint", lineage)]
+        restore = [part for chain in glob.glob(f"{directory}/state/*") for part in ("--from-checkpoint", chain)]
         target = latest() + 4
         with subprocess.Popen([release, "sql", "--quiet", *options, *restore], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
             while turn < len(releases) and process.poll() is None:

@@ -112,19 +112,19 @@ def count_runs(stored):
 
 def check_damage(args, stored):
     """One byte is another in each file that the latest checkpoint names, one after the other."""
-    manifest, lineage = latest(stored)
+    manifest, chain = latest(stored)
     files = sorted({state["object"] for state in manifest["states"]})
-    path = f"{stored.path.removeprefix('file://')}/{lineage}/chk-{manifest['checkpoint']}"
+    path = f"{stored.path.removeprefix('file://')}/{chain}/chk-{manifest['checkpoint']}"
     for name in files:
         states = [state for state in manifest["states"] if state["object"] == name]
         place = states[0]["offset"] + states[0]["length"] // 2
-        good = stored.read(f"{lineage}/{name}")
-        stored.write(f"{lineage}/{name}", good[:place] + bytes([good[place] ^ 1]) + good[place + 1 :])
+        good = stored.read(f"{chain}/{name}")
+        stored.write(f"{chain}/{name}", good[:place] + bytes([good[place] ^ 1]) + good[place + 1 :])
         inspect = [args.binary, "savepoint", "inspect", path]
         told = subprocess.run(inspect, capture_output=True, text=True, check=False, env=stored.environment)
         if told.returncode == 0 or name not in told.stderr:
             fail(f"damage in {name} is not told: {told.stderr or told.stdout[:300]}")
-        stored.write(f"{lineage}/{name}", good)
+        stored.write(f"{chain}/{name}", good)
     print(f"damage is told in each of {len(files)} files")
 
 

@@ -52,7 +52,7 @@ def log_of(directory):
 
 
 def latest(stored):
-    """The manifest of the latest checkpoint, and the lineage that its files are named from."""
+    """The manifest of the latest checkpoint, and the checkpoint chain that its files are named from."""
     pointer = next(name for name in stored.names() if name.endswith("/_latest"))
-    checkpoint, lineage = json.loads(stored.read(pointer))["retained"][-1], os.path.dirname(pointer)
-    return json.loads(stored.read(f"{lineage}/chk-{checkpoint}/_metadata").splitlines()[0]), lineage
+    checkpoint, chain = json.loads(stored.read(pointer))["retained"][-1], os.path.dirname(pointer)
+    return json.loads(stored.read(f"{chain}/chk-{checkpoint}/_metadata").splitlines()[0]), chain
