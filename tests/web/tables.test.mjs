@@ -34,6 +34,8 @@ test("sample: a change of a quiet table is read at once, and an unchanged table 
   );
 });
 
-test("sample: an external table is never read again by itself", () => {
+test("sample: neither an external table nor a failed query is repeated", () => {
   assert.equal(isDue({ readMs: 0, delayMs: 0 }, undefined, Infinity), false);
+  const status = { rows: 1, bytes: 1 };
+  assert.equal(isDue({ readMs: 0, delayMs: 0, status, problem: "no slots" }, status, Infinity), false);
 });

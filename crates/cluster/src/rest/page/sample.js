@@ -7,9 +7,13 @@ export const MAX_RELOAD_DELAY_MS = 60_000;
 /** Whether a table's status differs from the one that it had when its sample was requested. */
 export const hasChanged = (sample, status) => Boolean(status) && (sample.status?.rows !== status.rows || sample.status?.bytes !== status.bytes);
 
-/** An update may change neither the row count nor the size, so every sample of a stored table expires. */
-export const isDue = (sample, status, nowMs) =>
-  Boolean(status) && nowMs - sample.readMs >= (hasChanged(sample, status) ? sample.delayMs : MAX_RELOAD_DELAY_MS);
+/** Whether the page reads a sample again by itself. Only a stored table has a `status`. */
+export const isDue = (sample, status, nowMs) => {
+  const ageMs = nowMs - sample.readMs;
+  if (hasChanged(sample, status)) return ageMs >= sample.delayMs;
+  // An update may change neither the row count nor the size, so the rows also expire.
+  return Boolean(status) && !sample.problem && ageMs >= MAX_RELOAD_DELAY_MS;
+};
 
 /** The minimum delay after the sample that replaces `previous`. It starts over once the table has been quiet. */
 export const nextDelay = (previous, nowMs) => {
