@@ -250,7 +250,8 @@ pub const BACK_PRESSURE: Rule = Rule {
     threshold: threshold(50.0, "percent"),
     time: RuleTiming::For(40 * SECOND),
     means: "the job reads more slowly than it could, and its checkpoints take longer",
-    change: "speed up the slow task: `streamkeeper rescale JOB -p N`, or use a faster sink or function",
+    change: "use a faster sink or function, or `streamkeeper rescale JOB -p N`; a task that reads a source \
+     scales only up to the source's number of splits, such as Kafka partitions",
     follows: &["task-hangs", "skew", "slots"],
 };
 

@@ -340,10 +340,7 @@ impl JobObservation {
                 job.failures.entries.back().map(|failure| format!("; last failure: {}", failure.message));
             format!("{} was restarted {restarts} times{}", job_label(job), last.unwrap_or_default())
         };
-        // The leader upgrades shared readers and pipelines by itself, and each upgrade counts as a restart.
-        let has_failed = job.failures.entries.back().is_some_and(|last| now - last.at_ms < window_ms);
-        let is_planned = job.upgrade.is_some() && !has_failed;
-        if !is_planned && restarts as f64 >= settings.threshold(&JOB_RESTARTS).max(1.0) {
+        if restarts as f64 >= settings.threshold(&JOB_RESTARTS).max(1.0) {
             vec![(&JOB_RESTARTS, Some(describe()))]
         } else if !self.restarts.covers_window(window_ms, now) {
             vec![(&JOB_RESTARTS, None)]

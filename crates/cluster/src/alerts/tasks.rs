@@ -120,6 +120,7 @@ fn detect_skew(job: &JobView, settings: &Settings) -> Option<String> {
     job.vertices
         .iter()
         .enumerate()
+        .filter(|(vertex_index, _)| !job.is_limited_by_splits(*vertex_index))
         .find_map(|(vertex_index, vertex)| describe_skew(job, vertex_index, vertex, settings))
 }
 
@@ -319,6 +320,13 @@ mod tests {
         );
         set_load(&mut job, 1, &[(90.0, 0.0, 50.0), (100.0, 0.0, 900.0), (90.0, 0.0, 50.0)]);
         assert!(matching_rules(&job).is_empty(), "there is no skew if all subtasks are busy");
+    }
+
+    #[test]
+    fn source_with_fewer_splits_than_subtasks_is_not_skewed() {
+        let mut job = job_of(&[(&[], &[&[], &[]])]);
+        set_load(&mut job, 0, &[(100.0, 0.0, 900.0), (0.0, 0.0, 0.0)]);
+        assert!(matching_rules(&job).is_empty());
     }
 
     #[test]

@@ -19,7 +19,7 @@ use streamkeeper_zookeeper::block_on;
 use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
-use super::documents::successors::{direct_successor, live_successor};
+use super::documents::successors::{direct_successor, live_successor, superseding_job};
 use super::documents::{expiry, restore_point, stop_savepoint};
 use super::handle::{JobManagerHandle, Sinks};
 use super::job::fallback::GRACE_PERIOD_MS;
@@ -203,11 +203,12 @@ impl JobManagerHandle {
         Ok(Successor { spec, current, point, graph })
     }
 
-    /// The id of the live job as which an upgrade or a rerun has resumed `job`.
+    /// The id of the job as which an upgrade or a rerun has resumed `job`, if it is live or has made progress.
     pub(super) fn successor_of(&self, job: JobId) -> Result<Option<String>> {
         // The cached documents may lack a successor that was submitted a moment ago.
         let jobs = block_on(JobStore::new(self.cluster().clone()).list())?;
-        Ok(live_successor(&jobs, &job.to_string()).map(str::to_owned))
+        let job = job.to_string();
+        Ok(live_successor(&jobs, &job).or_else(|| superseding_job(&jobs, &job)).map(str::to_owned))
     }
 
     /// The warning about the event time at which a job would resume from its last checkpoint.
@@ -240,7 +241,8 @@ impl JobManagerHandle {
 
     /// The id of the job that has continued an ended one, whether or not it still runs.
     pub(crate) fn direct_successor_of(&self, job: &str) -> Result<Option<String>> {
-        Ok(self.job_documents()?.and_then(|jobs| direct_successor(&jobs, job).map(str::to_owned)))
+        let Some(jobs) = self.job_documents()? else { return Ok(None) };
+        Ok(direct_successor(&jobs, job).or_else(|| superseding_job(&jobs, job)).map(str::to_owned))
     }
 
     /// When the checkpoints of an ended job expire, in milliseconds since 1970.

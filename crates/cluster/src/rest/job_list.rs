@@ -18,6 +18,9 @@ use crate::trends::Trends;
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1_000;
 
+/// The web UI shows job names without this prefix of their tables (`page/names.js`).
+const DEFAULT_TABLE_PREFIX: &str = "default_catalog.default_database.";
+
 /// Number of points in a job's sparkline.
 const SPARKLINE_POINTS: usize = 36;
 
@@ -140,7 +143,7 @@ fn summary(all_entries: &[JobListEntry<'_>]) -> Value {
         "total": entries.len(),
         "states": states,
         "attention": count(&|entry| entry.attention.is_some()),
-        "running": count(&|entry| !entry.job.state.is_terminal()),
+        "running": count(&|entry| entry.job.state == JobState::Running),
         "ended": count(&|entry| entry.job.state.is_terminal()),
         "queries": live().filter(|entry| entry.job.is_query).count(),
         "plain_tables": live().filter(|entry| entry.is_plain_table).count(),
@@ -232,7 +235,15 @@ fn entry<'a>(
 
 impl JobListEntry<'_> {
     fn is_listed_by_default(&self) -> bool {
-        !self.job.is_query && (!self.is_plain_table || self.attention.is_some())
+        let is_internal = self.is_plain_table || (self.job.is_shadow && self.job.state.is_terminal());
+        !self.job.is_query && (!is_internal || self.attention.is_some())
+    }
+
+    fn matches_search(&self, search: &str) -> bool {
+        let name = self.job.name.to_lowercase();
+        name.contains(search)
+            || name.replace(DEFAULT_TABLE_PREFIX, "").contains(search)
+            || self.job.id.starts_with(search)
     }
 
     fn matches_filter(&self, show: JobFilter, search: &str) -> bool {
@@ -242,10 +253,10 @@ impl JobListEntry<'_> {
             _ if !self.is_listed_by_default() => false,
             JobFilter::All => true,
             JobFilter::Attention => self.attention.is_some(),
-            JobFilter::Running => !self.job.state.is_terminal(),
+            JobFilter::Running => self.job.state == JobState::Running,
             JobFilter::Ended => self.job.state.is_terminal(),
         };
-        is_shown && (self.job.name.to_lowercase().contains(search) || self.job.id.starts_with(search))
+        is_shown && self.matches_search(search)
     }
 
     fn severity(&self) -> Option<Severity> {

@@ -266,6 +266,9 @@ pub(crate) fn status_after_placement(before: &JobStatus, now_ms: u64) -> JobStat
 /// The key that marks the result of a query.
 pub(crate) const QUERY_KEY: &str = "query";
 
+/// The key that marks the result of a backfill's shadow job.
+pub(crate) const SHADOW_KEY: &str = "shadow";
+
 /// The key in a status's details that marks a job which paused for a move, and waits for slots.
 const SUSPENDED_KEY: &str = "suspended";
 

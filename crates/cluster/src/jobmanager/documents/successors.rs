@@ -1,11 +1,29 @@
 //! Follows the jobs as which upgrades and reruns have resumed an ended job. They all write the same sinks.
 //!
-//! Invariant: at most one of them is live.
+//! Invariants: at most one of them is live. A job is not resumed once a later one has committed output, because
+//! it would write that output again.
 
-use streamkeeper_coordination::jobs::{JobSpec, JobsView};
+use serde_json::Value;
+use streamkeeper_coordination::jobs::{Job, JobSpec, JobsView};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 
 use super::{current_spec, stop_savepoint};
+
+/// The key in a result's details that names the job's predecessor, if the job has progressed beyond it.
+const SUPERSEDES_KEY: &str = "supersedes";
+
+/// Records in a result's details that the job has finished or completed a checkpoint, which makes the state of
+/// its predecessor outdated.
+pub(crate) fn store_progress(details: &mut Value, spec: &JobSpec) {
+    if let Some(predecessor) = predecessor(spec) {
+        details[SUPERSEDES_KEY] = predecessor.into();
+    }
+}
+
+/// The predecessor that [`store_progress`] has recorded for an ended job.
+fn superseded_by(job: &Job) -> Option<&str> {
+    job.result.as_ref()?.value.details.get(SUPERSEDES_KEY)?.as_str()
+}
 
 /// The id of the ended job that a job continues.
 pub(crate) fn predecessor(spec: &JobSpec) -> Option<&str> {
@@ -20,6 +38,20 @@ pub(crate) fn live_successor<'a>(jobs: &'a JobsView, job: &str) -> Option<&'a st
         .live()
         .filter(|(_, job)| job.spec.as_ref().is_some_and(|spec| predecessor(&spec.value).is_some()));
     resumed.map(|(id, _)| id).find(|id| first_predecessor(jobs, id) == first)
+}
+
+/// The latest ended job that has progressed beyond the state of the ended `job`.
+pub(crate) fn superseding_job<'a>(jobs: &'a JobsView, job: &str) -> Option<&'a str> {
+    let end_time = |job: &Job| job.result.as_ref().map(|result| result.value.ended_ms);
+    let ended_ms = end_time(jobs.job(job)?)?;
+    let first = first_predecessor(jobs, job);
+
+    let superseding = jobs.jobs().filter(|(_, other)| match superseded_by(other) {
+        Some(superseded) if superseded == job => true,
+        Some(superseded) => end_time(other) > Some(ended_ms) && first_predecessor(jobs, superseded) == first,
+        None => false,
+    });
+    superseding.max_by_key(|(_, other)| end_time(other)).map(|(id, _)| id)
 }
 
 /// The latest job that has resumed the ended `job`, or has started from the savepoint of its stop.

@@ -35,8 +35,8 @@ use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
 use crate::jobmanager::documents::{
-    AssignmentDetails, QUERY_KEY, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
-    start_positions,
+    AssignmentDetails, QUERY_KEY, RecoveredJob, SHADOW_KEY, SharedStatus, desired, expiry, restore_point,
+    retained_spec, start_positions, successors,
 };
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
@@ -155,6 +155,13 @@ fn write_result(
         true => details[QUERY_KEY] = true.into(),
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
+    }
+    let has_own_checkpoint = remaining.pointer.latest().is_some() && remaining.restored.is_none();
+    if *state == JobState::Finished || has_own_checkpoint {
+        successors::store_progress(&mut details, &spec);
+    }
+    if generations(&spec).is_shadow() {
+        details[SHADOW_KEY] = true.into();
     }
     if plain::table_of(&spec).is_some() {
         details[plain::PLAIN_MARKER_KEY] = true.into();

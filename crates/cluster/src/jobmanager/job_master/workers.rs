@@ -179,12 +179,9 @@ impl JobWorkers {
         let mut status =
             documents::with_suspended(documents::status_after_placement(&old_status, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned_pause) || !self.paused_hosts.is_empty();
-        let follows_schema = self
-            .unwritten_spec
-            .as_ref()
-            .is_some_and(|(spec, upgrade)| spec.role().is_pipeline() && !upgrade.has_ended());
-        if is_in_place || follows_schema || !starts_tasks {
-            // Neither an in-place move or rescale, nor a pipeline's next version counts as a restart.
+        let is_upgrade = self.unwritten_spec.as_ref().is_some_and(|(_, upgrade)| !upgrade.has_ended());
+        if is_in_place || is_upgrade || !starts_tasks {
+            // An in-place move, a rescale and an upgrade do not count as restarts. A rollback does.
             status.restarts = old_status.restarts;
         }
 

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::jobs::{Job, JobResult, JobState};
+use streamkeeper_dataflow::api::source::ASSIGNED_SPLITS;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
@@ -45,6 +46,7 @@ pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
 pub use super::job::execution::ExecutionState;
 use crate::lineage::Flow;
+use crate::plan_version::generations;
 use crate::tables::TableMarker;
 
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
@@ -92,6 +94,8 @@ pub struct JobView {
     pub name: String,
     /// Whether the job returns its rows to the submitting client.
     pub is_query: bool,
+    /// Whether the job is the shadow job of a backfill.
+    pub is_shadow: bool,
     /// The materialized table that the job refreshes; `None` once the job has ended.
     pub table: Option<TableMarker>,
     /// The job's state.
@@ -203,6 +207,21 @@ impl JobView {
         }
     }
 
+    /// Whether the splits of a source decide which subtasks of a vertex get rows, and the source is not known to
+    /// have more splits than subtasks. Neither a higher parallelism nor other keys spread such a vertex's load.
+    pub(crate) fn is_limited_by_splits(&self, vertex: usize) -> bool {
+        let Some(VertexView { shape, subtasks }) = self.vertices.get(vertex) else { return false };
+        match shape.inputs[..] {
+            [] => {
+                let metrics = subtasks.iter().flat_map(|subtask| &subtask.own);
+                let splits = metrics.filter(|(name, _)| name == ASSIGNED_SPLITS).map(|(_, count)| count);
+                splits.sum::<f64>() <= subtasks.len() as f64
+            }
+            [(input, "FORWARD")] => self.is_limited_by_splits(input),
+            _ => false,
+        }
+    }
+
     /// The size of an operator's state in the latest checkpoint; `None` if this JobManager has seen none.
     pub(crate) fn state_bytes(&self, vertex: usize, operator: usize) -> Option<u64> {
         self.history.latest_completed()?.operators.get(&(vertex, operator)).copied()
@@ -304,6 +323,10 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         is_query: match spec {
             Some(spec) => spec.role().is_query(),
             None => result.is_some_and(|result| result.details[documents::QUERY_KEY] == true),
+        },
+        is_shadow: match spec {
+            Some(spec) => generations(spec).is_shadow(),
+            None => result.is_some_and(|result| result.details[documents::SHADOW_KEY] == true),
         },
         table: spec.and_then(TableMarker::of),
         state: result.map(|r| r.state).or(status.map(|s| s.state)).unwrap_or_default(),

@@ -72,7 +72,8 @@ impl MirrorJob for ClusterJob<'_> {
         if details["is_pipeline"] == true {
             problems.extend(array_field(&details, "problems").filter_map(Value::as_str).map(str::to_owned));
         }
-        Ok(JobProgress { obstacle, attempt: details["restarts"].to_string(), positions, problems })
+        let attempt = format!("{} {}", details["restarts"], details["upgrade"]["id"]);
+        Ok(JobProgress { obstacle, attempt, positions, problems })
     }
 
     fn checkpoint(&self, indicator: &WaitIndicator) -> Result<bool, Failure> {
