@@ -22,8 +22,8 @@ use streamkeeper_dataflow::checkpoint::disposal::dispose;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
-use streamkeeper_dataflow::job::check_restorable_from;
 use streamkeeper_dataflow::job::trigger::Trigger;
+use streamkeeper_dataflow::job::{check_not_drained, check_restorable_from};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_zookeeper::block_on;
@@ -50,6 +50,7 @@ use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::sealed;
+use crate::spec_details::event_time_reset;
 use crate::tables::directory::TableDirectory;
 
 /// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
@@ -219,8 +220,10 @@ impl JobManagerHandle {
             }
         }
 
+        let resets_event_time = event_time_reset(&spec).is_some();
         if let Some(path) = &settings.recovery_path
             && let Err(reason) = check_restorable_from(graph, path, settings.allow_non_restored_state)
+                .and_then(|()| if resets_event_time { Ok(()) } else { check_not_drained(path) })
                 .map_err(|error| error.to_string())
                 .and_then(|()| if settings.claim { check_claim(&store, path) } else { Ok(()) })
             // An existing job may already have claimed and deleted its savepoint.

@@ -21,6 +21,13 @@ impl CheckpointStorage {
         self.write_manifest(&manifest).map(drop)
     }
 
+    /// Whether an operator in `checkpoint` has reached the end of event time, so that every further row is late.
+    pub(crate) fn has_ended_event_time(&self, checkpoint: CheckpointId) -> Result<bool, Error> {
+        let restored = self.read_where(checkpoint, |entry| entry.name == WATERMARK_STATE)?;
+        let mut frames = restored.segments.iter().flat_map(|segment| &segment.frames);
+        Ok(frames.any(|(_, bytes)| decode_watermark(WATERMARK_STATE, bytes) == Some(MAX_WATERMARK)))
+    }
+
     /// The warning for a restore of `checkpoint` that would resume far in the future, or whose `requested` reset
     /// would have no effect.
     ///

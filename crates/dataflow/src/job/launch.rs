@@ -8,7 +8,7 @@ use std::time::Duration;
 use streamkeeper_diagnostics::warn;
 
 use super::local_decision::LocalStart;
-use super::{JobConfig, JobHandle, open, start};
+use super::{JobConfig, JobHandle, check_not_drained, open, start};
 use crate::base::error::Error;
 use crate::base::random::new_chain_id;
 use crate::base::time::{Clock, SystemClock};
@@ -96,6 +96,9 @@ pub fn launch_with_reset(
                 )));
             }
             _ => {
+                if reset.is_none() {
+                    check_not_drained(path)?;
+                }
                 let imported = import_into_new_chain(path, &local)?;
                 tracing::info!(path = %path.display(), chain_id = imported.chain_id, "starting from a savepoint or a cluster job's checkpoint");
                 imported

@@ -50,6 +50,7 @@ use crate::checkpoint::location::{RestoreSource, find};
 use crate::checkpoint::plan::{self, EmptyOperators};
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
+use crate::data::element::BarrierKind;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::GraphMetrics;
 use crate::executor::cancellation::CancellationConfig;
@@ -58,6 +59,7 @@ use crate::graph::JobGraph;
 use crate::monitoring::metrics::{JobMetrics, TaskMetrics};
 use crate::monitoring::stall::BlockedTasks;
 use crate::restart::RestartStrategy;
+use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
 
@@ -450,6 +452,27 @@ pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Resu
     let (storage, manifest) = open(path)?;
     check_compatible(graph, &manifest, path.display().to_string(), allow)?;
     storage.verify(&manifest)
+}
+
+/// Checks that a job can continue from `path` without a reset of its event time.
+///
+/// # Errors
+/// When `path` is unreadable, or is the savepoint of a drained job that has event-time operators.
+pub fn check_not_drained(path: &Path) -> Result<(), Error> {
+    if FlinkRestore::open(path)?.is_some() {
+        return Ok(());
+    }
+    let (storage, manifest) = open(path)?;
+    let is_drained =
+        manifest.kind == BarrierKind::Stop { drain: true } && EventTimeReset::of(&manifest).is_none();
+    if is_drained && storage.has_ended_event_time(manifest.checkpoint)? {
+        return Err(Error::StartRefused(format!(
+            "savepoint {} is of a drained job, so every further row would be late. Start the job without a \
+             savepoint, or restore it with --reset-event-time, which lets the last windows fire a second time",
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Reports which state a job would restore or lose from the checkpoint or savepoint at `path`.
