@@ -115,8 +115,13 @@ impl Kind {
         }
     }
 
-    /// Whether the event needs an operator's attention.
-    fn needs_attention(self) -> bool {
+    /// Whether the event reports a failure from which the cluster does not recover by itself.
+    fn is_error(self) -> bool {
+        matches!(self, Self::JobFailed | Self::RowsLost)
+    }
+
+    /// Whether the event needs an operator's attention, without being an error.
+    fn is_warning(self) -> bool {
         matches!(
             self,
             Self::LeadershipLost
@@ -130,10 +135,8 @@ impl Kind {
                 | Self::JobRescaleFailed
                 | Self::JobUpgradeFailed
                 | Self::JobRolledBack
-                | Self::JobFailed
                 | Self::TaskFailed
                 | Self::JobWarning
-                | Self::RowsLost
                 | Self::CheckpointFailed
                 | Self::OperationFailed
                 | Self::ConfigRefused
@@ -189,7 +192,9 @@ impl ClusterEvent {
         let details =
             [subject.as_str(), reason].iter().filter(|text| !text.is_empty()).copied().collect::<Vec<_>>();
         let details = details.join(": ");
-        if kind.needs_attention() {
+        if kind.is_error() {
+            tracing::error!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
+        } else if kind.is_warning() {
             relay_warning!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
         } else {
             tracing::info!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
