@@ -112,9 +112,7 @@ impl SqlConsole for ScriptPlanner {
                 }
                 StatementResult::Job(job) => {
                     let statements = plan.take_job_statements();
-                    let step =
-                        self.job_step(*job, statements, session.config(), &directory, &mut planned.notes);
-                    planned.steps.push(step);
+                    planned.steps.push(self.job_step(*job, statements, session.config(), &directory));
                 }
                 StatementResult::Table { columns, rows } => planned.steps.push(Step::Table { columns, rows }),
                 StatementResult::Text(text) => planned.steps.push(Step::Text { text }),
@@ -251,10 +249,8 @@ impl ScriptPlanner {
         statements: Vec<String>,
         config: &Config,
         directory: &std::path::Path,
-        notes: &mut Vec<String>,
     ) -> Step {
         let Some(rows) = job.query.take() else {
-            notes.extend(job.earlier_output());
             return Step::Job { spec: job_spec::insert(job, statements, config, directory) };
         };
 
