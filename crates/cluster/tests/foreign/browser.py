@@ -16,7 +16,7 @@ MAX_TYPED_CHARACTERS = 20
 # One atomic script, because the page may be re-rendered at any time.
 VISIBLE = """((xpath) => {
   const found = document.evaluate(xpath, document, null, XPathResult.ORDERED_NODE_SNAPSHOT_TYPE, null);
-  return Array.from({ length: found.snapshotLength }, (_, at) => found.snapshotItem(at)).filter((one) => one.checkVisibility());
+  return Array.from({ length: found.snapshotLength }, (_, at) => found.snapshotItem(at)).filter((one) => one.checkVisibility({ visibilityProperty: true }));
 })"""
 
 

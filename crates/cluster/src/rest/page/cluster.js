@@ -3,7 +3,7 @@
 import { request, extension } from "./api.js";
 import { button, el, figures, link, table } from "./dom.js";
 import { drainButton, placementNotes, placements, placementState } from "./drain.js";
-import { bytes, lag, number } from "./format.js";
+import { ago, bytes, lag, number } from "./format.js";
 import { logs } from "./logs.js";
 import { savepoints } from "./savepoints.js";
 import { clusterTabs } from "./sections.js";
@@ -15,7 +15,8 @@ let findings = null;
 const runDoctor = async (refresh) => {
   findings = { isRunning: true };
   refresh();
-  findings = await request(extension("doctor")).catch((error) => ({ problem: error.message }));
+  const result = await request(extension("doctor")).catch((error) => ({ problem: error.message }));
+  findings = { ...result, checkedMs: Date.now() };
   refresh();
 };
 
@@ -32,7 +33,7 @@ const doctor = (refresh) => {
       el(
         "span",
         { class: "dim" },
-        findings?.findings ? ` ${findings.findings.length - problems.length} passed, ${problems.length} with problems` : "",
+        findings?.findings ? ` ${findings.findings.length - problems.length} passed, ${problems.length} with problems, ${ago(findings.checkedMs)}` : "",
       ),
     ),
     findings?.problem && el("pre", { class: "bad" }, findings.problem),

@@ -79,19 +79,28 @@ export const confirm = (title, message, confirmLabel, fields = [], { isDangerous
 const container = () => document.getElementById("notices");
 const MAX_NOTICES = 4;
 
-/** Shows a notification until it is dismissed or displaced. Returns a function that updates it. */
+/** Removes the notifications of other views. Errors and running operations stay until they are dismissed. */
+export const dismissOldNotices = () => {
+  for (const shown of container().querySelectorAll(".notice:not(.bad, .pending)")) {
+    if (shown.dataset.route !== location.hash) shown.remove();
+  }
+};
+
+/** Shows a notification. Returns a function that updates it. A success replaces the previous success. */
 export const notice = (...message) => {
   const content = el("div", {}, ...message);
   const shown = el(
     "div",
-    { class: "notice" },
+    { class: "notice", "data-route": location.hash },
     content,
     button("×", () => shown.remove(), { "aria-label": "Dismiss" }),
   );
   container().append(shown);
   if (container().childElementCount > MAX_NOTICES) container().firstElementChild.remove();
   return (css, ...parts) => {
+    if (css === "good") container().querySelector(".notice.good")?.remove();
     content.replaceChildren(...parts.flat());
+    shown.dataset.route = location.hash;
     shown.className = "notice " + css;
     if (!shown.isConnected) container().append(shown);
   };
@@ -102,9 +111,10 @@ export const notifySuccess = (...message) => notice(...message)("good", ...messa
 
 /** Runs a long operation with a progress notification, and then refreshes the view. */
 export const runOperation = async (what, work) => {
-  const update = notice(what + "…");
+  const update = notice();
+  update("pending", what + "…");
   try {
-    update("good", ...[await work((progress) => update("", progress))].flat());
+    update("good", ...[await work()].flat());
     return true;
   } catch (error) {
     update("bad", el("pre", {}, `${what}: ${error.message}`));

@@ -85,10 +85,10 @@ const update = (current, next) => {
 
 export const link = (path, ...text) => el("a", { href: "#/" + path }, text);
 
-/** A button, which is disabled if the user lacks the role `needs`. */
+/** A button. One that `needs` a role is an action: it is disabled without that role, and hidden in a stale view. */
 export const button = (text, click, { needs, ...attributes } = {}) => {
   const denied = needs && !hasRole(needs) && { disabled: true, title: `Requires the role ${needs}.` };
-  return el("button", { type: "button", click, ...attributes, ...denied }, text);
+  return el("button", { type: "button", click, "data-needs": needs, ...attributes, ...denied }, text);
 };
 
 /** A Flink state, such as RUNNING, with a coloured dot. */

@@ -7,7 +7,11 @@ import { slowestOperator } from "./load.js";
 import { keysOf, operatorsOf } from "./names.js";
 import { stack } from "./stack.js";
 
-const [WIDTH, GAP] = [236, 92];
+const [WIDTH, GAP] = [236, 112];
+/** Edges curve only within this part of a gap. The rest is for their labels, which no edge crosses. */
+const CURVE_WIDTH = 44;
+/** The distance between the edges that enter a box, which leaves room for a label above each. */
+const MIN_INPUT_SPACING = 18;
 /** A wide graph is scaled down to this factor, and scrolls beyond it. */
 const MIN_ZOOM = 0.7;
 /** The characters per line of a task's name, and the number of lines shown. */
@@ -38,8 +42,8 @@ const shownOperators = (title) => {
 const curve = ([first, ...points]) => {
   let [x, y] = first;
   const parts = points.map(([toX, toY], at) => {
-    const middle = (x + toX) / 2;
-    const part = at % 2 === 1 ? `H${toX}` : `C${middle} ${y} ${middle} ${toY} ${toX} ${toY}`;
+    const middle = x + CURVE_WIDTH / 2;
+    const part = at % 2 === 1 ? `H${toX}` : `C${middle} ${y} ${middle} ${toY} ${x + CURVE_WIDTH} ${toY} H${toX}`;
     [x, y] = [toX, toY];
     return part;
   });
@@ -112,9 +116,8 @@ const box = (vertex, v, load, isFailed, wasFailed, bounds, selected, path) => {
 const horizontalLayout = (heights, edges) => {
   const placed = layout(heights, edges, { width: WIDTH, gapX: GAP });
   const lines = placed.lines.map((points) => {
-    const [x, y] = points[0];
-    // The label is on the side that the edge curves away from.
-    return { d: curve(points), text: [x + 8, y + (points[1][1] < y - 9 ? 14 : -6)] };
+    const [x, y] = points.at(-1);
+    return { d: curve(points), text: [x - GAP + CURVE_WIDTH + 2, y - 6] };
   });
   return { ...placed, lines, boxWidth: WIDTH };
 };
@@ -128,7 +131,8 @@ export const graph = (vertices, loads, failed, path, selected) => {
   const room = document.getElementById("view").clientWidth - (innerWidth < 900 ? 70 : 90);
   const isNarrow = room < MIN_HORIZONTAL_WIDTH;
   const lineLength = isNarrow ? Math.floor(room / 10) : LINE_LENGTH;
-  const heights = vertices.map((vertex) => (keysOf(vertex) ? 81 : 62) + 19 * Math.min(MAX_LINES, linesOf(shownOperators(vertex.title), lineLength)));
+  const textHeight = (vertex) => (keysOf(vertex) ? 81 : 62) + 19 * Math.min(MAX_LINES, linesOf(shownOperators(vertex.title), lineLength));
+  const heights = vertices.map((vertex) => Math.max(textHeight(vertex), isNarrow ? 0 : MIN_INPUT_SPACING * (vertex.inputs.length + 1)));
   const edges = vertices.flatMap((vertex, to) => vertex.inputs.map(({ vertex: from, exchange }) => ({ from, to, exchange })));
   const placed = isNarrow ? stack(heights, edges, room) : horizontalLayout(heights, edges);
   const lines = placed.lines.map(({ d, text }, at) => {

@@ -34,6 +34,8 @@ const actions = (job) => {
     button(job.savepoint ? "Resume" : "Run again", () => runAgain(job), access),
   ];
   if (!isActive(job)) return el("div", { class: "buttons" }, rerun);
+  // The upgraded job's page controls a backfill.
+  if (job.is_shadow) return null;
   const all = el(
     "div",
     { class: "buttons" },
@@ -75,7 +77,7 @@ const messageOf = (job, text) => withCode(withJobId(withShortTables(text), job.j
 /** Why a job has failed, and where it would resume. The buttons are in the heading. */
 const failureBanner = (job) => {
   const { headline, details } = splitAlert(`This job has failed: ${job.error ?? "the cause is unknown"}`);
-  const notes = [details && `${details}.`, job.can_rerun && resumptionOf(job)].filter(Boolean);
+  const notes = [details && `${details}.`, job.can_rerun && !job.successor && resumptionOf(job)].filter(Boolean);
   return banner("bad", [el("b", {}, messageOf(job, headline)), el("small", { class: "block" }, notes.join(" "))]);
 };
 
@@ -90,10 +92,14 @@ const warningList = (job) =>
   );
 
 /** The job that continues an ended job, or else the savepoint with which it was stopped. */
-const endBanner = ({ successor, savepoint: path }) => {
+const endBanner = ({ successor, savepoint: path, can_rerun: canRerun }) => {
   if (successor) return banner("", el("b", {}, "This job was resumed as a new one."), link("jobs/" + successor, "View the new job"));
-  return path && banner("", [el("b", {}, "This job was stopped. "), "Savepoint: ", el("code", {}, path)]);
+  const headline = canRerun ? "This job was stopped. " : "This job was stopped, and cannot be resumed. ";
+  return path && banner("", [el("b", {}, headline), "Savepoint: ", el("code", {}, path)]);
 };
+
+const shadowBanner = (job) =>
+  job.is_shadow && banner("", [el("b", {}, "This is the shadow job of a backfill."), " The cluster starts it for an upgrade, and cancels it afterwards."]);
 
 /** The progress of a running backfill, or why the last one has failed. */
 const backfillBanner = (job) => {
@@ -125,13 +131,14 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
     hasFailed && failureBanner(job),
     shownAlerts.map(alertBanner),
     !isActive(job) && endBanner(job),
+    shadowBanner(job),
     backfillBanner(job),
     others.map((problem) => banner(hasFailed ? "bad" : "warn", el("b", {}, messageOf(job, problem)))),
     warningList(job),
     slow &&
       banner(
         slow.isAlone ? "" : "warn",
-        backpressure ? [el("b", {}, withoutJobName(headlineOf(backpressure.text)), ". "), slow.headline] : [el("b", {}, slow.headline), slow.details],
+        backpressure ? [el("b", {}, withoutJobName(headlineOf(backpressure.text)), ". "), slow.headline, slow.advice] : [el("b", {}, slow.headline), slow.details, slow.advice],
         slow.benefitsFromRescale &&
           button(`Rescale to ${job.parallelism * 2}`, () => rescale(job, job.parallelism * 2), { class: "plain", needs: "operate" }),
       ),
@@ -180,7 +187,9 @@ let script = { version: "", text: null };
 const sql = async (job) => {
   const version = [job.jobid, job.upgrade?.id, job.upgrade?.state].join();
   if (script.version !== version) {
-    const found = await request(extension(`jobs/${job.jobid}/sql`)).catch((error) => ({ script: error.message }));
+    // An application cluster runs a compiled program, and has no SQL console.
+    const orNoScript = (error) => (error.status === 501 ? { script: null } : Promise.reject(error));
+    const found = await request(extension(`jobs/${job.jobid}/sql`)).catch(orNoScript);
     script = { version, text: found.script };
   }
   return [script.text === null ? el("p", { class: "dim" }, "The SQL is available only while the job runs or can be resumed.") : sqlBlock(script.text)];
@@ -227,8 +236,8 @@ const TABS = {
 
 export const job = async (route, refresh) => {
   const [id, name = "", taskIndex] = route.split("/");
-  const tab = name in TABS ? name : "";
-  const [found, alerts] = await Promise.all([request(extension("jobs/" + id)), alertCauses()]);
+  const tab = Object.hasOwn(TABS, name) ? name : "";
+  const [found, alerts] = await Promise.all([request(extension("jobs/" + encodeURIComponent(id))), alertCauses()]);
   const jobAlerts = (alerts ?? []).filter((one) => one.subject === found.jobid);
   const loads = found.vertices.map(loadOf);
   const selected = name === "task" ? Number(taskIndex) : undefined;

@@ -162,7 +162,7 @@ export const jobs = async (_, refresh) => {
         `of ${number(cluster["slots-total"])}`,
         ["slots free · ", link("cluster", `${number(cluster.taskmanagers)} TaskManager${cluster.taskmanagers === 1 ? "" : "s"}`)],
       ],
-      [lag ? lagOf(lag.lag_ms) : "–", "", lag ? ["largest lag: ", link("jobs/" + lag.jobid, lag.name)] : "event-time lag"],
+      [lag ? lagOf(lag.lag_ms) : "–", "", lag ? ["largest lag: ", link("jobs/" + lag.jobid, withShortTables(lag.name))] : "event-time lag"],
     ]),
     toolbar(summary, matching, refresh),
     overview.jobs.length > 0

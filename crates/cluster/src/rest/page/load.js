@@ -31,7 +31,7 @@ export const loadOf = (vertex) => {
   const [busy, rows] = [maxOf(of("busy")), sum(of("in"))];
   const at = of("in").indexOf(maxOf(of("in")));
   const others = subtasks.length > 1 && rows !== null ? (rows - subtasks[at].in) / (subtasks.length - 1) : 0;
-  const isHot = subtasks.length > 1 && rows > 0 && subtasks[at].in > SKEW_FACTOR * others && subtasks[at].busy > 50;
+  const isHot = !vertex.is_limited_by_splits && subtasks.length > 1 && rows > 0 && subtasks[at].in > SKEW_FACTOR * others && subtasks[at].busy > 50;
   return {
     subtasks,
     busy,
@@ -50,6 +50,8 @@ export const slowestOperator = ({ operators = [] }) => {
   const isMost = operators.length > 1 && shares[at] >= 20 && shares[at] >= all / 2;
   return isMost ? { at, name: operators[at].name, does: operators[at].does, percent: shares[at] } : null;
 };
+
+const SPLITS_ADVICE = " One subtask reads each split of the source, so a higher parallelism helps only if there are more splits than subtasks.";
 
 /**
  * The bottleneck and its description, or null. It is a task that is not backpressured itself, and either is
@@ -76,14 +78,16 @@ export const bottleneck = (vertices, loads) => {
   const skew = hot
     ? ` Subtask ${hot.subtask} gets ${Math.round(hot.share)} % of the rows: ${key ? `${key.key} is a hot key` : "the keys are skewed"}, so a higher parallelism will not help.`
     : "";
+  const isLimitedBySplits = vertices[found].is_limited_by_splits;
   // A saturated source backpressures no other task.
   const isAlone = from === undefined && !hot;
   return {
     vertex: found,
-    // A higher parallelism helps neither with a hot key nor with a slow external system.
-    benefitsFromRescale: hot === null && !doing && busy >= 50,
+    // A higher parallelism helps neither with a hot key, nor with too few splits, nor with a slow external system.
+    benefitsFromRescale: hot === null && !isLimitedBySplits && !doing && busy >= 50,
     isAlone,
     headline: `${shortName(vertices[found].title)} ${isAlone ? "limits the throughput" : "is the bottleneck"}.`,
     details: ` ${facts.join("; ")}.${skew}`,
+    advice: isLimitedBySplits ? SPLITS_ADVICE : "",
   };
 };

@@ -1,9 +1,10 @@
 // The Logs view: lists, tails, searches and downloads log files.
 
-import { request, urlOf, errorMessage } from "./api.js";
+import { Refusal, request, requestBytes, urlOf } from "./api.js";
 import { button, el, link, table } from "./dom.js";
 import { bytes, time } from "./format.js";
 import { clusterTabs } from "./sections.js";
+import { leaderEpoch } from "./status.js";
 
 /** How much of a file's tail is read first, and how many lines are buffered and shown. */
 const [INITIAL_BYTES, MAX_BUFFERED_LINES, MAX_SHOWN_LINES] = [512 * 1024, 20_000, 2000];
@@ -32,14 +33,12 @@ const newTail = (path) => ({ path, next: null, lines: [], rest: "", decoder: new
 
 const readMore = async (file, base, name) => {
   const found = (await request(base + "/logs")).logs.find((log) => log.name === name);
-  if (!found) throw new Error(`The log file ${name} no longer exists.`);
+  if (!found) throw new Refusal(404, `The log file ${name} no longer exists.`);
   const isNew = file.next === null;
   // A file that has shrunk was rotated.
   if (isNew || found.size < file.next) file.next = isNew ? Math.max(0, found.size - INITIAL_BYTES) : 0;
   if (found.size === file.next) return;
-  const response = await fetch(urlOf(`${base}/logs/${encodeURIComponent(name)}?from=${file.next}`));
-  if (!response.ok) throw new Error(errorMessage(response.status, (await response.json().catch(() => ({}))).errors ?? []));
-  const chunk = await response.arrayBuffer();
+  const chunk = await requestBytes(`${base}/logs/${encodeURIComponent(name)}?from=${file.next}`);
   const isCut = isNew && file.next > 0;
   file.next += chunk.byteLength;
   const lines = (file.rest + file.decoder.decode(chunk, { stream: true })).split("\n");
@@ -58,7 +57,8 @@ const highlighted = (line, search) => {
 };
 
 const logFile = async (base, name, refresh) => {
-  const path = `${base}/${name}`;
+  // After a leader change, the same name is another JobManager's file.
+  const path = [base, name, base === "jobmanager" && leaderEpoch()].join("/");
   if (tail.path !== path) tail = newTail(path);
   const file = tail;
   await readMore(file, base, name);

@@ -7,6 +7,9 @@ import { withShortTables } from "./names.js";
 
 const ENDED = ["FINISHED", "CANCELED", "FAILED"];
 
+/** How long the notification of a rescale waits for its outcome. */
+const RESCALE_TIMEOUT_MS = 30_000;
+
 const directory = () => el("input", { name: "directory", placeholder: "execution.checkpointing.savepoint-dir", spellcheck: "false" });
 
 /** Polls the status of an asynchronous operation until it completes, and returns its result. */
@@ -50,7 +53,7 @@ export const stop = async (job) => {
     "label",
     {},
     el("input", { type: "checkbox", name: "drain" }),
-    " Drain: advance the watermark to the end of time, so that all windows fire. Only for jobs that will not be resumed.",
+    " Drain: advance the watermark to the end of time, so that all windows fire. A drained job cannot be resumed.",
   );
   const values = await confirm(
     `Stop ${job.name}`,
@@ -104,19 +107,22 @@ export const rescale = async (job, to = job.parallelism) => {
     [field("Parallelism", input)],
   );
   if (!values) return;
-  await runOperation(`Rescaling ${job.name}`, async (report) => {
+  await runOperation(`Rescaling ${job.name}`, async () => {
     const parallelism = Number(values.parallelism);
     const requirements = await request(`jobs/${job.jobid}/resource-requirements`);
     for (const one of Object.values(requirements))
       one.parallelism = { lowerBound: Math.min(one.parallelism.lowerBound, parallelism), upperBound: parallelism };
     await request(`jobs/${job.jobid}/resource-requirements`, "PUT", requirements);
-    for (;;) {
+    // A rescale may wait indefinitely, or be replaced by another one, so the job's page reports on a slow one.
+    const deadline = performance.now() + RESCALE_TIMEOUT_MS;
+    while (performance.now() < deadline) {
       const current = await request(extension("jobs/" + job.jobid));
       if (ENDED.includes(current.state)) throw new Error(`the job has ended: ${current.state}`);
       if (current.parallelism === parallelism && current.state === "RUNNING") return `${job.name} runs at parallelism ${parallelism}.`;
-      if (current.problems.length > 0) report("Waiting: " + current.problems.join(" "));
+      if (current.problems.length > 0 && current.problems.join() !== job.problems.join()) break;
       await sleep(300);
     }
+    return [`Parallelism ${parallelism} was requested for `, link("jobs/" + job.jobid, job.name), "."];
   });
 };
 

@@ -4,14 +4,16 @@ import { request, extension, post } from "./api.js";
 import { runOperation, confirm } from "./dialog.js";
 import { button, el, table } from "./dom.js";
 import { openRestore } from "./editor.js";
-import { time } from "./format.js";
+import { ago, time } from "./format.js";
 import { awaitOperation } from "./operations.js";
 
 /** Loaded only when the list is opened, because the JobManager has to scan directories. */
 let listing = null;
 
 const load = async (refresh) => {
-  listing = await request(extension("restorable")).catch((error) => ({ restorable: [], problem: error.message }));
+  listing = null;
+  const result = await request(extension("restorable")).catch((error) => ({ restorable: [], problem: error.message }));
+  listing = { ...result, listedMs: Date.now() };
   refresh();
 };
 
@@ -37,6 +39,7 @@ export const savepoints = (refresh) =>
     "details",
     { "data-key": "savepoints", toggle: (event) => event.currentTarget.open && load(refresh) },
     el("summary", {}, "Savepoints and retained checkpoints"),
+    listing && el("p", { class: "dim" }, `Listed ${ago(listing.listedMs)}. `, button("Reload", () => load(refresh), { class: "plain" })),
     listing?.problem && el("pre", { class: "bad" }, listing.problem),
     listing
       ? table(
