@@ -53,8 +53,11 @@ impl Shell {
         let size = self.terminal_size();
         let (format, out) = self.result_writer(layout)?;
         let max_shown_rows = (size.is_some() && self.format.is_none()).then_some(terminal::MAX_TERMINAL_ROWS);
-        let settings =
-            Settings { max_shown_rows, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
+        let settings = Settings {
+            max_shown_rows,
+            escapes_formulas: self.output.is_some() && self.format != Some(Format::Csv),
+            ..Settings::new(format, size.map(|(columns, _)| columns), &config)
+        };
         let is_table = config.get(RESULT_MODE).is_none_or(|mode| mode.eq_ignore_ascii_case("table"));
         if is_table && self.terminal.is_some() {
             // An interactive user can stop the query at any time, so treat its current rows as the final
