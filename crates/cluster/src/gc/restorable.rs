@@ -1,6 +1,7 @@
 //! Lists the complete savepoints and checkpoints from which a new job can be restored, whichever job wrote
 //! them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -26,13 +27,15 @@ pub(crate) struct RestorePoint {
     pub job: String,
 }
 
-/// Lists up to `limit` restore points, newest first. A missing directory has none.
+/// Lists up to `limit` restore points, newest first. A missing directory has none. `known_savepoints` may be in any
+/// directory, and may have been deleted.
 ///
 /// # Errors
 /// When a directory cannot be listed.
 pub(crate) fn restorable(
     checkpoints: Option<&Path>,
     savepoints: Option<&Path>,
+    mut known_savepoints: BTreeSet<PathBuf>,
     limit: usize,
 ) -> io::Result<Vec<RestorePoint>> {
     let mut found = Vec::new();
@@ -44,7 +47,9 @@ pub(crate) fn restorable(
 
     let directories = savepoints.map(files::entries).transpose()?.into_iter().flatten();
     for (name, _) in directories.filter(|(_, metadata)| metadata.kind == Kind::Directory) {
-        let path = savepoints.unwrap_or(Path::new("")).join(name);
+        known_savepoints.insert(savepoints.unwrap_or(Path::new("")).join(name));
+    }
+    for path in known_savepoints {
         if let Ok(metadata) = disk::about(&path.join(METADATA_FILE_NAME)) {
             found.push((modified_ms(&metadata), path, true));
         }
@@ -86,13 +91,19 @@ mod tests {
             file.set_modified(time).expect("a time");
         }
 
-        let find = |limit| restorable(Some(&checkpoints), Some(&savepoints), limit).expect("a list");
+        let find = |limit| {
+            restorable(Some(&checkpoints), Some(&savepoints), BTreeSet::new(), limit).expect("a list")
+        };
         let found: Vec<_> =
             find(9).into_iter().map(|point| (point.path, point.is_savepoint, point.completed_ms)).collect();
         assert_eq!(found, [(all[2].clone(), true, 2_000), (all[0].clone(), false, 1_000)]);
         assert_eq!(find(1).len(), 1);
 
         let nowhere = directory.path().join("nowhere");
-        assert_eq!(restorable(Some(&nowhere), None, 9).expect("a missing directory is not an error"), []);
+        assert_eq!(
+            restorable(Some(&nowhere), None, BTreeSet::from([nowhere.clone()]), 9)
+                .expect("a missing directory is not an error"),
+            []
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! an async runtime's thread.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -35,7 +35,7 @@ use super::claims::Claims;
 use super::default_interval;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
-use super::documents::desired;
+use super::documents::{desired, stop_savepoint};
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
@@ -384,6 +384,13 @@ impl JobManagerHandle {
     /// The jobs' documents as this JobManager last saw them. `None` before ZooKeeper has sent them.
     pub(super) fn job_documents(&self) -> Result<Option<Arc<streamkeeper_coordination::jobs::JobsView>>> {
         self.query_main_thread(Event::JobDocuments)
+    }
+
+    /// The savepoints with which the retained jobs were stopped.
+    pub(crate) fn stop_savepoints(&self) -> Result<Vec<PathBuf>> {
+        let Some(jobs) = self.job_documents()? else { return Ok(Vec::new()) };
+        let results = jobs.jobs().filter_map(|(_, job)| job.result.as_ref());
+        Ok(results.filter_map(|result| stop_savepoint::load(&result.value)).map(|stop| stop.path).collect())
     }
 
     pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_dataflow::queryable::TableName> {

@@ -2,10 +2,12 @@
 //! savepoints from which a new job can start, even after ZooKeeper has lost its data. `GET
 //! /v1/streamkeeper/needed-checkpoints` lists those that `streamkeeper gc` must keep.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
+use streamkeeper_cluster_common::journal::{EventFilter, Kind};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::gc::{RestorePoint, needs, restorable};
@@ -18,10 +20,23 @@ pub(super) fn list_needed_checkpoints(api: &ApiState, _: &RestRequest) -> Result
     Ok(json!({ "needed": needs(api.handle.cluster())? }).into())
 }
 
-/// Lists the restore points in the JobManager's configured directories, newest first.
+/// The savepoints that users have taken into any directory: those of stopped jobs, and the latest of the journal.
+fn known_savepoints(api: &ApiState) -> Result<BTreeSet<PathBuf>, RestError> {
+    let events = api.handle.journal().select(&EventFilter::default());
+    let completed = events.into_iter().rev().filter(|event| event.kind == Kind::SavepointCompleted);
+    // A backup names its savepoints differently. They are its parts, and must not be offered for deletion.
+    let is_of_user = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("savepoint-"))
+    };
+    let latest = completed.map(|event| PathBuf::from(event.subject)).filter(is_of_user).take(MAX_LISTED);
+    Ok(latest.chain(api.handle.stop_savepoints()?).collect())
+}
+
+/// Lists the restore points in the JobManager's configured directories and the known savepoints, newest first.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let savepoints = api.options.savepoints.as_deref();
-    let found = restorable(api.options.checkpoints.as_deref(), savepoints, MAX_LISTED);
+    let found =
+        restorable(api.options.checkpoints.as_deref(), savepoints, known_savepoints(api)?, MAX_LISTED);
     let found = found.map_err(|error| {
         let message = format!("cannot list checkpoints and savepoints: {error}");
         RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)

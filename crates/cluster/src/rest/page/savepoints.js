@@ -56,7 +56,7 @@ export const savepoints = (refresh) =>
               one.is_savepoint && button("Delete", () => dispose(one, refresh), { class: "danger", needs: "operate" }),
             ),
           ]),
-          "There are none in the configured directories.",
+          "None found.",
         )
       : el("p", { class: "dim" }, "Loading…"),
   );
