@@ -80,6 +80,17 @@ pub struct Column {
     pub data_type: String,
 }
 
+/// One key of a query's ORDER BY.
+#[derive(Debug, Serialize)]
+pub struct OrderKey {
+    /// The index of the result column, or `None` if the query does not select the key.
+    pub column: Option<usize>,
+    /// Whether the order is descending.
+    pub descending: bool,
+    /// Whether NULLs come first.
+    pub nulls_first: bool,
+}
+
 /// Why a script was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -164,6 +175,10 @@ pub enum ScriptEvent {
     Query {
         /// The columns of the result.
         columns: Vec<Column>,
+        /// The query's ORDER BY. The client must apply it to an updating result, whose changes have no order.
+        order: Vec<OrderKey>,
+        /// Whether rows may be retracted.
+        is_updating: bool,
     },
     /// More rows of the current query.
     Rows {
@@ -286,6 +301,8 @@ pub enum StatementOutcome {
         spec: JobSpec,
         /// The columns of the result.
         columns: Vec<Column>,
+        /// The query's ORDER BY.
+        order: Vec<OrderKey>,
         /// Whether rows may be retracted.
         is_changelog: bool,
         /// The serializer for the query's rows.
@@ -355,8 +372,9 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// The error or the cancellation that has ended the script.
     fn run(&self, script: &str, options: &RunOptions, host: &mut dyn ScriptHost) -> Result<(), ScriptError>;
 
-    /// Redacts the secrets of a script, which need not be valid.
-    fn redact(&self, script: &str) -> String;
+    /// Redacts the secrets of a script, which need not be valid. Returns `None` if a quote is unclosed, because
+    /// the secrets of such a script cannot be found reliably.
+    fn redact(&self, script: &str) -> Option<String>;
 
     /// The lineage of a table or view, or `None` if it does not exist.
     ///

@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = files![
     "editor.js",
     "ensemble.js",
     "events.js",
+    "examples.js",
     "firing.js",
     "format.js",
     "graph.js",
@@ -54,6 +55,7 @@ const FILES: &[(&str, &str)] = files![
     "savepoints.js",
     "script.js",
     "sections.js",
+    "series.js",
     "session.js",
     "settings.js",
     "sidebar.js",
@@ -71,6 +73,7 @@ const FILES: &[(&str, &str)] = files![
     "units.js",
     "uplot.css",
     "uplot.js",
+    "values.js",
 ];
 
 /// Whether a path belongs to the web UI.

@@ -130,7 +130,7 @@ impl SqlConsole for ScriptPlanner {
         server_script::run(script, options, hint, session, host)
     }
 
-    fn redact(&self, script: &str) -> String {
+    fn redact(&self, script: &str) -> Option<String> {
         redaction::redacted(script)
     }
 

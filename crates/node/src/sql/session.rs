@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_cluster::console::{self, Column, Settings, StatementError, StatementOutcome};
+use streamkeeper_cluster::console::{self, Column, OrderKey, Settings, StatementError, StatementOutcome};
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_diagnostics::secret::shown;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::config::{dialect, time_zone};
-use streamkeeper_sql::session::{DialectHint, PlannedWrite, Session, SessionObjects, StatementResult};
+use streamkeeper_sql::session::{
+    DialectHint, PlannedWrite, ResultSortKey, Session, SessionObjects, StatementResult,
+};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, portable_text};
 use streamkeeper_types::schema::Field;
@@ -335,6 +337,7 @@ impl ClientSession {
             }
             StatementResult::Job(mut job) => match job.query.take() {
                 Some(rows) => StatementOutcome::Query {
+                    order: job.order.iter().map(to_order_key).collect(),
                     spec: job_spec::query(*job, source, config, &self.directory),
                     columns: to_columns(&rows.columns),
                     is_changelog: rows.changelog,
@@ -381,6 +384,10 @@ impl ClientSession {
 pub(super) fn to_columns(fields: &[Field]) -> Vec<Column> {
     let column = |field: &Field| Column { name: field.name.clone(), data_type: field.data_type.to_string() };
     fields.iter().map(column).collect()
+}
+
+fn to_order_key(key: &ResultSortKey) -> OrderKey {
+    OrderKey { column: key.column, descending: key.descending, nulls_first: key.nulls_first }
 }
 
 fn size_limit_message() -> String {

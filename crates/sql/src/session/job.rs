@@ -48,6 +48,8 @@ pub struct PlannedJob {
     /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
     pub analyzes: bool,
     pub(super) changelog_sample: Option<u64>,
+    /// The ORDER BY of a SELECT.
+    pub order: Vec<ResultSortKey>,
     /// The table of a query that supports [`PlannedJob::make_resumable`].
     pub(super) resumable_input: Option<Arc<FollowedTables>>,
     /// Set if the statement writes to a plain table. The graph is then empty.
@@ -68,6 +70,17 @@ pub struct QueryRows {
     pub limit: Option<u64>,
 }
 
+/// One key of the ORDER BY of a SELECT.
+#[derive(Debug, Clone, Copy)]
+pub struct ResultSortKey {
+    /// The index of the result column, or `None` if the query does not select the key.
+    pub column: Option<usize>,
+    /// Whether the order is descending.
+    pub descending: bool,
+    /// Whether NULLs come first.
+    pub nulls_first: bool,
+}
+
 impl PlannedJob {
     /// A job without tasks.
     pub(super) fn empty(name: String) -> Self {
@@ -86,6 +99,7 @@ impl PlannedJob {
             query: None,
             analyzes: false,
             changelog_sample: None,
+            order: Vec::new(),
             resumable_input: None,
             write: None,
         }

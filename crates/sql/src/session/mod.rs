@@ -104,7 +104,7 @@ pub use self::fixtures::Fixtures;
 use self::flows::BoundInsert;
 pub use self::flows::{Flow, FlowRelation};
 pub use self::functions::function_names;
-pub use self::job::{PlannedJob, QueryRows};
+pub use self::job::{PlannedJob, QueryRows, ResultSortKey};
 pub use self::materialized::differ_only_in_query;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;

@@ -9,6 +9,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::processing::pacing::PacingPlan;
 use streamkeeper_sql_expr::expr::parameter::Parameters;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
+use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_sql_operators::materialized_table::ResumableSubscriber;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::Statement;
@@ -22,7 +23,7 @@ use streamkeeper_types::schema::{DataType, Field};
 
 use super::direct::query::reads_one_table;
 use super::statement_plan::StatementPlan;
-use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
+use super::{PlannedJob, QueryRows, Result, ResultSortKey, Session, StatementResult};
 use crate::analysis::over::is_better_in_batch_mode;
 use crate::analysis::tables::{reads_only_files, reads_only_table_snapshots};
 use crate::config::{self, RUNTIME_MODE};
@@ -66,6 +67,32 @@ fn changelog_sample(plan: &Plan, limit: Option<u64>) -> Option<u64> {
             changelog_sample(input, Some(limit.map_or(*fetch, |limit| limit.min(*fetch))))
         }
         _ => None,
+    }
+}
+
+/// The keys by which a bound plan sorts its rows.
+fn result_order(plan: &Plan) -> Vec<ResultSortKey> {
+    match &plan.node {
+        Node::Sort { input, order, .. } if order.is_empty() => result_order(input),
+        Node::Sort { order, .. } => {
+            let to_result_key = |&SortKey { column, descending, nulls_first }: &SortKey| ResultSortKey {
+                column: Some(column),
+                descending,
+                nulls_first,
+            };
+            order.iter().map(to_result_key).collect()
+        }
+        Node::Calc { input, projection, .. } => {
+            let output_column = |input_column: usize| {
+                projection.iter().position(
+                    |expr| matches!(expr, ScalarExpr::Column { index, .. } if *index == input_column),
+                )
+            };
+            let project =
+                |key: ResultSortKey| ResultSortKey { column: key.column.and_then(output_column), ..key };
+            result_order(input).into_iter().map(project).collect()
+        }
+        _ => Vec::new(),
     }
 }
 
@@ -131,6 +158,7 @@ impl Session {
         let bounded = plan.physical.unbounded_tables.is_empty() || limit.is_some();
         job.query = Some(QueryRows { columns: sink.table.physical.clone(), changelog, bounded, limit });
         job.changelog_sample = if changelog { changelog_sample(&sink.plan, None) } else { None };
+        job.order = result_order(&sink.plan);
         job.resumable_input = plan.physical.resumable_input();
         Ok(job)
     }

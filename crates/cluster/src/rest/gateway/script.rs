@@ -157,8 +157,8 @@ impl ScriptHost for Host<'_> {
                 self.report(ScriptEvent::Text { text });
                 Ok(None)
             }
-            StatementOutcome::Query { spec, columns, is_changelog, limit, .. } => {
-                self.report(ScriptEvent::Query { columns });
+            StatementOutcome::Query { spec, columns, order, is_changelog, limit, .. } => {
+                self.report(ScriptEvent::Query { columns, order, is_updating: is_changelog });
                 self.run_query(spec, is_changelog, limit).map(|()| None)
             }
             outcome => self.run_operation(outcome, changes),
@@ -323,7 +323,11 @@ impl Host<'_> {
         texts.extend(
             view.failures.entries.back().map(|failure| format!("The job has failed: {}", failure.message)),
         );
-        texts.extend(view.notices.iter().map(|notice| notice.text.clone()));
+        // A notice is never withdrawn, so date it: its cause may be gone.
+        texts.extend(view.notices.iter().map(|notice| {
+            let seconds = notice.first_ms.saturating_sub_unsigned(view.submitted_ms).max(0) / 1000;
+            format!("Reported {seconds} s after the start: {}", notice.text)
+        }));
         if texts != self.problems {
             self.problems.clone_from(&texts);
             self.report(ScriptEvent::Problems { texts });

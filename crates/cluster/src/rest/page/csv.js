@@ -1,6 +1,7 @@
 // CSV export of query results. Pure.
 
-const quoted = (text) => (/[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
+/** An empty string is quoted, so that it differs from NULL. */
+const quoted = (text) => (/^$|[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
 
 /** Text that a spreadsheet would run. Dashes alone, a number and a telephone number are no formulas. */
 const FORMULA = /^[ \t\n\f\r]*([=@].|[+-](?![0-9 .,()]*$|-*$))/s;

@@ -1,7 +1,9 @@
 // Confirmation dialogs, and notifications about the outcome of operations.
 
 import { button, el, withExcerpt } from "./dom.js";
-import { store, loadStored } from "./storage.js";
+
+/** The input of dismissed dialogs. It may contain passwords, so it never reaches the browser's storage. */
+const drafts = new Map();
 
 const valuesOf = (form) => Object.fromEntries(new FormData(form));
 
@@ -37,7 +39,7 @@ export const confirm = (title, message, confirmLabel, fields = [], { isDangerous
       }
       confirmButton.disabled = false;
     };
-    const input = () => draft && store(draft, valuesOf(form), "sessionStorage");
+    const input = () => draft && drafts.set(draft, valuesOf(form));
     const form = el(
       "form",
       { method: "dialog", submit, input },
@@ -61,14 +63,14 @@ export const confirm = (title, message, confirmLabel, fields = [], { isDangerous
         "aria-labelledby": "dialog-title",
         close: () => {
           const isConfirmed = dialog.returnValue === "yes";
-          if (draft && isConfirmed) store(draft, null, "sessionStorage");
+          if (draft && isConfirmed) drafts.delete(draft);
           resolve(isConfirmed ? valuesOf(form) : null);
           dialog.remove();
         },
       },
       form,
     );
-    const saved = draft && loadStored(draft, "sessionStorage");
+    const saved = draft && drafts.get(draft);
     if (saved) fill(form, saved);
     document.body.append(dialog);
     dialog.showModal();

@@ -6,7 +6,8 @@ import { request, extension, post } from "./api.js";
 import { notice } from "./dialog.js";
 import { button, el, field, patch, banner, withCode, withExcerpt } from "./dom.js";
 import { sidebar, vocabulary, loadVocabulary } from "./sidebar.js";
-import { addToHistory, redact } from "./history.js";
+import { exampleButtons, limitForm, readsExampleLimit } from "./examples.js";
+import { addToHistory, redact, redactOldEntries } from "./history.js";
 import { withShortTables } from "./names.js";
 import { store, loadStored } from "./storage.js";
 import { upgrade } from "./operations.js";
@@ -20,10 +21,13 @@ const SAVE_MS = 300;
 const code = sqlInput({
   id: "script",
   label: "Script",
-  placeholder: "SELECT * FROM orders LIMIT 10;",
+  placeholder: "Write SQL, or choose an example. To query a file on the cluster, use its quoted path as a table.",
   known: () => vocabulary,
   run: () => runScript(),
-  changed: () => save(),
+  changed: () => {
+    exampleForm.hidden = !readsExampleLimit(script.value);
+    save();
+  },
 });
 const script = code.input;
 const autosave = { input: () => save() };
@@ -40,8 +44,14 @@ const allow = el("input", { type: "checkbox", id: "allow", ...autosave });
 const title = el("h1", {}, "SQL");
 const output = el("div", { class: "output" });
 const aside = el("aside", { "aria-label": "Catalog and reference" });
-const runButton = button("Run", () => runScript(), { class: "primary", title: "Ctrl+Enter" });
-const stopButton = button("Stop script", () => running?.cancel(), { hidden: true, title: "Cancels the current statement, and skips the following ones" });
+const examples = exampleButtons((text) => openExample(text));
+const exampleForm = el("div", { hidden: true });
+// The second click of a double click would run a short script again.
+const runButton = button("Run", ({ detail: clickCount }) => clickCount > 1 || runScript(), { class: "primary", title: "Ctrl+Enter" });
+const stopButton = button("Stop script", () => running?.cancel(), {
+  hidden: true,
+  title: "Cancels the current statement, and skips the following ones",
+});
 const progress = el("span", { class: "dim" });
 const databaseLabel = el("span", { class: "dim", title: "USE changes the database in which scripts start" });
 const exitUpgradeButton = button("Exit upgrade", () => exitUpgrade(), { hidden: true });
@@ -119,18 +129,23 @@ const loadDefaultDialect = async () => {
   if (!hasDialect) setDialect(/^postgres/i.test(configured?.value) ? "postgres" : "flink");
 };
 
-const setDraft = ({ script: text = "", dialect: dialectName, parallelism: parallelismValue = "", from: start = "", allow: isAllowed = false }) => {
+const setOptions = ({ dialect: dialectName, parallelism: parallelismValue = "", from: start = "", allow: isAllowed = false }) => {
   [parallelism.value, from.value, allow.checked] = [parallelismValue, start, isAllowed];
   if (dialectName) setDialect(dialectName);
   // An option that is set is never hidden.
   jobOptions.open = Boolean(parallelismValue || start || isAllowed);
-  code.set(text);
+};
+
+const setDraft = (stored) => {
+  setOptions(stored);
+  code.set(stored.script ?? "");
 };
 
 const setUpgradeTarget = (job) => {
   upgraded = job;
   exitUpgradeButton.hidden = job === null;
   jobOptions.hidden = job !== null;
+  examples.hidden = job !== null;
   title.textContent = job ? `${job.hasEnded ? "Edit and resume" : "Upgrade"} ${job.name}` : "SQL";
   runButton.textContent = job ? `Preview ${job.hasEnded ? "and resume" : "upgrade"}` : "Run";
   exitUpgradeButton.textContent = job?.hasEnded ? "Discard" : "Exit upgrade";
@@ -155,7 +170,15 @@ const showJob = (id) => {
 const replace = (entry) => {
   remember();
   if (entry.dialect) setDialect(entry.dialect);
-  code.set(entry.script);
+  code.replace(entry.script);
+};
+
+/** Loads an example, without the job options of the current script. */
+const openExample = (text) => {
+  remember();
+  if (!running) output.replaceChildren();
+  setOptions({ dialect: "flink" });
+  code.replace(text);
 };
 
 /** The string offset of a line and column. Both count from 1, and columns count code points. */
@@ -280,21 +303,16 @@ restore();
 export const editor = async () => {
   if (!hasRole("operate")) return [title, banner("warn", [el("b", {}, "You may look, and not run SQL."), " That needs the role operate."])];
   try {
-    await Promise.all([loadSidebar(), loadDefaultDialect()]);
+    await Promise.all([redactOldEntries().then(loadSidebar), loadDefaultDialect()]);
   } catch (error) {
     // An application cluster runs a compiled program, and has no SQL console.
     if (error.status !== 501) throw error;
     return [title, el("p", {}, error.message)];
   }
-  return [
-    title,
-    el(
-      "div",
-      { class: "editor" },
-      el("div", {}, code.element, el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, dialect, databaseLabel, progress, jobOptions), output),
-      aside,
-    ),
-  ];
+  // The form depends on the user's role, which is unknown while this module loads.
+  exampleForm.replaceChildren(limitForm());
+  const actions = el("div", { class: "buttons run" }, runButton, stopButton, exitUpgradeButton, dialect, databaseLabel, progress, jobOptions);
+  return [title, examples, el("div", { class: "editor" }, el("div", {}, code.element, actions, exampleForm, output), aside)];
 };
 // The view is not refreshed periodically, which would disturb typing.
 editor.isStatic = true;

@@ -7,7 +7,7 @@ const MAX_SCRIPTS = 40;
 /** Longer scripts are not stored. */
 const MAX_SCRIPT_LENGTH = 50_000;
 
-/** The script without its secrets, or null if the JobManager does not respond. Only such a text may be stored. */
+/** The script without its secrets, which alone may be stored. Null if a quote is unclosed, or the JobManager does not respond. */
 export const redact = (script) =>
   post(extension("redact"), { script }).then(
     (response) => response.script,
@@ -16,6 +16,15 @@ export const redact = (script) =>
 
 /** The entries as `{ at, script, dialect }`, newest first. */
 export const history = () => loadStored("history") ?? [];
+
+/** Redacts the entries of version 0.3, which have no dialect, and whose redaction missed some secrets. */
+export const redactOldEntries = async () => {
+  for (const { at, script } of history().filter((one) => !("dialect" in one))) {
+    const redacted = await redact(script);
+    const replaced = (one) => (one.script === script ? { at, script: redacted, dialect: null } : one);
+    if (redacted) store("history", history().map(replaced));
+  }
+};
 
 export const addToHistory = async (script, dialect) => {
   const redacted = script.trim() && script.length <= MAX_SCRIPT_LENGTH && (await redact(script.trim()));

@@ -1,13 +1,15 @@
 // Displays the events of a running script: its progress, messages and results.
 
-import { banner, el, link, patch, table, withCode } from "./dom.js";
-import { results } from "./results.js";
+import { banner, el, link, patch, withCode } from "./dom.js";
+import { results, resultTable } from "./results.js";
 import { Rows } from "./rows.js";
 
 /** An updating query is cancelled once it has more rows than this. */
 const MAX_BUFFERED_ROWS = 20_000;
 /** The minimum time between two renders of a query's rows. */
 const RENDER_INTERVAL_MS = 250;
+
+const textColumn = (name) => ({ name, type: "STRING" });
 
 /** Runs `script`, and appends its output to `output`. `progress` shows the current statement. */
 export const showScript = async (script, { output, progress, useDatabase, jobSubmitted }) => {
@@ -23,8 +25,9 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
   };
   const showProgress = (...parts) => patch(progress, [el("span", {}, ...parts)]);
   const startProblems = () => output.append((problems = el("div", { role: "status" })));
+  const showQuery = (status) => query?.show(query.rows.first(Infinity), status);
   const endQuery = (status) => {
-    query?.show(query.rows, status);
+    showQuery(status);
     query = null;
     script.isQuerying = false;
   };
@@ -39,15 +42,19 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
     message: ({ text }) => append(el("p", {}, text)),
     "catalog-changed": () => output.lastElementChild?.matches(".updated") || append(el("p", { class: "updated" }, "The catalog was updated.")),
     text: ({ text }) => append(el("pre", {}, text)),
-    table: ({ columns, rows }) => append(table(columns, rows.map((row) => row.map((cell) => cell ?? el("span", { class: "dim" }, "NULL"))), "No rows.", true)),
+    table: ({ columns, rows }) => append(resultTable(columns.map(textColumn), rows)),
     job: ({ jobid, name }) => {
       append(el("p", {}, "Submitted: ", link("jobs/" + jobid, name)));
       jobSubmitted();
     },
     database: ({ name }) => useDatabase(name),
-    problems: ({ texts }) => patch(problems, texts.map((text) => banner("warn", withCode(text)))),
-    query: ({ columns }) => {
-      query = { ...results(columns), rows: new Rows(), shownAt: -Infinity };
+    problems: ({ texts }) =>
+      patch(
+        problems,
+        texts.map((text) => banner("warn", withCode(text))),
+      ),
+    query: (event) => {
+      query = { ...results(event), rows: new Rows(), shownAt: -Infinity };
       script.isQuerying = true;
       startProblems();
       append(query.element);
@@ -59,7 +66,10 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
       script.cancel();
     },
     "query-end": ({ truncated_at: limit }) => endQuery(limit ? `stopped at the limit of ${limit} rows` : "complete"),
-    disconnected: ({ text }) => showProgress(`${text} Retrying…`),
+    disconnected: ({ text }) => {
+      showProgress(`${text} Retrying…`);
+      showQuery("disconnected, so the rows may be out of date");
+    },
     polled: () => {
       const now = performance.now();
       if (statement) {
@@ -68,8 +78,8 @@ export const showScript = async (script, { output, progress, useDatabase, jobSub
         showProgress(`Statement ${number} of ${count}, line ${line}`, job, ` · ${Math.floor((now - startedAt) / 1000)} s`);
       }
       if (!query || now - query.shownAt < RENDER_INTERVAL_MS) return;
-      query.show(query.rows, "running");
-      query.shownAt = now;
+      showQuery("running");
+      query.shownAt = performance.now();
     },
   };
 

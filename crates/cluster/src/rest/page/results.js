@@ -1,12 +1,16 @@
 // Query results, as a table, a chart or a CSV download.
 
 import { csv } from "./csv.js";
-import { button, el, patch, table } from "./dom.js";
+import { button, el, patch } from "./dom.js";
 import { plot } from "./plot.js";
+import { defaultChoice } from "./series.js";
+import { isNumber, isSortable, sortRows } from "./values.js";
 
 const MAX_SHOWN_ROWS = 1000;
+/** A longer value may be cut off in its cell, so it gets a tooltip. */
+const MAX_PLAIN_CELL_LENGTH = 40;
 
-const isNumber = ({ type }) => /^(TINYINT|SMALLINT|INT|BIGINT|FLOAT|DOUBLE|DECIMAL)/.test(type);
+const UNSORTED_WARNING = "The page can sort updating rows only by selected numbers, times and strings. Select each ORDER BY expression as one.";
 
 const save = (name, text) => {
   const url = URL.createObjectURL(new Blob([text], { type: "text/csv" }));
@@ -14,34 +18,44 @@ const save = (name, text) => {
   setTimeout(() => URL.revokeObjectURL(url), 10_000);
 };
 
-export const resultTable = (columns, rows) =>
-  table(
-    columns.map((column) => (isNumber(column) ? "#" : "") + column.name),
-    rows.map((row) => row.map((value) => value ?? el("span", { class: "dim" }, "NULL"))),
-    "No rows.",
-    true,
-  );
+/** A table of the user's data. Its names and values are shown unchanged. */
+export const resultTable = (columns, rows) => {
+  if (rows.length === 0) return el("p", { class: "dim" }, "No rows.");
+  const classes = columns.map((column) => isNumber(column) && "number");
+  const head = columns.map(({ name }, at) => el("th", { scope: "col", class: classes[at] }, name));
+  const cell = (value, at) =>
+    el("td", { class: classes[at], title: value?.length > MAX_PLAIN_CELL_LENGTH && value }, value ?? el("span", { class: "dim" }, "NULL"));
+  const body = rows.map((row) => el("tr", {}, row.map(cell)));
+  return el("div", { class: "scroll data", tabindex: 0 }, el("table", {}, el("thead", {}, el("tr", {}, head)), el("tbody", {}, body)));
+};
 
-/** Returns the element, and a function that updates its rows and status. */
-export const results = (columns) => {
+/** Takes a script's `query` event. Returns the element, and a function that updates its rows and status. */
+export const results = ({ columns, order, is_updating: isUpdating }) => {
   const element = el("section", { class: "results", "aria-label": "Rows" });
-  let [rows, status, isChart] = [null, "", false];
+  // A Top-N emits its changes in any order. All other rows arrive sorted.
+  const needsSorting = isUpdating && order.length > 0;
+  const isUnsorted = needsSorting && !order.every((key) => isSortable(columns, key));
+  let rows = [];
+  let status = "";
+  let isChart = false;
+  /** The chart's columns, or null until the user chooses them. */
+  let choice = null;
+
   const showAs = (chart) => () => {
     isChart = chart;
     draw();
   };
-  const download = () =>
-    save(
-      "rows.csv",
-      csv(
-        columns.map(({ name }) => name),
-        rows.first(Infinity),
-        columns.map(isNumber),
-      ),
-    );
+  const choose = (next) => {
+    choice = next;
+    draw();
+  };
+  const download = () => {
+    const names = columns.map(({ name }) => name);
+    save("rows.csv", csv(names, rows, columns.map(isNumber)));
+  };
   const draw = () => {
-    const shown = rows.first(MAX_SHOWN_ROWS);
-    const hidden = rows.length - shown.length;
+    const result = { columns, rows, order };
+    const hiddenCount = isChart ? 0 : rows.length - MAX_SHOWN_ROWS;
     patch(element, [
       el(
         "div",
@@ -53,16 +67,20 @@ export const results = (columns) => {
           "span",
           { class: "dim", role: "status" },
           `${rows.length.toLocaleString()} ${rows.length === 1 ? "row" : "rows"} · ${status}`,
-          hidden > 0 && ` · ${hidden.toLocaleString()} not shown`,
+          hiddenCount > 0 && ` · ${hiddenCount.toLocaleString()} not shown`,
         ),
       ),
-      isChart ? el("div", { "data-key": "chart" }, plot(columns, shown)) : el("div", { "data-key": "table" }, resultTable(columns, shown)),
+      ...(isUnsorted ? [el("p", { class: "warn" }, UNSORTED_WARNING)] : []),
+      isChart
+        ? el("div", { "data-key": "chart" }, plot(result, choice ?? defaultChoice(result), choose))
+        : el("div", { "data-key": "table" }, resultTable(columns, rows.slice(0, MAX_SHOWN_ROWS))),
     ]);
   };
   return {
     element,
     show: (newRows, newStatus) => {
-      [rows, status] = [newRows, newStatus];
+      rows = needsSorting ? sortRows(columns, newRows, order) : newRows;
+      status = newStatus;
       draw();
     },
   };

@@ -84,7 +84,7 @@ export const sqlInput = ({ id, label, placeholder, known, run, changed }) => {
   };
 
   const suggest = (isExplicit) => {
-    const isCaret = input.selectionStart === input.selectionEnd;
+    const isCaret = document.activeElement === input && input.selectionStart === input.selectionEnd;
     suggestions = isCaret && input.value.length <= MAX_HIGHLIGHTED_LENGTH ? complete(input.value, input.selectionStart, known(), isExplicit) : null;
     if (!suggestions) return close();
     selected = -1;
@@ -120,7 +120,8 @@ export const sqlInput = ({ id, label, placeholder, known, run, changed }) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) {
       event.preventDefault();
       close();
-      run();
+      // Holding the keys must not run the script again.
+      if (!event.repeat) run();
     } else if (event.key === " " && event.ctrlKey) {
       event.preventDefault();
       suggest(true);
@@ -143,6 +144,13 @@ export const sqlInput = ({ id, label, placeholder, known, run, changed }) => {
   input.addEventListener("click", close);
   highlight();
 
+  const insert = (text) => {
+    input.focus();
+    if (!document.execCommand("insertText", false, text)) input.setRangeText(text, input.selectionStart, input.selectionEnd, "end");
+    close();
+    update();
+  };
+
   return {
     element,
     input,
@@ -152,11 +160,11 @@ export const sqlInput = ({ id, label, placeholder, known, run, changed }) => {
       close();
       update();
     },
-    insert: (text) => {
-      input.focus();
-      if (!document.execCommand("insertText", false, text)) input.setRangeText(text, input.selectionStart, input.selectionEnd, "end");
-      close();
-      update();
+    insert,
+    /** Replaces the text as an edit, which the user can undo. */
+    replace: (text) => {
+      input.select();
+      insert(text);
     },
     /** Selects a range, such as the position of an error. */
     mark: (begin, end) => {
