@@ -124,8 +124,8 @@ export const figures = (entries) =>
     ),
   );
 
-/** A table. Columns whose name starts with # are numeric. On a phone each row is a card, unless `isData`. */
-export const table = (columns, rows, empty = "None.", isData = false) => {
+/** A table. Columns whose name starts with # are numeric. On a phone each row is a card. */
+export const table = (columns, rows, empty = "None.") => {
   if (rows.length === 0) return el("p", { class: "dim" }, empty);
   const css = columns.map((name) => (name.startsWith("#") ? { class: "number" } : {}));
   const head = columns.map((name, i) => (name ? el("th", { scope: "col", ...css[i] }, name.replace("#", "")) : el("td", {})));
@@ -139,7 +139,7 @@ export const table = (columns, rows, empty = "None.", isData = false) => {
   // A scrollable region must be reachable by keyboard.
   return el(
     "div",
-    { class: isData || columns.length < 4 ? "scroll" : "scroll cards", tabindex: 0 },
+    { class: columns.length < 4 ? "scroll" : "scroll cards", tabindex: 0 },
     el("table", {}, el("thead", {}, el("tr", {}, head)), el("tbody", {}, body)),
   );
 };
