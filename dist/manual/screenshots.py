@@ -50,11 +50,13 @@ CREATE TABLE payments (
         'fields.card.min' = '1', 'fields.card.max' = '5000', 'fields.amount.min' = '1', 'fields.amount.max' = '200');
 CREATE TABLE scores (card INT, score DOUBLE) WITH ('connector' = 'blackhole');
 CREATE TABLE top_cards (window_end TIMESTAMP(3), card INT, total DECIMAL(38, 2)) WITH ('connector' = 'blackhole');
+CREATE TABLE shop_ranking (shop INT, total DECIMAL(38, 2)) WITH ('connector' = 'blackhole');
 CREATE MATERIALIZED TABLE sales AS
 SELECT shop, COUNT(*) AS payments, SUM(amount) AS total FROM payments WHERE amount > 25 * shop GROUP BY shop;
 CREATE VIEW best_shops AS SELECT * FROM sales ORDER BY total DESC LIMIT 3;
 """
 SLOW_JOB, HEALTHY_JOB = "5f0c2a9e41d7b3866e0d14c7a2b9f358", "b81d47c09a3e52f6d7c4e1a0938f6b25"
+EXPORT_JOB = "3c96e0b7d2154a8f9b60c7e21d48a5f0"
 JOBS = {
     SLOW_JOB: f"""
 SET 'pipeline.name' = 'fraud-scoring';
@@ -69,6 +71,11 @@ INSERT INTO top_cards SELECT window_end, card, total FROM (
     SELECT window_start, window_end, card, SUM(amount) AS total
     FROM TABLE(TUMBLE(TABLE payments, DESCRIPTOR(ts), INTERVAL '5' SECOND)) GROUP BY window_start, window_end, card)
 ) WHERE position <= 10;
+""",
+    # It appears in the lineage of `sales`.
+    EXPORT_JOB: """
+SET 'pipeline.name' = 'export-ranking';
+INSERT INTO shop_ranking SELECT shop, total FROM sales;
 """,
 }
 # Only for a review: its alert would replace the backpressure in the manual's picture of the front page.
@@ -185,7 +192,7 @@ def main() -> None:
         sizes = {"desktop": DESKTOP, "phone": PHONE}
         screens = {f"-{name}-{theme}": (*size, theme == "dark") for name, size in sizes.items() for theme in ("light", "dark")}
     directory.mkdir(parents=True, exist_ok=True)
-    with Standalone(arguments.binary, slots=8, keys=SETTINGS) as cluster:
+    with Standalone(arguments.binary, slots=12, keys=SETTINGS) as cluster:
         start_demo(cluster, jobs)
         taskmanager = cluster.ask("/taskmanagers")[1]["taskmanagers"][0]["id"]
         time.sleep(WARM_UP_S)
