@@ -83,6 +83,7 @@ impl RequestSize {
     }
 
     /// Resets the count and restores the timeout, once the server has read the request.
+    #[inline]
     pub(crate) fn reset(&mut self, socket: &TcpStream) {
         if std::mem::take(&mut self.0) > MAX_BUFFERED_REQUEST_BYTES {
             set_ack_timeout(socket, Some(ACK_TIMEOUT));

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use fallible_iterator::FallibleIterator;
 use postgres_protocol::IsNull;
 use postgres_protocol::authentication::{md5_hash, sasl};
-use postgres_protocol::message::backend::{ErrorFields, Header, Message};
+use postgres_protocol::message::backend::{COPY_DATA_TAG, ErrorFields, Header, Message};
 use postgres_protocol::message::frontend;
 use streamkeeper_dataflow::processing::interrupt::AbortHook;
 use streamkeeper_net::failure::ServiceId;
@@ -27,6 +27,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The tag of the `CopyBothResponse` message, which starts a bidirectional stream.
 const COPY_BOTH: u8 = b'W';
+/// The length of a message's tag and length.
+const HEADER_BYTES: usize = 5;
 const SYNTAX_ERROR: &str = "42601";
 const DATA_EXCEPTION: &str = "22000";
 
@@ -264,7 +266,24 @@ impl Connection {
         }
     }
 
+    /// Takes the data of the buffered message, if it is a complete `CopyData`. There is one for each row, and
+    /// [`Message::parse`] would take a sixth of a scan's time.
+    #[inline]
+    fn take_copy_data(&mut self) -> Option<Bytes> {
+        let [COPY_DATA_TAG, length @ ..] = *self.receive_buffer.first_chunk::<HEADER_BYTES>()? else {
+            return None;
+        };
+        let data_bytes = (u32::from_be_bytes(length) as usize).checked_sub(length.len())?;
+        if self.receive_buffer.len() - HEADER_BYTES < data_bytes {
+            return None;
+        }
+        self.request_size.reset(self.stream.socket());
+        self.receive_buffer.advance(HEADER_BYTES);
+        Some(self.receive_buffer.split_to(data_bytes).freeze())
+    }
+
     /// Whether a complete message is buffered.
+    #[inline]
     pub fn has_message(&self) -> Result<bool, DatabaseError> {
         let Some(header) = Header::parse(&self.receive_buffer)? else { return Ok(false) };
         let length = header.len() as usize + 1;
@@ -337,7 +356,15 @@ impl Connection {
     }
 
     /// Returns the next `COPY` row including its line terminator, or `None` at the end.
+    #[inline]
     pub fn copied(&mut self) -> Result<Option<Bytes>, DatabaseError> {
+        match self.take_copy_data() {
+            Some(row) => Ok(Some(row)),
+            None => self.receive_copied(),
+        }
+    }
+
+    fn receive_copied(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         loop {
             match self.receive()? {
                 Message::CopyData(data) => return Ok(Some(data.into_bytes())),
@@ -468,7 +495,15 @@ impl Connection {
     }
 
     /// Returns the next replication message, or `None` if none has arrived yet.
+    #[inline]
     pub fn followed(&mut self) -> Result<Option<Bytes>, DatabaseError> {
+        match self.take_copy_data() {
+            Some(message) => Ok(Some(message)),
+            None => self.receive_followed(),
+        }
+    }
+
+    fn receive_followed(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         if !self.has_message()? {
             match self.stream.read(&mut self.chunk) {
                 Ok(0) => return Err(DatabaseError::lost(&ErrorKind::UnexpectedEof.into())),

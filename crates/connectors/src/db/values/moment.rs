@@ -3,7 +3,9 @@
 
 use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 use streamkeeper_types::text::number::parse_i64;
-use streamkeeper_types::text::time::{DAY_MS, parse_iso_time, write_date, write_time};
+use streamkeeper_types::text::time::{
+    DAY_MS, TimestampFormat, parse_iso_time, parse_timestamp, write_date, write_time,
+};
 use streamkeeper_types::zone::Zone;
 
 use super::Fit;
@@ -25,7 +27,23 @@ pub(crate) struct Moment {
 
 impl Moment {
     /// Parses texts such as `2024-02-29`, `2024-02-29T10:00:00.5Z` and `0044-03-15 10:00:00+00 BC`.
+    #[inline]
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        Self::parse_usual(text).or_else(|| Self::parse_any(text))
+    }
+
+    /// Parses the fixed layout in which databases print a timestamp that is local or in UTC.
+    #[inline]
+    fn parse_usual(text: &[u8]) -> Option<Self> {
+        let (text, offset_ms) = match text.strip_suffix(b"+00") {
+            Some(text) => (text, Some(0)),
+            None => (text, None),
+        };
+        let (days, nanos) = parse_timestamp(text, TimestampFormat::Sql, false)?;
+        (nanos < NANOS_PER_DAY).then_some(Self { days, nanos, offset_ms })
+    }
+
+    fn parse_any(text: &[u8]) -> Option<Self> {
         let text = text.trim_ascii();
         let before_christ = text.strip_suffix(b" BC");
         let ([year, month, day], rest) = split_date(before_christ.unwrap_or(text))?;
@@ -152,4 +170,26 @@ fn parse_clock(text: &[u8]) -> Option<Moment> {
 /// Whether the date has a zero month or day, which only MySQL allows.
 pub(crate) fn is_zero_date(date: &[u8]) -> bool {
     matches!(date.get(4..10), Some([b'-', b'0', b'0', b'-', _, _] | [b'-', _, _, b'-', b'0', b'0']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usual_layout_agrees_with_the_general_parser_after_any_one_edit() {
+        let mut usual_count = 0;
+        for text in ["2024-02-29 23:59:59.123456+00", "2023-02-28 04:00:00", "0001-12-30 20:00:00.000000001"]
+        {
+            for (at, byte) in (0..text.len()).flat_map(|at| b"0123456789 +-.:TZ".map(|byte| (at, byte))) {
+                let mut edited = text.as_bytes().to_vec();
+                edited[at] = byte;
+                for text in [&edited[..], &edited[..=at]] {
+                    assert_eq!(Moment::parse(text), Moment::parse_any(text), "{}", text.escape_ascii());
+                    usual_count += usize::from(Moment::parse_usual(text).is_some());
+                }
+            }
+        }
+        assert!(usual_count > 100, "{usual_count}");
+    }
 }

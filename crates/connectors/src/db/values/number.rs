@@ -18,11 +18,13 @@ pub(crate) struct Number<'a> {
 }
 
 /// Splits a text after its leading digits.
+#[inline]
 pub(super) fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
     text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count())
 }
 
 impl<'a> Number<'a> {
+    #[inline(always)]
     pub(crate) fn parse(text: &'a [u8]) -> Option<Self> {
         let text = text.trim_ascii();
         let unsigned = if let [b'-' | b'+', rest @ ..] = text { rest } else { text };
@@ -77,6 +79,7 @@ impl<'a> Number<'a> {
     }
 
     /// The unscaled value, rounded half up. `None` if it exceeds the precision.
+    #[inline(always)]
     pub(crate) fn to_decimal(self, precision: u8, scale: u8) -> Option<(i128, Fit)> {
         // A database prints a column's values at its scale, and most of them need no 128-bit arithmetic.
         let is_short = self.whole.len() + self.fraction.len() <= usize::from(precision.min(MAX_I64_DIGITS));

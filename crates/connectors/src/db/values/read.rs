@@ -30,6 +30,7 @@ pub(crate) const INFERRED_TYPES: OptionSpec =
 
 /// The day of the marker for a replaced value. It is in 2260, within the range of every timestamp type.
 const MARKER_DAY: i32 = 106_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// A table's options for values that do not fit their columns.
 #[derive(Debug, Clone, Copy)]
@@ -150,6 +151,7 @@ pub(crate) fn push_marker(column: &mut Column) -> Option<Fit> {
     push_moment(column, Moment { days: MARKER_DAY.into(), ..Moment::default() })
 }
 
+#[inline(always)]
 fn push_scalar(column: &mut Column, text: &[u8]) -> Option<Fit> {
     fn push<T>(values: &mut Vec<T>, (value, fit): (T, Fit)) -> Fit {
         values.push(value);
@@ -187,6 +189,7 @@ fn push_scalar(column: &mut Column, text: &[u8]) -> Option<Fit> {
 }
 
 /// Appends to a DATE or timestamp column.
+#[inline]
 pub(crate) fn push_moment(column: &mut Column, moment: Moment) -> Option<Fit> {
     match column {
         Column::Date(column) => {
@@ -196,7 +199,8 @@ pub(crate) fn push_moment(column: &mut Column, moment: Moment) -> Option<Fit> {
         Column::Timestamp { values, per_second, zoned } => {
             let moment = if *zoned { moment.to_utc(Zone::UTC) } else { moment };
             values.values.push(to_epoch(moment.days, moment.nanos, *per_second)?);
-            Some(moment.fit_as_local().max(moment.fit_at_digits(per_second.ilog10())))
+            let is_whole_tick = moment.nanos % (NANOS_PER_SECOND / *per_second) == 0;
+            Some(moment.fit_as_local().max(Fit::exact_if(is_whole_tick)))
         }
         _ => None,
     }

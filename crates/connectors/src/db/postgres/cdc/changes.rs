@@ -45,6 +45,8 @@ pub(super) struct Changes {
 #[derive(Default)]
 struct Buffers {
     by_member: foldhash::HashMap<usize, ChangeBatchBuilder>,
+    /// The empty builders of the previous batch, which have the capacity for a similar one.
+    spare: foldhash::HashMap<usize, ChangeBatchBuilder>,
     /// The row count of the longest batch.
     max_rows: usize,
     /// The size of the rows in the stream.
@@ -54,7 +56,9 @@ struct Buffers {
 impl Buffers {
     /// Marks a member's progress as changed, and returns its rows.
     fn touch(&mut self, member: usize, spec: &WalCaptureSpec) -> &mut ChangeBatchBuilder {
-        self.by_member.entry(member).or_insert_with(|| ChangeBatchBuilder::new(spec.projection.clone()))
+        self.by_member.entry(member).or_insert_with(|| {
+            self.spare.remove(&member).unwrap_or_else(|| ChangeBatchBuilder::new(spec.projection.clone()))
+        })
     }
 }
 
@@ -290,7 +294,8 @@ impl Changes {
     /// Takes the buffered rows as one batch per member, and updates those members' progress.
     pub(super) fn finish(&mut self) -> AttemptResult<Vec<(usize, RecordBatch)>> {
         let mut batches = Vec::new();
-        for (member, mut rows) in std::mem::take(&mut self.buffers).by_member {
+        self.buffers.spare = std::mem::take(&mut self.buffers).by_member;
+        for (&member, rows) in &mut self.buffers.spare {
             self.progress.store(member, self.router.members[member].clone());
             if rows.len() > 0 {
                 batches.push((

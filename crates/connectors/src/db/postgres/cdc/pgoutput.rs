@@ -100,6 +100,7 @@ impl<'a> Tuple<'a> {
 ///
 /// # Errors
 /// When the message is truncated or its type is unknown.
+#[inline]
 pub(super) fn decode(bytes: &[u8]) -> Result<Message<'_>, String> {
     let kind = bytes.first().copied().unwrap_or_default();
     let mut reader = Reader(bytes.get(1..).unwrap_or_default());
@@ -152,6 +153,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a value. Returns `None` at the end of the input, or if the value is truncated.
+    #[inline]
     fn cell(&mut self) -> Option<Cell<'a>> {
         Some(match self.byte()? {
             b'n' => Cell::Null,
@@ -165,6 +167,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a row, and checks that none of its values is truncated.
+    #[inline]
     fn tuple(&mut self, kind: u8) -> Option<Tuple<'a>> {
         let count = u16::from_be_bytes(self.number()?);
         let all = self.0;

@@ -177,14 +177,16 @@ pub(super) fn for_each_projected_cell<'a>(
     old: Option<Tuple<'a>>,
     mut take: impl FnMut(usize, Cell<'a>) -> OperatorResult<()>,
 ) -> OperatorResult<()> {
-    let mut old = old.map(Tuple::cells);
-    for (cell, column) in tuple.cells().zip(&captured.columns) {
-        let before = old.as_mut().and_then(Iterator::next);
+    // Few rows have an omitted value, so the old row is only read up to the next one.
+    let mut old_cells = old.map(|old| old.cells().enumerate());
+    for (position, (mut cell, column)) in tuple.cells().zip(&captured.columns).enumerate() {
         let Some(column) = column else { continue };
-        let cell = match (cell, before) {
-            (Cell::Unchanged, Some(text @ Cell::Text(_))) => text,
-            (cell, _) => cell,
-        };
+        if matches!(cell, Cell::Unchanged)
+            && let Some(old_cells) = &mut old_cells
+            && let Some((_, Cell::Text(text))) = old_cells.find(|(at, _)| *at == position)
+        {
+            cell = Cell::Text(text);
+        }
         take(*column, cell)?;
     }
     captured.absent.iter().try_for_each(|column| take(*column, Cell::Null))

@@ -13,34 +13,37 @@ impl ChangeBatchBuilder {
     ///
     /// # Errors
     /// When the WAL omits the value. A value that cannot be converted makes the row a bad row instead.
+    #[inline(always)]
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
-        let into = &mut self.columns[column];
+        match cell {
+            Cell::Null => self.columns[column].push_null(),
+            Cell::Text(text) => self.push_text(column, text),
+            Cell::Unchanged => self.push_unchanged(column)?,
+        }
+        Ok(())
+    }
+
+    fn push_text(&mut self, column: usize, text: &[u8]) {
+        let name = &self.projection.columns[column].name;
+        let fit = values::push(&mut self.columns[column], name, text, self.projection.rules);
+        self.key_id ^= self.projection.key_hash(column, text);
+        if let Some(checksum) = &mut self.checksum {
+            checksum.add_value(name, text);
+        }
+        self.check_value(column, text, fit);
+    }
+
+    #[cold]
+    fn push_unchanged(&mut self, column: usize) -> OperatorResult<()> {
+        if self.projection.marks_unchanged {
+            self.mark_unchanged(column, false);
+            return self.push_unknown(column);
+        }
         let Field { name, data_type } = &self.projection.columns[column];
-        let reason = match cell {
-            Cell::Null => {
-                into.push_null();
-                return Ok(());
-            }
-            Cell::Text(text) => {
-                let fit = values::push(into, name, text, self.projection.rules);
-                self.key_id ^= self.projection.key_hash(column, text);
-                if let Some(checksum) = &mut self.checksum {
-                    checksum.add_value(name, text);
-                }
-                self.check_value(column, text, fit);
-                return Ok(());
-            }
-            Cell::Unchanged if self.projection.marks_unchanged => {
-                self.mark_unchanged(column, false);
-                return self.push_unknown(column);
-            }
-            Cell::Unchanged => {
-                "the WAL omits a large (TOAST) value that an update left unchanged. Run ALTER TABLE … \
-             REPLICA IDENTITY FULL, or omit the column"
-                    .to_owned()
-            }
-        };
-        Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")))
+        Err(OperatorError::fatal(format!(
+            "column `{name}` of type {data_type}: the WAL omits a large (TOAST) value that an update left \
+             unchanged. Run ALTER TABLE … REPLICA IDENTITY FULL, or omit the column"
+        )))
     }
 
     /// Appends a placeholder for an unknown value: NULL, or an empty or zero value if the column is NOT NULL.

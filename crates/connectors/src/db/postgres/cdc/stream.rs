@@ -133,6 +133,7 @@ impl<'a> Stream<'a> {
     }
 
     /// The next event, or `None` if none arrives within the poll timeout.
+    #[inline]
     pub(super) fn next(&mut self) -> OperatorResult<Option<ReplicationEvent>> {
         let message = if self.has_more()? { self.receive()? } else { self.await_message()? };
         let Some(mut message) = message else { return Ok(None) };
@@ -160,6 +161,7 @@ impl<'a> Stream<'a> {
         }
     }
 
+    #[inline]
     fn receive(&mut self) -> OperatorResult<Option<Bytes>> {
         self.connection.followed().map_err(|failure| self.settings.stream_error(failure))
     }
@@ -234,6 +236,7 @@ impl<'a> Stream<'a> {
     }
 
     /// Whether [`Stream::next`] can return an event without blocking.
+    #[inline]
     pub(super) fn has_more(&self) -> OperatorResult<bool> {
         self.connection.has_message().map_err(|failure| self.settings.stream_error(failure))
     }

@@ -22,6 +22,7 @@ impl WithheldKeys {
         self.ids.is_empty() && !self.has_overflowed
     }
 
+    #[inline]
     pub(super) fn extend(&mut self, ids: Vec<u64>) {
         self.ids.extend(ids);
         self.has_overflowed |= self.ids.len() > MAX_KEYS;
