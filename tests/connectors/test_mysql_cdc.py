@@ -600,7 +600,7 @@ def test_many_tables_share_connections_and_are_not_read_again_when_one_is_added(
         script += "".join(database.log(name, columns, {}, f"{name}_log") + runner.table(name, columns) for name in tables)
         inserts = "".join(f"INSERT INTO {name} SELECT * FROM {name}_log; " for name in tables)
         job = Job(runner.binary, f"{script} BEGIN STATEMENT SET; {inserts} END;", directory)
-        job.command += ["-p", "2", *(["--allow-non-restored-state", "--from-now"] if job.has_checkpoint() else [])]
+        job.command += ["-p", "2", *(["--allow-non-restored-state"] if job.has_checkpoint() else [])]
         job.start()
         try:
             yield job

@@ -272,12 +272,25 @@ def test_tables_are_added_and_removed_without_reading_the_others(shop):
 
     shop.execute("UPDATE copy.kept SET v = 'not read again' WHERE id = 1")
     shop.execute("".join(f"UPDATE {name} SET v = 'changed' WHERE id = 2;" for name in ["kept", "removed", "added"]))
-    shop.copy({"added": {}, "kept": {}}, FROM_NOW)
+    shop.copy({"added": {}, "kept": {}})
     shop.await_copies("added")
     shop.execute("DELETE FROM added WHERE id = 1; INSERT INTO kept VALUES (3, 'third')")
     shop.await_copies("added")
     shop.await_rows("TABLE copy.kept", "VALUES (1, 'not read again'), (2, 'changed'), (3, 'third')")
     assert shop.rows("SELECT slot_name FROM pg_replication_slots") == [("shop",)]
+
+
+def test_added_sink_of_a_table_that_was_already_read_is_refused(shop):
+    shop.create("kept", "other")
+    shop.copy({"kept": {}})
+    shop.await_copies("kept")
+    shop.await_checkpoint()
+
+    inserts = "INSERT INTO kept_copy SELECT * FROM kept; INSERT INTO other_copy SELECT * FROM kept;"
+    shop.run(f"{shop.source('kept', {})} {shop.sink('kept')} {shop.sink('other')} EXECUTE STATEMENT SET BEGIN {inserts} END;")
+    assert shop.job.process.wait(300) != 0
+    assert "--from-now" in shop.log()
+    assert shop.rows("TABLE copy.other") == []
 
 
 def test_added_table_loses_no_delete_in_a_crash_before_its_first_checkpoint(shop):
@@ -289,12 +302,11 @@ def test_added_table_loses_no_delete_in_a_crash_before_its_first_checkpoint(shop
     shop.await_checkpoint()
 
     tables = {"kept": {}, "added": {}}
-    keys += FROM_NOW
     shop.copy(tables, keys + "SET 'execution.checkpointing.interval' = '1 h';")
     shop.await_copies("added")
     shop.job.kill()
     shop.execute("DELETE FROM added WHERE id = 1")
-    shop.copy(tables, keys)
+    shop.copy(tables, keys + FROM_NOW)
     shop.await_copies("added")
 
 

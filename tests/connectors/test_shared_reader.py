@@ -184,7 +184,6 @@ def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, para
     del queries["c0"]
     queries["c3"] += " /*+ OPTIONS('scan.snapshot.id' = 'second') */"
     expected = queries | {"c1": queries["c1"] + " WHERE id > 1 UNION SELECT 1, -1"}
-    db.tables += "SET 'execution.state-recovery.from-now' = 'true';"
     db.start(queries)
     db.converge(expected)
 

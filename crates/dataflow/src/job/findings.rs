@@ -6,7 +6,9 @@ use std::path::Path;
 
 use crate::base::error::{Error, OperatorResult};
 use crate::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
+use crate::checkpoint::inherit::state_mapping;
 use crate::checkpoint::undo_log::{StaleSink, has_initial_log};
+use crate::graph::JobGraph;
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 use crate::snapshot::plan::PlanInfo;
 use crate::snapshot::predecessors::Version;
@@ -117,6 +119,20 @@ pub fn doubt_stale_sinks(plan: &PlanInfo, stale: &[StaleSink], findings: &mut [S
 pub fn mark_live_run(plan: &PlanInfo, findings: &mut [SinkFindings]) {
     for (_, found) in plan.results.iter().zip(findings).filter(|(sink, _)| sink.is_external) {
         found.live_run = Some("the run of that state".to_owned());
+    }
+}
+
+/// Records which sinks have no operator, at them or upstream, that restores state from `manifest`.
+pub(super) fn mark_stateless_sinks(
+    graph: &JobGraph,
+    plan: &PlanInfo,
+    manifest: &Manifest,
+    findings: &mut [SinkFindings],
+) {
+    let mapping = state_mapping(graph, manifest);
+    let restored = BTreeSet::from_iter(manifest.operators.iter().map(|uid| mapping.get(uid).unwrap_or(uid)));
+    for (sink, found) in plan.results.iter().zip(findings) {
+        found.inherits_no_state = !sink.operators.iter().any(|uid| restored.contains(uid));
     }
 }
 

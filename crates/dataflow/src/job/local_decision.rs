@@ -1,6 +1,9 @@
 //! Applies the [start decision](crate::snapshot::start) to a job that runs without a cluster.
 
-use super::findings::{RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks};
+use super::findings::{
+    RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, mark_stateless_sinks,
+    probe_sinks,
+};
 use crate::base::error::Error;
 use crate::checkpoint::undo_log::StaleSink;
 use crate::config::JobSettings;
@@ -50,6 +53,7 @@ impl LocalStart<'_> {
 
         let mut findings = probe_sinks(plan, |_| true);
         let restored = RestoredVersion::read(plan, manifest, &mut findings);
+        mark_stateless_sinks(self.graph, plan, manifest, &mut findings);
         if plan.results.iter().any(|sink| sink.is_upserted) {
             doubt_stale_sinks(plan, &find_stale(plan)?, &mut findings);
         }

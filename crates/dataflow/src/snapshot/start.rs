@@ -66,6 +66,8 @@ pub struct SinkFindings {
     pub was_written: bool,
     /// Whether the job replaces its contents by itself, with a new snapshot.
     pub is_replaced: bool,
+    /// Whether the state has none of its operators, so that its inputs are read from their start.
+    pub inherits_no_state: bool,
     /// A change of its rows that its SQL does not show.
     pub change: Option<String>,
     /// Why it may have rows that the state does not account for.
@@ -210,6 +212,10 @@ impl Start<'_> {
             return case.change(SinkAction::Keep, "a new snapshot replaces its contents");
         }
 
+        if case.is_filled_from_scratch() {
+            return case.change(SinkAction::Keep, "it is new, and its inputs are read from their start");
+        }
+
         let is_reread = self.is_reread(case.sink);
         let request = is_reread.then(|| Cause::Difference("a reread was requested".to_owned()));
         let Some(cause) = case.cause().or(request) else {
@@ -319,6 +325,12 @@ impl Case<'_> {
             return differs("the files or parameters of the job's UDFs have changed");
         }
         self.found.change.as_deref().and_then(differs)
+    }
+
+    /// Whether the sink is new, and gets its whole result as in a job that starts without state.
+    fn is_filled_from_scratch(&self) -> bool {
+        let must_delete_rows = self.sink.replaces_contents || self.stale_rows().is_some();
+        self.old.is_none() && self.found.inherits_no_state && !must_delete_rows
     }
 
     /// Whether an input has been exchanged for another table, although the SQL names the same one.
