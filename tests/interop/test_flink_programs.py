@@ -45,7 +45,8 @@ def pack(classes, main_class):
 
 def compile_jar(name, directory, version=FLINK_VERSION):
     classes = Path(directory, name)
-    options = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none", "-nowarn", "-cp", f"{HOMES[version]}/lib/*"]
+    # Flink 1.20 reads the bytecode of functions, and rejects that of Java 25.
+    options = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "--release", "17", "-proc:none", "-nowarn", "-cp", f"{HOMES[version]}/lib/*"]
     subprocess.run(["javac", *options, "-d", classes, SOURCES / f"{name}.java"], check=True)
     return pack(classes, name)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
+from harness.install import FLINK_VERSION, OLD_FLINK_VERSION, java17_home
 from harness.paths import ROOT
 from harness.peers.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, PYFLINK_PYTHON, VERSIONS, VERSIONS_WITH_BEAM, environment
 
@@ -140,8 +140,8 @@ def cases(examples, versions):
 @pytest.fixture
 def run(binary, directory, cleanup):
     """Runs an example to its end, or an unbounded one for a while. Returns its output."""
-    def run_example(example, version, is_on_flink=False, code=0):
-        variables = environment(version, has_beam=is_on_flink) | {"JVM_ARGS": " ".join(JVM_OPTIONS), "TMPDIR": directory, "TZ": "UTC"}
+    def run_example(example, version, is_on_flink=False, code=0, **overrides):
+        variables = environment(version, has_beam=is_on_flink) | {"JVM_ARGS": " ".join(JVM_OPTIONS), "TMPDIR": directory, "TZ": "UTC"} | overrides
         engine = ["--engine", "flink", *LONG_TIMEOUTS] if is_on_flink else []
         command = [binary, "run", "--embedded", *engine, "-pyexec", PYFLINK_PYTHON, "-py", examples_directory(version) / example]
         log = Path(directory, "run.log")
@@ -177,9 +177,15 @@ def test_example_runs_natively(run, example, version):
     NATIVE[example](run(example, version), (examples_directory(version) / example).read_text())
 
 
+@pytest.mark.needs("java17")
 @pytest.mark.parametrize(("example", "version"), cases(ON_FLINK, VERSIONS_WITH_BEAM))
 def test_example_runs_on_flink(run, example, version):
-    ON_FLINK[example](run(example, version, is_on_flink=True), (examples_directory(version) / example).read_text())
+    output = run(example, version, is_on_flink=True, JAVA_HOME=str(java17_home()))
+    ON_FLINK[example](output, (examples_directory(version) / example).read_text())
+
+
+def test_flink_on_java_25_names_the_remedy(run):
+    assert "set JAVA_HOME" in run(BROKEN_IN_FLINK_2, FLINK_VERSION, is_on_flink=True, code=31)
 
 
 @pytest.mark.parametrize(("example", "version"), cases([ONLY_IN_FLINK_2, BROKEN_IN_FLINK_2, "windowing/tumble_window.py"], VERSIONS))

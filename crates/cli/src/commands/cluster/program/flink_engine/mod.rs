@@ -53,6 +53,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_JOB_LIST_BYTES: usize = 64 << 20;
 const MAX_LEGACY_FILE_BYTES: u64 = 256 << 10;
+/// Flink's client exits with this code if it fails before it runs the program. It may not log why.
+const CLIENT_STARTUP_FAILED: i32 = 31;
 
 /// The prefixes of the command line's keys that configure this command. All others configure Flink.
 const OWN_KEY_PREFIXES: [&str; 5] = [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, "java.", "security.rest."];
@@ -341,6 +343,14 @@ fn list_jobs(http: &Client, rest_port: u16) -> Option<Vec<(String, JobState)>> {
 fn to_result(outcome: Outcome, environment: &JvmEnvironment) -> Result<(), Failure> {
     let (problem, role, code) = match outcome {
         Outcome::Succeeded => return Ok(()),
+        Outcome::ProgramFailed(code @ CLIENT_STARTUP_FAILED) => (
+            format!(
+                "the program exited with code {code}, as Flink's client does on a Java that it does not support: \
+                 set JAVA_HOME to one that it does, such as Java 17"
+            ),
+            Role::Client,
+            code,
+        ),
         Outcome::ProgramFailed(code) => (format!("the program exited with code {code}"), Role::Client, code),
         Outcome::JobFailed(job) => (format!("job {job} failed"), Role::JobManager, 1),
         Outcome::JobMissing(job) => (
