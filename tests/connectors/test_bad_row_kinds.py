@@ -27,7 +27,7 @@ FUNCTIONS = """
 from pyflink.table.udf import AggregateFunction, udaf, udf, udtf
 
 parse = udf(lambda text: int(text), result_type="INT", deterministic=False)
-twice = udtf(lambda text: [(int(text),), (0,)], result_types=["INT"], deterministic=False)
+twice = udtf(lambda text: [(int(text),), (0,)], result_types=["INT"])
 seen = set()
 
 @udf(result_type="INT", deterministic=False)
