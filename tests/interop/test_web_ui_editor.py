@@ -222,6 +222,45 @@ def test_double_click_runs_a_script_once(ui):
     assert run_to_end(ui, "SELECT COUNT(*) FROM clicks; DROP TABLE clicks") == [["1"]]
 
 
+@pytest.mark.nightly
+def test_updating_rows_are_reported_as_unsorted_without_their_sort_key(ui):
+    unbounded = "CREATE TEMPORARY TABLE g (n INT, score INT) WITH ('connector' = 'datagen', 'rows-per-second' = '20');"
+    ui.execute(f"{unbounded} SELECT n FROM g ORDER BY score LIMIT 3", "3 rows · running", "Select each ORDER BY expression")
+    stop(ui)
+
+
+@pytest.mark.nightly
+def test_database_dialect_history_and_parallelism_carry_over(ui, cluster):
+    ui.execute("CREATE DATABASE carried; USE carried", "Database: carried")
+    ui.wait_for_script()
+    ui.select_dialect("PostgreSQL")
+    assert run_to_end(ui, "SELECT 1::text") == [["1"]]
+
+    first_tab = ui.call("GET", "/window")
+    address = ui.js("location.href")
+    ui.call("POST", "/window", {"handle": ui.call("POST", "/window/new", {"type": "tab"})["handle"]})
+    ui.open(address)
+    assert run_to_end(ui, "SELECT 'second tab'") == [["second tab"]]
+    wait_for("the second tab's history", lambda: "second tab" in ui.js("localStorage['streamkeeper.history']"))
+    ui.call("DELETE", "/window")
+    ui.call("POST", "/window", {"handle": first_tab})
+
+    ui.select_dialect("Flink SQL")
+    ui.click("Job options")
+    ui.write("//input[@id='parallelism']", "3")
+    ui.execute("CREATE TABLE g (n INT) WITH ('connector' = 'datagen'); CREATE MATERIALIZED TABLE m AS SELECT n, COUNT(*) AS c FROM g GROUP BY n", "catalog was updated")
+    ui.wait_for_script()
+    objects = {one["object"]: one["content"] for one in cluster.get("/v1/streamkeeper/catalog")["objects"] if one["database"] == "carried"}
+    job = objects["m"]["details"]["materialized"]["job"]
+    assert "SET 'parallelism.default' = '3'" in cluster.get(f"/v1/streamkeeper/jobs/{job}/sql")["script"]
+    cluster.cli("sql", "-e", "DROP MATERIALIZED TABLE carried.m")
+
+    ui.click("Recent scripts")
+    ui.see("second tab")
+    ui.click("SELECT 1::text")
+    assert ui.js(f"[{EDITOR}.value, document.getElementById('dialect').value]") == ["SELECT 1::text", "postgres"]
+
+
 SCRIPTS_WITH_SECRETS = [
     "CREATE TABLE t (n INT) WITH ('connector' = 'jdbc', 'password' = '@', 'pwd' = '@', 'pin' = '@')",
     "CREATE TABLE t (n INT) WITH ('url' = 'jdbc:mysql://al:@@h/d?password=@')",

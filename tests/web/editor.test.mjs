@@ -149,6 +149,12 @@ test("values that floats cannot tell apart are sorted exactly, and spaced evenly
   assert.deepEqual([positionOf({ type: "DOUBLE" }, "NaN"), positionOf({ type: "DOUBLE" }, "Infinity")], [null, null]);
 });
 
+test("the groups of a single time are bars, since a line needs a range", () => {
+  const columns = [{ type: "DATE" }, { type: "STRING" }, { name: "n", type: "INT" }];
+  const rows = ["a", "b"].map((group) => ["2026-01-01", group, "1"]);
+  assert.equal(chartOf({ columns, rows, order: [] }, { axis: 0, groups: [1], measures: [2] }).kind, "bars");
+});
+
 test("csv: an empty string differs from NULL, and only formulas are escaped", () => {
   const row = ["", null, "+49 170", "-", "+1+cmd|x", " =1", "@a"];
   assert.equal(csv([], [row], []).split("\r\n")[1], `"",,+49 170,-,'+1+cmd|x,' =1,'@a`);

@@ -115,7 +115,8 @@ export const chartOf = (result, choice) => {
     values: points.map(({ rowsByGroup }) => rowsByGroup.get(group)?.[measure]),
   }));
 
-  const isContinuous = direction !== 0 && (isTemporal(columns[axis]) || points.length > MAX_NUMERIC_BAR_POINTS);
+  const hasRange = direction !== 0 && labels[0] !== labels.at(-1);
+  const isContinuous = hasRange && (isTemporal(columns[axis]) || points.length > MAX_NUMERIC_BAR_POINTS);
   const valueCount = series.flatMap(({ values }) => values).filter((value) => value !== undefined).length;
   return {
     kind: isContinuous || valueCount > MAX_BARS ? "lines" : "bars",
