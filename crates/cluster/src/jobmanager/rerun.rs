@@ -20,7 +20,7 @@ use super::default_interval;
 use super::documents::desired::{self, UpgradeRequest};
 use super::documents::retained_spec::{for_rerun, inherit_restore_path, load};
 use super::documents::successors::{direct_successor, live_successor, superseding_job};
-use super::documents::{expiry, restore_point, stop_savepoint};
+use super::documents::{expiry, is_shadow_result, restore_point, stop_savepoint};
 use super::handle::{JobManagerHandle, Sinks};
 use super::job::fallback::GRACE_PERIOD_MS;
 use super::upgrades::fits_upgrade;
@@ -261,6 +261,9 @@ fn resumable_result(job: JobId, documents: &Job) -> Result<&JobResult> {
         "it was drained, so its event time has ended: start it anew with `streamkeeper run`".to_owned()
     } else if result.state == JobState::Finished {
         "it finished successfully, so there is nothing to rerun".to_owned()
+    } else if is_shadow_result(result) {
+        "it is the shadow job of a backfill: to backfill again, upgrade the job that writes the sinks"
+            .to_owned()
     } else if result.kind != JobKind::Sql {
         "it is a compiled program: restart it with --from-checkpoint".to_owned()
     } else if let Some(TableMarker { table, .. }) = load(result).as_ref().and_then(TableMarker::of) {

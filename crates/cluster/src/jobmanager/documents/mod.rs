@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{
-    Assignment, CheckpointPointer, Job, JobSpec, JobState, JobStatus, RegionAssignment,
+    Assignment, CheckpointPointer, Job, JobResult, JobSpec, JobState, JobStatus, RegionAssignment,
 };
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::base::ids::{CheckpointId, VertexId, WorkerId};
@@ -268,6 +268,11 @@ pub(crate) const QUERY_KEY: &str = "query";
 
 /// The key that marks the result of a backfill's shadow job.
 pub(crate) const SHADOW_KEY: &str = "shadow";
+
+/// Whether a result is that of a backfill's shadow job.
+pub(crate) fn is_shadow_result(result: &JobResult) -> bool {
+    result.details[SHADOW_KEY] == true
+}
 
 /// The key in a status's details that marks a job which paused for a move, and waits for slots.
 const SUSPENDED_KEY: &str = "suspended";

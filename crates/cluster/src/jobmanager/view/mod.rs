@@ -326,7 +326,7 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         },
         is_shadow: match spec {
             Some(spec) => generations(spec).is_shadow(),
-            None => result.is_some_and(|result| result.details[documents::SHADOW_KEY] == true),
+            None => result.is_some_and(documents::is_shadow_result),
         },
         table: spec.and_then(TableMarker::of),
         state: result.map(|r| r.state).or(status.map(|s| s.state)).unwrap_or_default(),
@@ -338,7 +338,9 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         error: result
             .and_then(JobResult::failure)
             .or(status.and_then(|s| s.error.clone()).map(CodedError::from)),
-        can_rerun: result.is_some_and(documents::retained_spec::is_retained),
+        can_rerun: result.is_some_and(|result| {
+            documents::retained_spec::is_retained(result) && !documents::is_shadow_result(result)
+        }),
         problems: documents::document_problems(job),
         slot_shortage: None,
         checkpoints: pointer
