@@ -23,6 +23,9 @@ use super::routes::{self, RequiredRole};
 use super::{requests, scripts};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
+/// The header that marks the web UI's own requests (`page/api.js`).
+const REQUESTED_WITH: &str = "x-requested-with";
+
 /// Authenticates, authorizes and audits a request.
 pub(super) async fn authorize_and_audit(
     State(api): State<Arc<ApiState>>,
@@ -131,7 +134,8 @@ async fn authorize(
     };
 
     let mut response = RestError::new(status, message).into_response();
-    if status == StatusCode::UNAUTHORIZED {
+    // A browser holds a challenged request behind its password dialog, so the page would take it for a hang.
+    if status == StatusCode::UNAUTHORIZED && !headers.contains_key(REQUESTED_WITH) {
         let challenge = |text| (header::WWW_AUTHENTICATE, HeaderValue::from_static(text));
         let (name, value) = challenge(r#"Basic realm="Streamkeeper", charset="UTF-8""#);
         response.headers_mut().append(name, value);

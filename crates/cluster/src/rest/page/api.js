@@ -27,7 +27,8 @@ const unreachable = (cause) => new Refusal(0, cause.name === "TimeoutError" ? "T
 export const requestBytes = async (path, method = "GET", body = undefined) => {
   const options = {
     method,
-    headers: body === undefined ? {} : { "content-type": "application/json" },
+    // With x-requested-with, invalid credentials fail the request instead of opening the browser's password dialog.
+    headers: { "x-requested-with": "XMLHttpRequest", ...(body !== undefined && { "content-type": "application/json" }) },
     body: typeof body === "object" ? JSON.stringify(body) : body,
     signal: method === "GET" ? AbortSignal.timeout(READ_TIMEOUT_MS) : null,
   };

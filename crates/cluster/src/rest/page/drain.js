@@ -32,7 +32,7 @@ const drain = async (one) => {
   if (!values) return;
   await runOperation(`Draining ${one.id}`, async () => {
     await change(one, "drain", { force: values.force === "on" });
-    return `${one.id} is draining.`;
+    return `The drain of ${one.id} was requested.`;
   });
 };
 

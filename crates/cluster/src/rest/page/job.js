@@ -149,12 +149,14 @@ const latest = (values = []) => values.findLast((value) => value !== null) ?? nu
 
 const keyFigures = (job, { series }) => {
   const shown = (name, format) => (latest(series[name]) === null ? "–" : format(latest(series[name])));
+  // The samples of a job that does not run at present describe its last attempt.
+  const current = (name, format) => (job.state === "RUNNING" ? shown(name, format) : "–");
   const running = job.checkpoints.in_progress;
   const pending = running && (running.not_passed[0] ?? running.not_written[0]);
   return figures([
-    [shown("rows_in_per_s", number), "rows/s", "throughput", "Rows read by the sources"],
-    [shown("latency_ms", duration), "", "latency", "The travel time of checkpoint barriers from the sources to the sinks"],
-    [shown("lag_ms", lag), "", "event-time lag"],
+    [current("rows_in_per_s", number), "rows/s", "throughput", "Rows read by the sources"],
+    [current("latency_ms", duration), "", "latency", "The travel time of checkpoint barriers from the sources to the sinks"],
+    [current("lag_ms", lag), "", "event-time lag"],
     running && running.for_ms > 2000
       ? [duration(running.for_ms), "", `checkpoint ${running.id} so far`, pending && `Waiting for ${shortName(pending.task)}`]
       : [shown("checkpoint_ms", duration), "", "last checkpoint"],

@@ -124,7 +124,7 @@ const describeFailure = (error) => {
 const showFreshness = () => {
   const hasData = shown !== null && !viewOf(shown).isStatic;
   const isOld = hasData && Date.now() - shownAt > MAX_AGE_MS;
-  const isHeld = hasData && !failure && isPaused() && Date.now() - shownAt > REFRESH_MS;
+  const isHeld = hasData && !failure && isPaused();
   const age = hasData && ` Showing data from ${time(shownAt)}.`;
 
   const isLeaving = shown !== null && !showsObjectOf(currentRoute());
@@ -214,7 +214,7 @@ const tick = () => {
   if (document.hidden) return;
   if (shown !== null && !showsObjectOf(currentRoute())) clearView("Loading…");
   showFreshness();
-  // Each rejected request would open the browser's password dialog, and count as a failed sign-in.
+  // Each rejected request would count as a failed sign-in.
   const isSignedOut = failure?.status === 401;
   if (!isSignedOut && (!isPaused() || viewOf(currentRoute()).isStatic)) refresh();
 };
