@@ -134,7 +134,6 @@ def test_failed_job_is_edited_and_resumed_from_its_alert(ui, shop):
 
     ui.click("Edit and resume")
     ui.edit("CAST(", "TRY_CAST(")
-    ui.edit("******", "secret")
     ui.capture("edit")
     ui.click("Preview and resume")
     ui.see("runs as a new job", "Restored")
@@ -168,7 +167,6 @@ def test_backfill_is_previewed_and_followed_to_its_end(ui, shop):
     ui.visit(f"jobs/{shop.job}/sql")
     ui.click("Upgrade")
     ui.edit(COPY, NEGATED)
-    ui.edit("******", "secret")
     ui.click("Preview upgrade")
     ui.see(r"Backfilled\s+a", r"Unchanged\s+b")
     ui.capture("upgrade")
