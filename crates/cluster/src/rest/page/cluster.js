@@ -33,7 +33,9 @@ const doctor = (refresh) => {
       el(
         "span",
         { class: "dim" },
-        findings?.findings ? ` ${findings.findings.length - problems.length} passed, ${problems.length} with problems, ${ago(findings.checkedMs)}` : "",
+        findings?.findings
+          ? ` ${findings.findings.length - problems.length} passed, ${problems.length} with problems, ${ago(findings.checkedMs)}`
+          : "",
       ),
     ),
     findings?.problem && el("pre", { class: "bad" }, findings.problem),

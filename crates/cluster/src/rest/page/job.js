@@ -29,10 +29,11 @@ const isActive = (job) => !ENDED.includes(job.state);
 const actions = (job) => {
   const access = { needs: "operate" };
   // Not every JobManager can rerun a job.
-  const rerun = job.can_rerun && !job.successor && [
-    button("Edit and resume", () => openUpgrade(job), { class: "primary", ...access }),
-    button(job.savepoint ? "Resume" : "Run again", () => runAgain(job), access),
-  ];
+  const rerun = job.can_rerun &&
+    !job.successor && [
+      button("Edit and resume", () => openUpgrade(job), { class: "primary", ...access }),
+      button(job.savepoint ? "Resume" : "Run again", () => runAgain(job), access),
+    ];
   if (!isActive(job)) return el("div", { class: "buttons" }, rerun);
   // The upgraded job's page controls a backfill.
   if (job.is_shadow) return null;
@@ -60,7 +61,13 @@ const heading = (job, jobAlerts) => {
   ];
   const severity = isActive(job) && jobAlerts.length > 0 && (jobAlerts.some((one) => one.severity === "error") ? "bad" : "warn");
   return [
-    el("div", { class: "heading" }, el("h1", { title: job.name }, withShortTables(job.name), " "), state(job.state, severity || job.state), actions(job)),
+    el(
+      "div",
+      { class: "heading" },
+      el("h1", { title: job.name }, withShortTables(job.name), " "),
+      state(job.state, severity || job.state),
+      actions(job),
+    ),
     el("small", {}, about.filter(Boolean).join(" · "), " · ", el("code", { title: job.jobid }, job.jobid.slice(0, 8))),
   ];
 };
@@ -99,7 +106,8 @@ const endBanner = ({ successor, savepoint: path, can_rerun: canRerun }) => {
 };
 
 const shadowBanner = (job) =>
-  job.is_shadow && banner("", [el("b", {}, "This is the shadow job of a backfill."), " The cluster starts it for an upgrade, and cancels it afterwards."]);
+  job.is_shadow &&
+  banner("", [el("b", {}, "This is the shadow job of a backfill."), " The cluster starts it for an upgrade, and cancels it afterwards."]);
 
 /** The progress of a running backfill, or why the last one has failed. */
 const backfillBanner = (job) => {
@@ -119,12 +127,16 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
   const isExplained = jobAlerts.some((one) => ["task-hangs", "skew"].includes(one.rule));
   const slow = showsTasks && !isExplained && job.state === "RUNNING" ? bottleneck(job.vertices, loads) : null;
-  const shownAlerts = jobAlerts.filter((one) => !["job-failed", "backfill-waits", "mirror-paused"].includes(one.rule) && (one.rule !== "back-pressure" || !slow));
+  const shownAlerts = jobAlerts.filter(
+    (one) => !["job-failed", "backfill-waits", "mirror-paused"].includes(one.rule) && (one.rule !== "back-pressure" || !slow),
+  );
   // The alert names the slow function, and the metrics only its operator.
   const backpressure = jobAlerts.find((one) => one.rule === "back-pressure");
   const alertTexts = shownAlerts.map((one) => one.text).join("\n");
   const hasFailed = job.state === "FAILED";
-  const others = [!hasFailed && job.error, ...job.problems].filter((problem) => problem && !alertTexts.includes(problem) && problem !== job.backfill?.message);
+  const others = [!hasFailed && job.error, ...job.problems].filter(
+    (problem) => problem && !alertTexts.includes(problem) && problem !== job.backfill?.message,
+  );
   return el(
     "div",
     {},
@@ -138,7 +150,9 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
     slow &&
       banner(
         slow.isAlone ? "" : "warn",
-        backpressure ? [el("b", {}, withoutJobName(headlineOf(backpressure.text)), ". "), slow.headline, slow.advice] : [el("b", {}, slow.headline), slow.details, slow.advice],
+        backpressure
+          ? [el("b", {}, withoutJobName(headlineOf(backpressure.text)), ". "), slow.headline, slow.advice]
+          : [el("b", {}, slow.headline), slow.details, slow.advice],
         slow.benefitsFromRescale &&
           button(`Rescale to ${job.parallelism * 2}`, () => rescale(job, job.parallelism * 2), { class: "plain", needs: "operate" }),
       ),
@@ -194,7 +208,9 @@ const sql = async (job) => {
     const found = await request(extension(`jobs/${job.jobid}/sql`)).catch(orNoScript);
     script = { version, text: found.script };
   }
-  return [script.text === null ? el("p", { class: "dim" }, "The SQL is available only while the job runs or can be resumed.") : sqlBlock(script.text)];
+  return [
+    script.text === null ? el("p", { class: "dim" }, "The SQL is available only while the job runs or can be resumed.") : sqlBlock(script.text),
+  ];
 };
 
 const failuresOf = async (job) => {
@@ -202,7 +218,12 @@ const failuresOf = async (job) => {
   return [
     table(
       ["Time", "Task", "TaskManager", "Exception"],
-      found.exceptionHistory.entries.map((one) => [time(one.timestamp), one.taskName ?? "the whole job", one.taskManagerId, el("pre", {}, one.stacktrace)]),
+      found.exceptionHistory.entries.map((one) => [
+        time(one.timestamp),
+        one.taskName ?? "the whole job",
+        one.taskManagerId,
+        el("pre", {}, one.stacktrace),
+      ]),
       "No failures since this JobManager became the leader.",
     ),
   ];

@@ -5,8 +5,7 @@ import { button } from "./dom.js";
 import { openUpgrade } from "./editor.js";
 
 /** A button that applies `action` to the job's current details. */
-const jobButton = (label, action) => (id) =>
-  button(label, async () => action(await request(extension("jobs/" + id))), { needs: "operate" });
+const jobButton = (label, action) => (id) => button(label, async () => action(await request(extension("jobs/" + id))), { needs: "operate" });
 
 const editButton = jobButton("Edit job", openUpgrade);
 const tabButton = (tab, label) => (id) => button(label, () => (location.hash = `#/jobs/${id}/${tab}`));

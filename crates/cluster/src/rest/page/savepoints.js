@@ -39,7 +39,13 @@ export const savepoints = (refresh) =>
     "details",
     { "data-key": "savepoints", toggle: (event) => event.currentTarget.open && load(refresh) },
     el("summary", {}, "Savepoints and retained checkpoints"),
-    listing && el("p", { class: "dim" }, `Listed ${ago(listing.listedMs)}. `, button("Reload", () => load(refresh), { class: "plain" })),
+    listing &&
+      el(
+        "p",
+        { class: "dim" },
+        `Listed ${ago(listing.listedMs)}. `,
+        button("Reload", () => load(refresh), { class: "plain" }),
+      ),
     listing?.problem && el("pre", { class: "bad" }, listing.problem),
     listing
       ? table(
