@@ -203,11 +203,8 @@ def random_values(seed, max_exponent):
     return [*numbers, "-0.0", '"two  spaces #tag \\u2028 \\r\\n <b>"', '{"2": 1, "1": 2, "__proto__": 3}']
 
 
-ROUNDED = pytest.mark.xfail(strict=True, reason="without `float_roundtrip`, serde_json misrounds numbers beyond 1e±22")
-
-
 @pytest.mark.nightly
-@pytest.mark.parametrize("max_exponent", [20, pytest.param(290, marks=ROUNDED)])
+@pytest.mark.parametrize("max_exponent", [20, 290])
 def test_values_and_schema_outlast_an_edit_and_a_rollback(ui, max_exponent):
     name = f"rules #{max_exponent}?%2F"
     path = "config/" + urllib.parse.quote(f"shared/{name}", safe="")
