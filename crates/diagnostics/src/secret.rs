@@ -390,24 +390,6 @@ fn contains_any(key: &str, parts: &[&str]) -> bool {
     parts.iter().any(|part| key.contains(part))
 }
 
-/// All names that mark secrets, for the web UI, which redacts scripts before the browser stores them.
-pub fn secret_names() -> serde_json::Value {
-    let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
-    let key_parts = [CREDENTIAL_PARTS, SECRET_PARTS].concat();
-    serde_json::json!({
-        "key_parts": key_parts,
-        "option_suffixes": OPTION_SUFFIXES,
-        "declared_options": *declared,
-        "url_suffixes": URL_SUFFIXES,
-        "url_names": URL_NAMES,
-        "public_url_names": PUBLIC_URL_NAMES,
-        "public_url_suffixes": PUBLIC_URL_SUFFIXES,
-        "parameter_parts": PARAMETER_PARTS,
-        "parameter_suffixes": PARAMETER_SUFFIXES,
-        "parameter_last_words": PARAMETER_LAST_WORDS,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -459,14 +441,9 @@ mod tests {
         }
     }
 
-    /// The web UI redacts scripts with its own implementation, which is tested against the same file.
     #[test]
-    fn redaction_matches_the_shared_cases() {
+    fn redaction_matches_the_recorded_cases() {
         let cases: serde_json::Value = serde_json::from_str(include_str!("secret_cases.json")).unwrap();
-        let mut names = secret_names();
-        // Ignore the declared options, because other tests in this process add to them.
-        names["declared_options"] = serde_json::json!([]);
-        assert_eq!(cases["names"], names, "the web UI's tests need the current names");
         for case in cases["redacted"].as_array().unwrap() {
             let text = case[0].as_str().unwrap();
             let expected = case[1].as_str().unwrap();
