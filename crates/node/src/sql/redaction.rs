@@ -48,7 +48,8 @@ fn secret_ranges(script: &str) -> Vec<Range<usize>> {
     let mut found = secrets(script);
     found.extend(pwd_values(script));
     found.extend(password_clauses(&tokens));
-    found.retain(|secret| !secret.is_empty() && !is_column(script, &tokens, secret));
+    let is_in_set = set_statement_flags(&tokens);
+    found.retain(|secret| !secret.is_empty() && !is_column(script, &tokens, &is_in_set, secret));
     for secret in &mut found {
         // For `E'…'`, the search has found only the prefix.
         if let Some(token) = tokens.get(token_index(&tokens, secret.start))
@@ -83,8 +84,18 @@ fn literal_content(token: &InputToken<'_>) -> Option<Range<usize>> {
     Some(token.start + quote + 1..token.end() - 1)
 }
 
+/// For each token, whether it belongs to a SET statement.
+fn set_statement_flags(tokens: &[InputToken<'_>]) -> Vec<bool> {
+    let mut flags = Vec::with_capacity(tokens.len());
+    for statement in tokens.split_inclusive(|token| token.kind == Kind::Semicolon) {
+        let first_word = statement.iter().find(|token| token.kind != Kind::Comment);
+        flags.resize(flags.len() + statement.len(), first_word.is_some_and(|word| word.is("SET")));
+    }
+    flags
+}
+
 /// Whether a presumed secret is only the right side of a comparison of columns, such as `a.token = b.token`.
-fn is_column(script: &str, tokens: &[InputToken<'_>], secret: &Range<usize>) -> bool {
+fn is_column(script: &str, tokens: &[InputToken<'_>], is_in_set: &[bool], secret: &Range<usize>) -> bool {
     let index = token_index(tokens, secret.start);
     let Some(token) = tokens.get(index) else { return false };
     match token.kind {
@@ -94,9 +105,7 @@ fn is_column(script: &str, tokens: &[InputToken<'_>], secret: &Range<usize>) -> 
         _ => {
             // An option's value may lack its quotes: `'password' = x`, or `SET s3.secret-key = x`.
             let name_end = script[..secret.start].trim_end_matches(|c: char| c == '=' || c.is_whitespace());
-            let statement = tokens[..index].iter().rev().take_while(|token| token.kind != Kind::Semicolon);
-            let first_word = statement.filter(|token| token.kind != Kind::Comment).last();
-            !name_end.ends_with('\'') && !first_word.is_some_and(|word| word.is("SET"))
+            !name_end.ends_with('\'') && !is_in_set[index]
         }
     }
 }
