@@ -9,22 +9,23 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 
 /**
- * Asks Kafka how a transaction of Flink's Kafka connector has ended. The connector is fenced when a restore repeats a
- * successful commit, exactly as after a timeout.
+ * Asks Kafka how a transaction of Flink's Kafka connector has ended. When a restore repeats a successful commit, the
+ * connector can be fenced, exactly as after a timeout. Kafka 4 can also report an invalid state, as after an abort.
  *
  * <p>It uses reflection, because the connector's JAR has its own, relocated Kafka client.
  */
 final class KafkaTransactions {
-    private static final String FENCED = "common.errors.ProducerFencedException";
-    private static final List<String> COMMITTED_STATES =
-            List.of("PREPARE_COMMIT", "COMPLETE_COMMIT", "EMPTY", "ONGOING");
+    private static final List<String> AMBIGUOUS_ERRORS = List.of("ProducerFencedException", "InvalidTxnStateException");
+    private static final List<String> COMMITTED_STATES = List.of("PREPARE_COMMIT", "COMPLETE_COMMIT");
+    /** The states of the transaction that follows a committed one. */
+    private static final List<String> NEXT_STATES = List.of("EMPTY", "ONGOING");
 
     private KafkaTransactions() {}
 
-    /** Whether a commit was fenced because its transaction had been committed before. */
+    /** Whether a commit has failed because its transaction had been committed before. */
     static boolean wasCommitted(Object committer, Object committable, Throwable failure) throws InterruptedException,
             IOException {
-        if (!failure.getClass().getName().endsWith(FENCED)) {
+        if (!AMBIGUOUS_ERRORS.contains(failure.getClass().getSimpleName())) {
             return false;
         }
 
@@ -33,9 +34,10 @@ final class KafkaTransactions {
             Object transaction = describe(committer, id, failure.getClass());
             // A timeout raises the epoch by one and leaves an abort, which only a further epoch replaces. A commit,
             // or the client after it, may also raise the epoch by one.
-            if (call(transaction, "producerId").equals(call(committable, "getProducerId"))
-                    && (Integer) call(transaction, "producerEpoch") <= (Short) call(committable, "getEpoch") + 1) {
-                return COMMITTED_STATES.contains(((Enum<?>) call(transaction, "state")).name());
+            int laterEpochs = (Integer) call(transaction, "producerEpoch") - (Short) call(committable, "getEpoch");
+            if (call(transaction, "producerId").equals(call(committable, "getProducerId")) && laterEpochs <= 1) {
+                String state = ((Enum<?>) call(transaction, "state")).name();
+                return COMMITTED_STATES.contains(state) || laterEpochs == 1 && NEXT_STATES.contains(state);
             }
             // The connector reuses an id only after its commit.
             return (Boolean) field(committer, "reusesTransactionalIds");
@@ -51,10 +53,10 @@ final class KafkaTransactions {
         }
     }
 
-    private static Object describe(Object committer, String id, Class<?> fenced)
+    private static Object describe(Object committer, String id, Class<?> errorType)
             throws ReflectiveOperationException, ExecutionException, InterruptedException {
-        String adminName = fenced.getName().replace(FENCED, "clients.admin.Admin");
-        Class<?> adminType = Class.forName(adminName, true, fenced.getClassLoader());
+        String adminName = errorType.getPackageName().replace("common.errors", "clients.admin.Admin");
+        Class<?> adminType = Class.forName(adminName, true, errorType.getClassLoader());
         Object config = field(committer, "kafkaProducerConfig");
         Object admin = adminType.getMethod("create", Properties.class).invoke(null, config);
         try {
