@@ -139,7 +139,9 @@ def test_materialized_table_resumes_with_a_new_password(new_job, cluster, databa
     source = f"{job.name}_source"
     database.execute(f"""CREATE ROLE {source} SUPERUSER LOGIN PASSWORD 'one'; CREATE TABLE {source} (k int PRIMARY KEY, v text);
                          ALTER TABLE {source} REPLICA IDENTITY FULL; INSERT INTO {source} VALUES (1, 'a')""")
-    cluster.cli("sql", "-e", f"""SET 'restart-strategy.type' = '{"none" if fails else "exponential-delay"}';
+    # A shared reader would fail in place of the table's own job.
+    keys = "SET 'restart-strategy.type' = 'none'; SET 'materialized-table.shared-reader.enabled' = 'false';" if fails else ""
+    cluster.cli("sql", "-e", f"""{keys}
         CREATE TABLE orders (k INT PRIMARY KEY NOT ENFORCED, v STRING) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1',
           'port' = '{database.info.port}', 'username' = '{source}', 'password' = 'one', 'database-name' = 'postgres', 'schema-name' = 'public',
           'table-name' = '{source}', 'slot.name' = '{source}');
@@ -159,7 +161,7 @@ def test_materialized_table_resumes_with_a_new_password(new_job, cluster, databa
     database.execute(f"ALTER ROLE {source} PASSWORD 'rotated'")
     database.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = %s", [source])
     database.execute(f"INSERT INTO {source} VALUES (2, 'b')")
-    until("a failure", lambda: cluster.get(f"/v1/streamkeeper/jobs/{refresh_job}")["last_failure"])
+    until("the table is stale", lambda: table()["stale"])
 
     if fails:
         # The leader changes the table between the planning and the execution of the statements.
