@@ -671,6 +671,9 @@ impl Decider<'_> {
         spec.details.input_jobs =
             inputs.filter_map(|input| input.new_job.clone().or(input.replacement.clone())).collect();
 
+        // The job reads monitored files in the order in which the old one has found them.
+        spec.details.predecessor = table.job().map(|job| job.to_string());
+
         // If the inputs' replacements are abandoned, the table needs its old job.
         let awaited_jobs = self.input_jobs(&spec);
         let is_pending =
