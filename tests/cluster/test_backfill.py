@@ -179,7 +179,9 @@ def test_table_cannot_join_a_reader_whose_tables_are_all_suspended(shop):
     until("the suspension", lambda: "is suspended" in str(shop.cluster.job(shop.job)))
 
     assert "--reread" in shop.upgrade(a=COPY, b=bonuses, code=1).stderr
-    shop.upgrade("--reread", a=COPY, b=bonuses)
+    # The backfill deletes the truncated rows, which are nearly all.
+    assert "--confirm" in shop.upgrade("--reread", a=COPY, b=bonuses, code=1).stderr
+    shop.command("upgrade", shop.job, "--confirm")
     shop.follows(a=COPY, b=bonuses)
     shop.wait_for_slots(1)
 
