@@ -19,6 +19,10 @@ use crate::registry::{all_connectors, find};
 /// The options that select a format.
 const FORMAT_OPTIONS: [&str; 3] = ["format", "key.format", "value.format"];
 
+/// The connector with which the planner declares a materialized table for its readers. It generates the options,
+/// which describe the table's key and indexes.
+const MATERIALIZED_CONNECTOR: &str = "materialized";
+
 /// The start of the options that store a plain table's defaults and constraints. They are public whatever their
 /// column is called, because `pg_catalog` shows them.
 const PLAIN_RULE_PREFIX: &str = "plain.";
@@ -119,7 +123,7 @@ pub fn check_references(options: &BTreeMap<String, String>, is_jar: bool) -> Res
 /// Whether the whole value of the option `name` must be encrypted and redacted, in a table with these `options`.
 /// Without a connector, they are properties that a catalog stores, and only their names mark secrets.
 pub fn is_secret(options: &BTreeMap<String, String>, name: &str) -> bool {
-    let Some(connector) = options.get("connector") else {
+    let Some(connector) = options.get("connector").filter(|name| *name != MATERIALIZED_CONNECTOR) else {
         return names_secret(name) && !name.starts_with(PLAIN_RULE_PREFIX);
     };
     if names_secret(name) {
