@@ -31,6 +31,7 @@ from . import (
     prepared_reads,
     production,
     production_lz4,
+    snapshot_cost,
     tpch,
     tpch_changelog,
     unbounded,
@@ -43,7 +44,7 @@ from .settings import HERE, ROOT
 PARTS = {"live": live, "production": production, "production-lz4": production_lz4}
 PARTS |= {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
-PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
+PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror, "snapshot-cost": snapshot_cost}
 PARTS |= {"large-state": large_state, "latency": latency, "idle-tables": idle_tables, "prepared-reads": prepared_reads}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "benches/README.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
