@@ -60,7 +60,14 @@ class Client:
         return cursor.fetchall() if cursor.description else " ".join(self.notices)
 
     def becomes(self, query: str, rows: list[Any]) -> None:
-        until(f"{query} returns {rows[:3]}", lambda: self.sql(query) == rows)
+        def has_rows() -> bool:
+            try:
+                return bool(self.sql(query) == rows)
+            except psycopg.errors.FeatureNotSupported:
+                # The query was planned just before its table switched to another key.
+                return bool(self.sql(query) == rows)
+
+        until(f"{query} returns {rows[:3]}", has_rows)
 
     def source(self, name: str, columns: str, rows: list[Any], options: str = "") -> None:
         self.sql(self.host.folder(name, columns, rows).replace("'1 s')", f"'200 ms'{options})"))
