@@ -258,7 +258,8 @@ def test_job_manager_without_a_key_accepts_readers_of_a_materialized_table(clust
     cluster.sql("""CREATE TABLE ticks (k INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10', 'fields.k.min' = '7', 'fields.k.max' = '7');
         CREATE MATERIALIZED TABLE totals AS SELECT k, COUNT(*) AS n FROM ticks GROUP BY k;
         CREATE MATERIALIZED TABLE doubled AS SELECT k * 2 AS k, SUM(n) AS n FROM totals GROUP BY k * 2""")
-    until("the row is read", lambda: "k=14" in cluster.sql("SELECT 'k=' || CAST(k AS STRING) FROM doubled"))
+    query = "SELECT 'k=' || CAST(k AS STRING) FROM doubled"
+    until("the row is read", lambda: "k=14" in cluster.run("sql", "-m", cluster.rest, "-e", query))
 
 
 def test_changed_shared_secret_names_its_remedy_and_loses_nothing(cluster):
