@@ -424,8 +424,8 @@ def test_cluster_job_replaces_its_sinks_once(binary, directory, cleanup, from_po
         for target in targets:
             catch_up(from_postgres, target)
 
-    second = cluster.submit(script, "--resnapshot")
-    until("a second job leaves the slot alone", lambda: "Cancel the job that reads it" in str(cluster.job(second)))
+    with pytest.raises(SystemExit, match="already uses the replication slot"):
+        cluster.submit(script, "--resnapshot")
     change(from_postgres)
     for target in targets:
         catch_up(from_postgres, target)
