@@ -30,8 +30,10 @@ pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErr
     let mut objects = Vec::new();
     for (database, name, object) in catalog.objects() {
         let Some(kind) = kind_of(&object.value) else { continue };
-        let console = api.options.console.as_ref().filter(|_| kind == CONNECTOR_TABLE);
-        let connector = console.and_then(|console| console.connector_of(&object.value.statement));
+        let connector = match &api.options.console {
+            Some(console) if kind == CONNECTOR_TABLE => console.connector_of(&object.value.statement),
+            _ => None,
+        };
         objects.push(json!({
             "database": database,
             "name": name,

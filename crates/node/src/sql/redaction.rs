@@ -79,8 +79,10 @@ fn token_index(tokens: &[InputToken<'_>], offset: usize) -> usize {
 
 /// The range between the quotes of a closed string literal.
 fn literal_content(token: &InputToken<'_>) -> Option<Range<usize>> {
-    let is_literal = matches!(token.kind, Kind::Quoted('\'') | Kind::Other) && !token.is_open;
-    let quote = token.text.find('\'').filter(|_| is_literal)?;
+    if token.is_open || !matches!(token.kind, Kind::Quoted('\'') | Kind::Other) {
+        return None;
+    }
+    let quote = token.text.find('\'')?;
     Some(token.start + quote + 1..token.end() - 1)
 }
 
