@@ -166,7 +166,7 @@ def test_sample_of_a_jdbc_table_is_read_on_request(ui, shop):
 @pytest.mark.nightly
 @pytest.mark.needs("kafka")
 def test_sample_of_a_kafka_table_ends_and_commits_no_offsets(ui, cluster, kafka):
-    from confluent_kafka import Consumer, TopicPartition
+    from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
     kafka.create("many", "few", partitions=1)
     producer = kafka.producer()
@@ -190,7 +190,18 @@ def test_sample_of_a_kafka_table_ends_and_commits_no_offsets(ui, cluster, kafka)
 
     until("the queries end", queries_have_ended)
     consumer = Consumer({"bootstrap.servers": kafka.address, "group.id": "billing"})
-    committed = consumer.committed([TopicPartition("many", 0), TopicPartition("few", 0)], timeout=60)
+    committed = []
+
+    def coordinator_responds():
+        # The first request creates the offsets topic, and fails until the broker has loaded it.
+        try:
+            committed.extend(consumer.committed([TopicPartition("many", 0), TopicPartition("few", 0)], timeout=60))
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.NOT_COORDINATOR:
+                raise
+        return committed
+
+    until("the group's coordinator responds", coordinator_responds)
     consumer.close()
     assert [partition.offset for partition in committed if partition.offset >= 0] == []
 
