@@ -59,15 +59,15 @@ class Client:
         cursor = self.connection.execute(statement)
         return cursor.fetchall() if cursor.description else " ".join(self.notices)
 
-    def becomes(self, query: str, rows: list[Any]) -> None:
-        def has_rows() -> bool:
-            try:
-                return bool(self.sql(query) == rows)
-            except psycopg.errors.FeatureNotSupported:
-                # The query was planned just before its table switched to another key.
-                return bool(self.sql(query) == rows)
+    def read(self, query: str) -> Any:
+        """Repeats a query that was planned just before its table switched to another key, as the error advises."""
+        try:
+            return self.sql(query)
+        except psycopg.errors.FeatureNotSupported:
+            return self.sql(query)
 
-        until(f"{query} returns {rows[:3]}", has_rows)
+    def becomes(self, query: str, rows: list[Any]) -> None:
+        until(f"{query} returns {rows[:3]}", lambda: self.read(query) == rows)
 
     def source(self, name: str, columns: str, rows: list[Any], options: str = "") -> None:
         self.sql(self.host.folder(name, columns, rows).replace("'1 s')", f"'200 ms'{options})"))
@@ -411,7 +411,7 @@ def test_backfill_of_dependents_survives_a_kill(db: Client, diamond: Diamond, vi
 
     def has_switched() -> bool:
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            seen.update(db.sql("SELECT (SELECT count(*) FROM sales), (SELECT sum(total) FROM listed)"))
+            seen.update(db.read("SELECT (SELECT count(*) FROM sales), (SELECT sum(total) FROM listed)"))
         return (2, 40) in seen
 
     until("the switch", has_switched, 180)
