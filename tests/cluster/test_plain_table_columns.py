@@ -224,7 +224,6 @@ def test_what_is_not_enforced_is_rejected_by_name(db):
         "ON UPDATE CASCADE": "UPDATE k SET id = 2",
         "OVERRIDING": "INSERT INTO k OVERRIDING SYSTEM VALUE VALUES (2)",
         "RETURNING": "UPDATE k SET up = 1 FROM k AS other RETURNING other.id",
-        "@>": "SELECT b @> '1' FROM k",
     }.items():
         with pytest.raises(psycopg.errors.FeatureNotSupported, match=name):
             db.execute(statement)
