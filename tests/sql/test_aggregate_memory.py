@@ -52,13 +52,16 @@ POSTGRES_ARGUMENTS = {
     "mode": "() WITHIN GROUP (ORDER BY x)",
     **dict.fromkeys(["rank", "dense_rank", "percent_rank", "cume_dist"], "(5000000) WITHIN GROUP (ORDER BY x)"),
 }
+# The sums of these rows exceed an INT.
+SUM, DISTINCT_SUM = "SUM(CAST(x AS BIGINT))", "SUM(DISTINCT CAST(x AS BIGINT))"
 SHORT_ROUND = {("postgres_group", "array_agg(x)")}
 
 
 def flink_calls():
     reference = (ROOT / "docs/sql/function-reference.md").read_text()
     tables = reference[reference.index("## Aggregate functions") : reference.index("## Window functions")]
-    return [line.split(" | ")[2].strip("`") for line in tables.splitlines() if line.startswith("| `")]
+    calls = [line.split(" | ")[2].strip("`") for line in tables.splitlines() if line.startswith("| `")]
+    return [SUM if call == "SUM(x)" else call for call in calls]
 
 
 def postgres_calls():
@@ -67,7 +70,7 @@ def postgres_calls():
 
 
 def cases():
-    flink = [*flink_calls(), "SUM(DISTINCT x)", "LISTAGG(DISTINCT k)", "ARRAY_AGG(k)"]
+    flink = [*flink_calls(), DISTINCT_SUM, "LISTAGG(DISTINCT k)", "ARRAY_AGG(k)"]
     ordered = ["array_agg(k ORDER BY x DESC)", "array_agg(DISTINCT x)", "string_agg(k, ',' ORDER BY x)"]
     calls = {
         "group": flink,
@@ -131,7 +134,14 @@ def test_large_group_fails_only_its_query(binary, directory, address_space, shap
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("call", ["SUM(DISTINCT x)", "COUNT(DISTINCT k)"])
+@pytest.mark.parametrize("call", ["COUNT(DISTINCT x)", "COUNT(DISTINCT k)"])
+def test_counted_values_of_one_group_exceed_memory(binary, directory, address_space, call):
+    script = SCRIPT.format(rate=10**9, rows=MAX_ROWS, settings=BATCH, query=GROUP.format(call=call))
+    assert fits_in(address_space, command(binary, directory, script), call)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("call", [DISTINCT_SUM, "COUNT(DISTINCT k)"])
 def test_distinct_values_fail_only_their_query_whichever_buffer_meets_the_limit(binary, directory, address_space, call):
     settings, query = SHAPES["window"]
     for extra_mib in range(-96, 97, 12):

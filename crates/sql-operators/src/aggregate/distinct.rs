@@ -248,6 +248,7 @@ impl DistinctValues {
         }
 
         pairs.sort_unstable();
+        let reservation = growth::reserve_copy(pairs.len(), 0)?;
         let mut entries = Vec::with_capacity(pairs.len());
         let mut hashes = Vec::new();
         for pairs in pairs.chunks(RENUMBER_CHUNK_PAIRS) {
@@ -263,8 +264,12 @@ impl DistinctValues {
         self.wide.prepare(budget);
         self.wide
             .put(entries, |pairs, out| self.table.encode_spilled(&format, pairs, &self.write_times, out))?;
+        drop(reservation);
 
+        // Only a rebuild frees the table's capacity. The state would otherwise remain over its budget, and double
+        // before each further spill.
         self.drop_pairs(pairs);
+        self.renumber(&Renumbering::new(std::iter::repeat_n(true, self.groups)))?;
         Ok(true)
     }
 
