@@ -32,12 +32,11 @@ const MAX_REQUEST_BYTES: usize = 1 << 30;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A running embedded cluster. A process can start only one. Dropping it stops it.
+/// A running embedded cluster. A process can start only one. Dropping it stops its jobs.
 pub struct EmbeddedCluster {
     // The JobManager stops first, or it would take the end of the TaskManager for a failure.
     job_manager: JobManager,
     _task_manager: TaskManager,
-    _keeper: Keeper,
 }
 
 impl EmbeddedCluster {
@@ -62,6 +61,8 @@ impl EmbeddedCluster {
         keeper_options.core.limits.answer_bytes = MAX_REQUEST_BYTES;
         let keeper = Keeper::start(keeper_options).map_err(Error::failed)?;
         let core = keeper.core().clone();
+        // The keeper stores nothing, and runs until the process exits. Its clients would warn if it stopped first.
+        std::mem::forget(keeper);
         let zookeeper = Options {
             in_process: Some(Arc::new(move || core.connect())),
             max_request_bytes: MAX_REQUEST_BYTES,
@@ -89,7 +90,7 @@ impl EmbeddedCluster {
         wait_until("registered its TaskManager", || {
             Ok(handle.view()?.task_managers.iter().any(|worker| worker.connected))
         })?;
-        Ok(Self { job_manager, _task_manager: task_manager, _keeper: keeper })
+        Ok(Self { job_manager, _task_manager: task_manager })
     }
 
     /// The handle through which jobs are submitted and observed.
