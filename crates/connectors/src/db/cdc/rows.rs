@@ -138,7 +138,7 @@ impl CdcProjection {
     }
 
     /// The share of a value in the id of its row's key. It is 0 unless the column is in the key of an upsert.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn key_hash(&self, column: usize, text: &[u8]) -> u64 {
         if !self.marks_unchanged {
             return 0;
@@ -228,7 +228,7 @@ impl ChangeBatchBuilder {
     }
 
     /// Records the outcome of converting `text` for a column.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_value(&mut self, column: usize, text: &[u8], fit: Option<Fit>) {
         let CdcProjection { rules, columns, .. } = &*self.projection;
         match fit.filter(|fit| rules.permits(*fit, &columns[column].data_type.kind)) {

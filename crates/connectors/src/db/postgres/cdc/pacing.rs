@@ -1,26 +1,28 @@
 //! Decides how long the reader pauses before it reads the replication stream's socket.
 //!
 //! The server sends each change on its own, so a reader that keeps up would pay for a wakeup, a system call
-//! and a small batch every few rows.
+//! and a small batch every few rows. The pause doubles while the stream stays busy, so that a short burst is
+//! not delayed for long.
 
 use std::time::{Duration, Instant};
 
 /// A read of fewer bytes has drained the socket. Over TLS, a read returns no more than this.
 const MIN_READ_BYTES: usize = 16 << 10;
-const QUIET_PAUSE: Duration = Duration::from_millis(1);
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
-/// From this rate on, a long pause gathers about a hundred rows or more.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(40);
+/// From this rate on, the longest pause gathers several hundred rows.
 const BUSY_BYTES_PER_SECOND: f64 = 2e6;
 
 pub(super) struct Pacing {
     bytes_since_read: usize,
     bytes_since_pause: usize,
     paused_at: Instant,
+    pause: Duration,
 }
 
 impl Pacing {
     pub(super) fn new(now: Instant) -> Self {
-        Self { bytes_since_read: 0, bytes_since_pause: 0, paused_at: now }
+        Self { bytes_since_read: 0, bytes_since_pause: 0, paused_at: now, pause: MIN_PAUSE }
     }
 
     pub(super) fn count_message(&mut self, bytes: usize) {
@@ -38,7 +40,8 @@ impl Pacing {
         let elapsed = now - std::mem::replace(&mut self.paused_at, now);
         let bytes = std::mem::take(&mut self.bytes_since_pause);
         let is_busy = bytes as f64 >= BUSY_BYTES_PER_SECOND * elapsed.as_secs_f64();
-        Some(if is_busy { BUSY_PAUSE } else { QUIET_PAUSE })
+        self.pause = if is_busy { MAX_PAUSE.min(2 * self.pause) } else { MIN_PAUSE };
+        Some(self.pause)
     }
 }
 
@@ -56,9 +59,14 @@ mod tests {
         };
 
         assert_eq!(read(100, 0), None);
-        assert_eq!(read(150, 300), Some(QUIET_PAUSE));
-        assert_eq!(read(151, 64 << 10), None);
-        assert_eq!(read(152, 300), Some(BUSY_PAUSE));
-        assert_eq!(read(162, 300), Some(QUIET_PAUSE));
+        assert_eq!(read(150, 300), Some(MIN_PAUSE));
+
+        let mut now_ms = 151;
+        for pause_ms in [2, 4, 8, 16, 32, 40, 40] {
+            assert_eq!(read(now_ms, 256 << 10), None);
+            assert_eq!(read(now_ms, 300), Some(Duration::from_millis(pause_ms)));
+            now_ms += pause_ms;
+        }
+        assert_eq!(read(now_ms, 300), Some(MIN_PAUSE));
     }
 }

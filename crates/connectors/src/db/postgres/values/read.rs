@@ -20,7 +20,7 @@ pub(crate) fn output_settings(scope: &str, rules: ReadRules) -> String {
 }
 
 /// Appends a value to the column `name`. If it does not fit, the caller must truncate the column.
-#[inline]
+#[inline(always)]
 pub(crate) fn push(column: &mut Column, name: &str, text: &[u8], rules: ReadRules) -> Option<Fit> {
     match (&mut *column, text) {
         (Column::List { .. }, _) => push_elements(column, name, text, rules),
