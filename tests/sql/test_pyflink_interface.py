@@ -7,6 +7,7 @@ import functools
 import json
 import re
 import subprocess
+import sys
 
 import pytest
 
@@ -77,7 +78,7 @@ def pyflink(version):
 @pytest.fixture
 def run(binary, tmp_path):
     def run_script(script):
-        keys = [f"python.executable={PYFLINK_PYTHON}", f"python.files={PROGRAMS}", "parallelism.default=1"]
+        keys = [f"python.executable={sys.executable}", f"python.files={PROGRAMS}", "parallelism.default=1"]
         command = [binary, "sql", "--format", "csv", "-e", script, *(f"--set={key}" for key in keys)]
         return subprocess.run(command, cwd=tmp_path, check=False, capture_output=True, text=True, timeout=300)
 
