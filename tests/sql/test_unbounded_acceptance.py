@@ -1,4 +1,5 @@
-"""Differential test: a query on unbounded sources that Flink's planner accepts is accepted here too.
+"""Differential test: a query on unbounded sources that Flink's planner accepts is accepted here too,
+unless Flink's result would be wrong.
 
 Each query applies a time-based operator to a relation that has passed through other operators. Both planners only
 explain it. `crates/sql/tests/it/times_after_joins.rs` checks the rows.
@@ -71,10 +72,14 @@ OPERATORS = {
 }
 
 
-# Flink treats the maximum of a time attribute as a time attribute, although its updates retract older times.
+REGULAR_JOINS = ["scalar subquery", "scalar aggregate", "selected subquery", "IN", "NOT IN", "EXISTS", "NOT EXISTS", "join", "left join", "padded side"]
 UNSUPPORTED = {
+    # Flink treats the maximum of a time attribute as a time attribute, although its updates retract older times.
     ("ts", "MAX of time", "temporal join"),
     *itertools.product(["ts", "pt"], ["MAX of time"], ["GROUP BY TUMBLE", "GROUP BY SESSION"]),
+    # Flink drops the rows that a regular join emits after the watermark has passed. These operators cannot update instead.
+    *itertools.product(["ts"], REGULAR_JOINS, ["GROUP BY SESSION", "temporal join"]),
+    ("ts", "correlated aggregate", "GROUP BY SESSION"),
 }
 
 
