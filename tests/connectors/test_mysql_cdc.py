@@ -300,14 +300,14 @@ def test_configuration_errors(runner):
 
 
 @contextlib.contextmanager
-def copying(runner: JdbcRunner, name: str, table: str, options: dict[str, str], settings: str = "") -> Iterator[Job]:
-    """A job that copies `id` and `v` into the table `name`."""
+def copying(runner: JdbcRunner, name: str, table: str, options: dict[str, str], settings: str = "", source: BinlogServer | None = None) -> Iterator[Job]:
+    """A job that copies `id` and `v` into the table `name`. By default, the source is on the same server."""
     directory = f"{runner.database.directory}/job-{name}"
     os.mkdir(directory)
     runner.database.ask(f"CREATE TABLE copies.{name} (id int PRIMARY KEY, v varchar(20))")
     columns = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
-    script = KEYS.format(directory=directory) + settings + runner.database.log(table, columns, options) + runner.table(name, columns) + f"INSERT INTO {name} SELECT * FROM log;"
-    job = Job(runner.binary, script, directory)
+    tables = (source or runner.database).log(table, columns, options) + runner.table(name, columns)
+    job = Job(runner.binary, KEYS.format(directory=directory) + settings + tables + f"INSERT INTO {name} SELECT * FROM log;", directory)
     job.start()
     try:
         yield job
@@ -814,31 +814,29 @@ def test_failover_within_a_backlog_keeps_the_validated_columns(binary, directory
         has(runner, job, "backlog", "1a,2b,3c")
 
 
-# It stops the shared server, so it comes last.
 @pytest.mark.nightly
-def test_failover(runner):
-    """A replica takes the place of its primary, and has other files."""
-    first = runner.database
-    second = BinlogServer(first.kind, f"{first.directory}/replica")
+def test_failover(runner, directory, cleanup):
+    """A replica takes the place of its primary, and has other files. The sink's server stays."""
+    first, second = (BinlogServer(runner.database.kind, f"{directory}/{name}") for name in ("primary", "replica"))
     second.command.append("--server-id=2")
-    second.start()
-    try:
-        second.ask("FLUSH LOGS; FLUSH LOGS", "mysql")
-        second.follow(first)
-        first.ask("CREATE TABLE f (id int PRIMARY KEY, v varchar(20)); INSERT INTO f VALUES (1, 'a')")
-        with copying(runner, "f", "f", {}) as job:
-            has(runner, job, "f", "1a")
-            checkpointed(job)
-            job.kill()
-            first.ask("INSERT INTO f VALUES (2, 'b')")
-            wait_for(lambda: second.run("SELECT COUNT(*) FROM f").stdout == "2\n", "the replica does not follow")
-            second.ask("INSERT INTO f VALUES (3, 'c')")
-            second.replace(first)
-            runner.database = second
-            job.start()
-            if first.kind == "mysql":
-                wait_for(lambda: "requires gtid_mode = ON" in said(job), "another server is not noticed")
-            else:
-                has(runner, job, "f", "1a,2b,3c")
-    finally:
-        second.stop()
+    for server in (first, second):
+        cleanup.callback(server.stop)
+        server.start()
+    first.create_users()
+    second.ask("FLUSH LOGS; FLUSH LOGS", "mysql")
+    second.follow(first)
+
+    first.ask("CREATE TABLE f (id int PRIMARY KEY, v varchar(20)); INSERT INTO f VALUES (1, 'a')")
+    with copying(runner, "f", "f", {}, source=first) as job:
+        has(runner, job, "f", "1a")
+        checkpointed(job)
+        job.kill()
+        first.ask("INSERT INTO f VALUES (2, 'b')")
+        wait_for(lambda: second.run("SELECT COUNT(*) FROM f").stdout == "2\n", "the replica does not follow")
+        second.ask("INSERT INTO f VALUES (3, 'c')")
+        second.replace(first)
+        job.start()
+        if first.kind == "mysql":
+            wait_for(lambda: "requires gtid_mode = ON" in said(job), "another server is not noticed")
+        else:
+            has(runner, job, "f", "1a,2b,3c")
