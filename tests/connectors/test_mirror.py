@@ -51,6 +51,13 @@ def mysql(module_directory):
         server.stop()
 
 
+@pytest.fixture(autouse=True)
+def _free_slots(postgres):
+    """Each mirror leaves its slot behind, and the server has fewer slots than this module has tests."""
+    yield
+    postgres.ask("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active")
+
+
 class PostgresDatabase:
     schema = "public"
 
