@@ -60,11 +60,12 @@ class Client:
         return cursor.fetchall() if cursor.description else " ".join(self.notices)
 
     def read(self, query: str) -> Any:
-        """Repeats a query that was planned just before its table switched to another key, as the error advises."""
+        """Returns None for a query that is refused because its table is just switching to another key."""
         try:
             return self.sql(query)
-        except psycopg.errors.FeatureNotSupported:
-            return self.sql(query)
+        except psycopg.errors.FeatureNotSupported as error:
+            print(error)
+            return None
 
     def becomes(self, query: str, rows: list[Any]) -> None:
         until(f"{query} returns {rows[:3]}", lambda: self.read(query) == rows)
@@ -402,6 +403,7 @@ def test_statements_during_a_backfill_extend_restart_or_revert_it(db: Client, di
 @pytest.mark.parametrize("diamond", ["slow"], indirect=True)
 @pytest.mark.parametrize("victim", ["jm0", "tm0"])
 def test_backfill_of_dependents_survives_a_kill(db: Client, diamond: Diamond, victim: str) -> None:
+    db.becomes("SELECT total FROM listed", [(40,)])
     diamond.group_by("country, channel")
     db.host.kill(victim)
     db.host.start(victim)
@@ -411,7 +413,7 @@ def test_backfill_of_dependents_survives_a_kill(db: Client, diamond: Diamond, vi
 
     def has_switched() -> bool:
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            seen.update(db.read("SELECT (SELECT count(*) FROM sales), (SELECT sum(total) FROM listed)"))
+            seen.update(db.read("SELECT (SELECT count(*) FROM sales), (SELECT sum(total) FROM listed)") or [])
         return (2, 40) in seen
 
     until("the switch", has_switched, 180)
@@ -485,7 +487,7 @@ def test_an_unchanged_definition_does_not_restart_a_refresh(db: Client) -> None:
 @pytest.fixture
 def weighted(db: Client) -> Iterator[str]:
     """A slow materialized view of the value 40 over a plain table and another materialized view. Yields its query."""
-    db.source("ticks", "n INT", [{"n": n} for n in range(40)], ", 'source.max-rows-per-second' = '4'")
+    db.source("ticks", "n INT", [{"n": n} for n in range(40)], ", 'source.max-rows-per-second' = '2'")
     db.sql("CREATE TABLE offsets (v int PRIMARY KEY, spare int)")
     db.sql("INSERT INTO offsets VALUES (1, 0)")
     db.sql("CREATE MATERIALIZED VIEW weights AS SELECT v FROM offsets")
