@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from harness.checks import check, until
+from harness.install import java17_home
 from harness.paths import FOREIGN, PROGRAMS, ROOT
 from harness.peers.connector_jars import FLINK, downloaded
 from harness.peers.flink import JVM_OPTIONS
@@ -338,6 +339,8 @@ def start_flink(directory, cleanup):
     hadoop = [jar for name in ("hadoop-client-api", "hadoop-client-runtime", "commons-logging") for jar in FOREIGN.glob(f"hdfs/lib/{name}-*")]
     hadoop += FOREIGN.glob("hdfs/crypto/*.jar")
     environment = os.environ | dict.fromkeys(["FLINK_CONF_DIR", "FLINK_LOG_DIR", "FLINK_PID_DIR"], directory) | {
+        # Flink's scripts allow a Security Manager, which Java 25 rejects.
+        "JAVA_HOME": str(java17_home()),
         "HADOOP_CLASSPATH": os.pathsep.join(map(str, hadoop)),
         "JVM_ARGS": " ".join([*JVM_OPTIONS, f"-Djava.io.tmpdir={directory}"]),
     }
@@ -354,7 +357,7 @@ def start_flink(directory, cleanup):
 
 
 @pytest.mark.timeout(2000)
-@pytest.mark.needs("bouncy-castle", "flink", "hdfs", "kafka", "kafka-jar")
+@pytest.mark.needs("bouncy-castle", "flink", "hdfs", "java17", "kafka", "kafka-jar")
 def test_flink_runs_the_same_configuration_and_job(directory, cleanup, kdc, keytabs, site, start, start_flink):
     pipeline = Pipeline(site, "flink", directory, cleanup)
     start("keeper", *kerberized_keeper(directory, kdc, keytabs, site))
@@ -362,7 +365,8 @@ def test_flink_runs_the_same_configuration_and_job(directory, cleanup, kdc, keyt
     pipeline.wait_for_slots(job_manager, start_flink("taskmanager.sh", "start-foreground"))
 
     (connector,) = downloaded("kafka")
-    subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{FLINK}/lib/*", "-d", directory, PROGRAMS / "RunScript.java"], check=True)
+    subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "--release", "17", "-proc:none", "-cp", f"{FLINK}/lib/*", "-d", directory, PROGRAMS / "RunScript.java"],
+                   check=True)
     with zipfile.ZipFile(f"{directory}/script.jar", "w") as jar:
         jar.write(f"{directory}/RunScript.class", "RunScript.class")
     client = start_flink("flink", "run", "--detached", "--classpath", connector.as_uri(), "--class", "RunScript", "script.jar", "job.sql")
