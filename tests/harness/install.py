@@ -244,7 +244,10 @@ def pyflink_dependencies() -> None:
 def beam(flink_version: str, *pinned: str) -> None:
     """Installs Apache Beam, in which a release of Flink runs Python UDFs. It adds to `pyflink_dependencies`."""
     common = ["crcmod", "dill==0.3.1.1", "fastavro", "fasteners", "grpcio", "httplib2==0.22.0", "objsize==0.6.1", "pyparsing", "regex", "zstandard"]
-    pip_target(f"beam-{flink_version}", *pinned, *common, "proto-plus==1.27.1", "sortedcontainers")
+    requests = ["requests", "certifi", "charset-normalizer", "idna", "urllib3"]
+    # Later releases of setuptools lack `pkg_resources`.
+    others = ["packaging", "proto-plus==1.27.1", "pyyaml", "setuptools<81", "sortedcontainers"]
+    pip_target(f"beam-{flink_version}", *pinned, *common, *requests, *others)
 
 
 def scala() -> None:
