@@ -565,6 +565,17 @@ def test_the_new_inputs_of_a_pending_definition_have_a_dependent(db: Client, wei
     db.sql("DROP TABLE moved, origins CASCADE")
 
 
+def test_deduplication_of_change_events_ignores_a_keyless_materialized_table(db: Client) -> None:
+    db.sql("CREATE TABLE amounts (v int PRIMARY KEY)")
+    db.sql("INSERT INTO amounts VALUES (1), (2)")
+    db.sql("CREATE MATERIALIZED TABLE parities AS SELECT MOD(v, 2) AS p FROM amounts")
+    db.sql("SET 'table.exec.source.cdc-events-duplicate' = 'true'")
+    db.sql("CREATE MATERIALIZED TABLE parity_count AS SELECT COUNT(*) AS n FROM parities")
+    db.sql("RESET 'table.exec.source.cdc-events-duplicate'")
+    db.becomes("SELECT n FROM parity_count", [(2,)])
+    db.sql("DROP TABLE amounts CASCADE")
+
+
 def test_a_cycle_of_materialized_tables_is_rejected(db: Client) -> None:
     db.sql("CREATE TABLE seeds (v int PRIMARY KEY)")
     db.sql("INSERT INTO seeds VALUES (1)")

@@ -416,7 +416,9 @@ impl Hazards<'_> {
 
     /// Describes why `table.exec.source.cdc-events-duplicate` has no effect on the node, with the remedy.
     fn ignored_deduplication(&self, plan: &Plan) -> Option<String> {
-        let is_keyless_changelog = |table: &Table| table.is_changelog() && table.primary_key.is_empty();
+        // The cluster's own tables never repeat an event.
+        let is_keyless_changelog =
+            |table: &Table| table.is_changelog() && table.primary_key.is_empty() && !table.is_materialized();
         match &plan.node {
             Node::Scan { table, .. } if self.config.duplicate_cdc_events && is_keyless_changelog(table) => {
                 Some(format!(
