@@ -138,7 +138,8 @@ class InsertJob:
         self.cluster.await_leader()
         situation = self.situation()
         dry_run = self.cluster.run(*arguments, "--dry-run", *(option for option in options if option != "-d"))
-        is_comparable = situation is not None and situation == self.situation()
+        # A dry run creates no external table, so it rejects a script that needs one.
+        is_comparable = situation is not None and situation == self.situation() and not self.lacks_catalog_table(script)
         kill_count = self.cluster.kill_count
 
         result = self.attempt(*arguments, *options, has_succeeded=self.follow_successor)
@@ -151,6 +152,11 @@ class InsertJob:
         response = output_of(result)
         self.id = response.get("jobid", self.id)
         return response
+
+    def lacks_catalog_table(self, script: str) -> bool:
+        directory = self.cluster.context.directory
+        tables = re.findall(r"CREATE TABLE IF NOT EXISTS lake\.db\.(\w+)", (directory / script).read_text())
+        return not all((directory / "lake/db" / table).exists() for table in tables)
 
     def compare_dry_run(self, dry_run: subprocess.CompletedProcess[str], result: subprocess.CompletedProcess[str], is_detached: bool) -> None:
         self.counts["dry runs compared"] += 1
