@@ -225,6 +225,32 @@ def test_restore_backfills_a_sink_without_a_complete_log(job, directory, loss):
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("remedy", ["upgrade", "flag"])
+def test_restore_does_not_start_a_new_aggregation_in_the_middle_of_a_changelog(job, remedy):
+    aggregated, copied = "SUM(2 * v) AS STRING) FROM src GROUP BY k", "v AS STRING) FROM src"
+    job.edit("SUM(v) AS STRING) FROM src GROUP BY k", copied)
+    job.edit("src (k INT,", "src (k INT PRIMARY KEY NOT ENFORCED,")
+    job.set("table.exec.source.cdc-events-duplicate", "true")
+    sums = Sums(job, 0)
+    insert(job, 1)
+    savepoint = sums.save("stop")
+    job.put({"op": "u", "before": {"k": 1, "v": 1}, "after": {"k": 1, "v": 9}})
+
+    job.edit(copied, aggregated)
+    assert "could not match the retractions" in job.command("run -d -f job.sql -s", savepoint, succeeds=False)
+    assert job.rows() == {1: "1"}
+
+    if remedy == "flag":
+        job.run("-s", savepoint, "--allow-non-restored-state")
+    else:
+        job.edit(aggregated, copied)
+        job.run("-s", savepoint)
+        job.edit(copied, aggregated)
+        job.command("upgrade JOB -f job.sql")
+    job.await_rows({1: 18})
+
+
+@pytest.mark.nightly
 def test_restore_backfills_the_updates_that_a_log_of_inserted_keys_lacks(job):
     job.edit("SUM(v) AS STRING) FROM src GROUP BY k", "v AS STRING) FROM src")
     job.edit("src (k INT,", "src (k INT PRIMARY KEY NOT ENFORCED,")

@@ -93,16 +93,17 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 
 /// Describes the operators that would start without state although their input changelog is restored.
 #[derive(Debug, Default)]
-pub(crate) struct EmptyOperators {
+pub struct EmptyOperators {
     /// The operators that the planner added, and whose downstream sink or state already holds rows of the
     /// changelog. Also those whose incomplete results an append-only sink would store or print.
     pub(crate) harmful: Vec<String>,
     /// The other operators. The user has let their keyed sinks [continue](crate::snapshot::start).
-    pub(crate) tolerated: Vec<String>,
+    pub tolerated: Vec<String>,
 }
 
 impl EmptyOperators {
-    pub(crate) fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
+    /// Finds them in the graph of a job that restores `manifest`.
+    pub fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
         let mut found = Self::default();
         let Some(info) = graph.plan_info() else { return found };
         let state_mapping = state_mapping(graph, manifest);

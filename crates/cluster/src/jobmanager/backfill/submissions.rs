@@ -12,6 +12,7 @@ use streamkeeper_coordination::jobs::{Job, JobKind, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
+use streamkeeper_dataflow::checkpoint::plan::EmptyOperators;
 use streamkeeper_dataflow::checkpoint::undo_log::find_stale_sinks;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::job::findings::{
@@ -145,7 +146,11 @@ impl JobManagerHandle {
             backfills,
             generation: generation::random_id(),
         };
-        Ok(analysis.run(spec, plan, findings).map_err(|reason| invalid(spec, reason))?.decision)
+        let decision = analysis.run(spec, plan, findings).map_err(|reason| invalid(spec, reason))?.decision;
+        if decision.changes.iter().any(|change| change.action == SinkAction::Backfill) {
+            check_runs_until_takeover(spec, plan, &manifest)?;
+        }
+        Ok(decision)
     }
 
     /// Adds to the `findings` what has happened to the sinks since the state at `path`.
@@ -263,6 +268,22 @@ impl JobManagerHandle {
             ..self.new_backfill(record.job, &planned)?
         })
     }
+}
+
+/// Rejects a restored job that could fail at an unmatched retraction while it waits for its backfill.
+fn check_runs_until_takeover(spec: &JobSpec, plan: &JobPlan, manifest: &Manifest) -> Result<()> {
+    let operators = EmptyOperators::of(&plan.graph, manifest).tolerated;
+    if operators.is_empty() || plan.settings.allow_non_restored_state {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "the restored job would run until its backfill takes over, but has no state for these operators, which \
+         could not match the retractions of earlier rows: {}. Restore the previous query, and then upgrade the \
+         job. To accept wrong rows until the takeover, use --allow-non-restored-state",
+        operators.join("; ")
+    );
+    Err(invalid(spec, reason))
 }
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
