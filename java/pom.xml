@@ -5,7 +5,7 @@
 
   <groupId>io.streamkeeper</groupId>
   <artifactId>streamkeeper-java</artifactId>
-  <version>0.4.0</version>
+  <version>0.5.0</version>
   <packaging>pom</packaging>
   <description>
     The JARs that Streamkeeper loads into the user's Flink. `mvn package` builds them, and `mvn verify` also runs the linter.

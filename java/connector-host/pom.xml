@@ -6,7 +6,7 @@
   <parent>
     <groupId>io.streamkeeper</groupId>
     <artifactId>streamkeeper-java</artifactId>
-    <version>0.4.0</version>
+    <version>0.5.0</version>
   </parent>
 
   <artifactId>streamkeeper-connector-host</artifactId>

@@ -5,8 +5,8 @@ import os
 import pytest
 
 # The newest plan version of this build, and that of the previous release.
-LATEST_PLAN_VERSION = 5
-PREVIOUS_PLAN_VERSION = 4
+LATEST_PLAN_VERSION = 6
+PREVIOUS_PLAN_VERSION = 5
 
 VARIABLE = "STREAMKEEPER_PREVIOUS_BINARY"
 PREVIOUS = os.path.abspath(os.environ.get(VARIABLE) or "previous-release")

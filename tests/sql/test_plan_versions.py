@@ -297,7 +297,7 @@ def test_a_cluster_job_keeps_its_decisions_when_it_moves_to_another_version(clus
     script = "".join(f"CREATE TEMPORARY TABLE {name} (x INT, y INT) WITH ({options}, 'path' = '{directory}/{name}.csv');" for name in "abc")
     script += f"SET 'parallelism.default' = '1'; {PRINT_SINK} INSERT INTO sink SELECT a.x, b.y, c.y FROM a, b, c WHERE a.y = b.x AND b.y = c.x"
     write_tables(5000, 5000, 200)
-    job = cluster.submit(script, restore_option(PREVIOUS_PLAN_VERSION))
+    job = cluster.submit(script, restore_option(4))
     _, decisions = planned(job)
 
     write_tables(5000, 50_000, 50_000)

@@ -37,7 +37,7 @@ def test_checkpoints_of_a_release_resume(parameters, directory, archive):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("release", "released_version"), [("85261683", 2), ("d1178fa1", 3), ("81e1a608", 4)])
+@pytest.mark.parametrize(("release", "released_version"), [("85261683", 2), ("d1178fa1", 3), ("81e1a608", 4), ("80decfba", 5)])
 def test_jobs_move_to_the_newest_plan_version(binary, directory, release, released_version):
     directory = Path(directory)
     shutil.unpack_archive(RELEASED / release / "plans.tar.xz", directory)

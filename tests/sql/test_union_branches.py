@@ -12,7 +12,7 @@ from harness.jobs.bad_rows import KEY, LONG_TIMEOUT, committed, events, files, n
 from harness.jobs.local_sql import run_sql, sql_error, sql_rows
 from harness.jobs.old_plans import restore_option
 from harness.jobs.resumable_jobs import COLUMNS, PRINT_SINK, ResumableJob, source_tables, write_input
-from harness.releases import LATEST_PLAN_VERSION, PREVIOUS_PLAN_VERSION
+from harness.releases import LATEST_PLAN_VERSION
 
 INPUTS = [
     "SELECT id, cid, v, s FROM o",
@@ -52,7 +52,7 @@ def expected_rows(directory: Path, parts: int, query: str) -> list[tuple]:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("first_version", [PREVIOUS_PLAN_VERSION, LATEST_PLAN_VERSION])
+@pytest.mark.parametrize("first_version", [4, LATEST_PLAN_VERSION])
 def test_changelogs_add_up_to_duckdbs_rows_through_a_restore(parameters, directory, first_version):
     args = parameters(count=(10, 100))
     for seed in range(args.seed, args.seed + args.count):

@@ -19,7 +19,7 @@ const MAX_OPEN_ATTEMPTS: usize = 20;
 
 /// The version of the znode layout. Processes with different versions cannot share a cluster, so it rises only
 /// with a release that is reached by stopping all processes.
-const LAYOUT_VERSION: u32 = 2;
+const LAYOUT_VERSION: u32 = 3;
 
 /// The `meta` document: the layout version, the creator and the creation time of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,7 +23,7 @@ pub(crate) const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_
 
 /// The version in Cargo.toml and its release time, in seconds since 1970. The time is hard-coded, not read
 /// from a clock or git, so that builds are reproducible.
-const VERSION_AND_RELEASE_TIME: (&str, i64) = ("0.4.0", 1_799_020_800);
+const VERSION_AND_RELEASE_TIME: (&str, i64) = ("0.5.0", 1_799_452_800);
 
 /// [`VERSION`] and the build date, in ZooKeeper's format. `SOURCE_DATE_EPOCH`, which packagers set at build
 /// time, overrides the release date.

@@ -12,10 +12,10 @@ use super::message::{Command, FromLeader, FromTaskManager};
 use crate::plan_version::max_supported_version;
 
 /// The RPC protocol version of this build.
-pub const PROTOCOL: u32 = 12;
+pub const PROTOCOL: u32 = 13;
 
 /// The oldest protocol version that this build supports.
-pub(crate) const MIN_PROTOCOL: u32 = 12;
+pub(crate) const MIN_PROTOCOL: u32 = 13;
 
 /// Whether a TaskManager with these details in its znode runs the previous release.
 pub(crate) fn is_previous_release(details: &Value) -> bool {
@@ -59,7 +59,7 @@ impl Message for FromLeader {
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_)
-            | Command::KeepMasterSnapshot(..) => 12,
+            | Command::KeepMasterSnapshot(..) => 13,
         }
     }
 
@@ -85,7 +85,7 @@ impl Message for FromTaskManager {
             | Self::Leaving
             | Self::StorageProbed(..)
             | Self::Unreachable(_)
-            | Self::MasterSnapshot(..) => 12,
+            | Self::MasterSnapshot(..) => 13,
         }
     }
 

@@ -24,7 +24,7 @@ fn older_cluster_is_upgraded_only_after_its_processes_have_left() {
     block_on(async {
         let old = cluster(address).await;
         for parent in [old.layout().latches(), old.layout().task_managers()] {
-            set_layout_version(&old, 1).await;
+            set_layout_version(&old, 2).await;
             let member = format!("{parent}/old");
             old.zookeeper().create(&member, Vec::new(), CreateMode::Ephemeral).await.unwrap();
             let opened = Cluster::open(connect(address).await, Layout::default()).await;
@@ -35,7 +35,7 @@ fn older_cluster_is_upgraded_only_after_its_processes_have_left() {
             tokio::join!(cluster(address), cluster(address));
             assert_eq!(
                 stored_metadata(&old).await,
-                json!({ "v": 2, "created_ms": 7, "created_by": "a test" })
+                json!({ "v": 3, "created_ms": 7, "created_by": "a test" })
             );
         }
     });
@@ -46,7 +46,7 @@ fn cluster_of_a_later_release_is_not_opened() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        set_layout_version(&cluster(address).await, 3).await;
+        set_layout_version(&cluster(address).await, 4).await;
         let error = Cluster::open(connect(address).await, Layout::default()).await.unwrap_err();
         assert!(error.to_string().contains("run the later release"), "{error}");
     });

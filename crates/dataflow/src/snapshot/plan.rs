@@ -13,7 +13,7 @@ use super::table_identity::{KnownSinks, TableProbes};
 use super::table_names::TableNames;
 
 /// The newest plan version of this build.
-pub const LATEST_VERSION: u32 = 5;
+pub const LATEST_VERSION: u32 = 6;
 
 /// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
 pub const LAST_UNRECORDED_VERSION: u32 = 2;

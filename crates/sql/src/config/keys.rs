@@ -67,7 +67,7 @@ pub(super) const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
 pub(super) const EXCLUDE_DEFAULT_METADATA: &str = "EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS";
 pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS";
 /// [`LATEST_VERSION`] as text.
-const DEFAULT_PLAN_VERSION: &str = "5";
+const DEFAULT_PLAN_VERSION: &str = "6";
 const _: () =
     assert!(matches!(DEFAULT_PLAN_VERSION.as_bytes(), [digit] if *digit == b'0' + LATEST_VERSION as u8));
 /// The key that `--resnapshot` sets.

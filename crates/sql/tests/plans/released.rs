@@ -18,7 +18,7 @@ use streamkeeper_test_rounds::sample;
 use super::cases::{Case, graph_of, pipeline_cases, recorded_cases};
 use super::run::Changes;
 
-const LAST_RELEASED_VERSION: usize = 4;
+const LAST_RELEASED_VERSION: usize = 5;
 
 /// Describes everything in a graph that a checkpoint or another process depends on.
 fn graph_text(graph: Result<JobGraph, SqlError>) -> String {
