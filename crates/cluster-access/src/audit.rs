@@ -7,9 +7,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_diagnostics::secret::hidden;
@@ -17,7 +17,6 @@ use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_text::one_line;
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::logs::RotatingFile;
 
 /// Files that record changes are retained for this long, up to [`MAX_RETAINED_FILES`] files.
@@ -159,7 +158,7 @@ impl AuditLogWriter {
         let file = if is_rejected { self.rejected_log.as_ref() } else { Some(&self.accepted_log) };
         let Some(file) = file else { return warn!(NoEffect, "refused: {}", line.trim_end()) };
 
-        let mut file = lock(file);
+        let mut file = file.lock();
         if let Err(error) = file.append(line.as_bytes()) {
             tracing::error!(
                 "cannot write a request to the audit log {}: {error}: {line}",

@@ -6,11 +6,12 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::sync::oneshot;
@@ -19,7 +20,6 @@ use super::login_throttle::{LoginClient, LoginThrottle, VerificationId};
 use super::password::PasswordHash;
 use super::users::Users;
 use super::{AuthenticationError, User};
-use streamkeeper_cluster_common::lock::lock;
 
 /// Maximum number of cached verification results.
 const MAX_CACHED_LOGINS: usize = 1_000;
@@ -100,7 +100,7 @@ impl PasswordVerifier {
         cache_key: Option<[u8; 32]>,
     ) -> Result<bool, AuthenticationError> {
         let (permit_sender, permit_receiver) = oneshot::channel();
-        lock(&self.queue).enqueue(client.clone(), permit_sender, Instant::now());
+        self.queue.lock().enqueue(client.clone(), permit_sender, Instant::now());
         grant_next_permit(&self.queue);
         let permit = permit_receiver.await.map_err(|_| AuthenticationError::Busy)?;
 
@@ -112,7 +112,7 @@ impl PasswordVerifier {
         // The verification continues if the client disconnects, so the blocking task must own the permit.
         let check = move || {
             let is_valid = hash.is_of(&password);
-            lock(&permit.0).record_result(&client, is_valid, Instant::now());
+            permit.0.lock().record_result(&client, is_valid, Instant::now());
             (is_valid, permit)
         };
         let (is_valid, permit) =
@@ -132,7 +132,7 @@ impl PasswordVerifier {
 
     fn cached_result(&self, cache_key: &[u8; 32]) -> Option<bool> {
         let now = Instant::now();
-        let mut cache = lock(&self.cache);
+        let mut cache = self.cache.lock();
         let (is_valid, expires_at) = cache.get_mut(cache_key).filter(|(_, expires_at)| *expires_at > now)?;
         // Renew the entry, so that an active client does not queue behind brute-force attempts.
         if *is_valid {
@@ -143,7 +143,7 @@ impl PasswordVerifier {
 
     fn cache_result(&self, cache_key: [u8; 32], is_valid: bool) {
         let now = Instant::now();
-        let mut cache = lock(&self.cache);
+        let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED_LOGINS {
             cache.retain(|_, (_, expires_at)| *expires_at > now);
         }
@@ -177,14 +177,14 @@ struct VerificationPermit(Arc<VerificationQueue>, VerificationId);
 
 impl Drop for VerificationPermit {
     fn drop(&mut self) {
-        lock(&self.0).finish(self.1);
+        self.0.lock().finish(self.1);
         grant_next_permit(&self.0);
     }
 }
 
 /// Grants a permit to the next queued request, if one may proceed.
 fn grant_next_permit(queue: &Arc<VerificationQueue>) {
-    let next = lock(queue).start_next(Instant::now());
+    let next = queue.lock().start_next(Instant::now());
     if let Some((id, next)) = next {
         // If the requester is gone, the permit is dropped and so released.
         drop(next.send(VerificationPermit(queue.clone(), id)));
@@ -220,8 +220,8 @@ mod tests {
         // Cached credentials need no permit.
         let (permit, _receiver) = oneshot::channel();
         let client = LoginClient { address: client, name: "bob".into() };
-        lock(&verifier.queue).enqueue(client, permit, Instant::now());
-        assert!(lock(&verifier.queue).start_next(Instant::now()).is_some());
+        verifier.queue.lock().enqueue(client, permit, Instant::now());
+        assert!(verifier.queue.lock().start_next(Instant::now()).is_some());
         assert_eq!(authenticate(&users, "bob:open sesame"), Ok(bob));
         assert!(matches!(authenticate(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
     }

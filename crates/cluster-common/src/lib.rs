@@ -2,11 +2,10 @@
 //!
 //! - [`error`]: the error of a JobManager or TaskManager
 //! - [`journal`]: the event journal; [`logs`]: a process's log files
-//! - [`time`]: clocks that a simulation can replace; [`lock`]: mutex locking
+//! - [`time`]: clocks that a simulation can replace
 
 pub mod error;
 pub mod journal;
-pub mod lock;
 pub mod logs;
 pub mod process_warning;
 pub mod time;

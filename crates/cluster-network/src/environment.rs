@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
 use streamkeeper_diagnostics::warn;
@@ -28,7 +29,6 @@ use super::{Counters, NetworkStats, connection};
 use crate::table_socket::{self, TableSocket};
 use crate::tls_mismatch;
 use streamkeeper_cluster_common::Error;
-use streamkeeper_cluster_common::lock::lock;
 
 /// Maximum number of connections that have not completed the handshake.
 const MAX_HANDSHAKES: usize = 128;
@@ -195,7 +195,7 @@ impl NetworkEnvironment {
 
     /// The current data exchange counters.
     pub fn stats(&self) -> NetworkStats {
-        let links = lock(&self.shared.links);
+        let links = self.shared.links.lock();
         let connected = |link: &&Arc<Link>| link.is_connected() && !link.is_lost();
         self.shared.counters.stats(links.by_peer.values().filter(connected).count())
     }
@@ -205,9 +205,9 @@ impl Drop for NetworkEnvironment {
     fn drop(&mut self) {
         self.listener.abort();
         let closed = Links { by_peer: HashMap::new(), are_closed: true };
-        let links = std::mem::replace(&mut *lock(&self.shared.links), closed);
+        let links = std::mem::replace(&mut *self.shared.links.lock(), closed);
         links.by_peer.into_values().for_each(|link| link.fail("this process closed it"));
-        lock(&self.shared.unreachable).values().for_each(AbortHandle::abort);
+        self.shared.unreachable.lock().values().for_each(AbortHandle::abort);
     }
 }
 
@@ -236,7 +236,7 @@ impl Network for NetworkEnvironment {
 impl ExchangeState {
     /// Returns the link to the process at `peer`, and creates it if necessary.
     fn get_or_create_link(self: &Arc<Self>, peer: &str) -> Arc<Link> {
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if let Some(link) = links.by_peer.get(peer).filter(|link| !link.is_lost()) {
             return link.clone();
         }
@@ -384,7 +384,7 @@ impl ExchangeState {
             return Ok(());
         }
 
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if links.are_closed {
             return Ok(());
         }
@@ -404,7 +404,7 @@ impl ExchangeState {
     /// Accepts a connection from a peer with a larger address while this process's own attempts to connect to
     /// that peer are failing.
     async fn accept_dial_back(self: &Arc<Self>, peer: &str, mut stream: Stream) -> io::Result<()> {
-        let Some(link) = lock(&self.links).by_peer.get(peer).cloned() else { return Ok(()) };
+        let Some(link) = self.links.lock().by_peer.get(peer).cloned() else { return Ok(()) };
         let Ok(_handshake) = link.handshake.try_lock() else { return Ok(()) };
         if !link.is_connected() && !link.is_lost() {
             handshake::write_hello(&mut stream.output, &self.address, peer).await?;
@@ -450,7 +450,7 @@ impl ExchangeState {
 
     /// Reports a peer as unreachable, until it responds to a probe or a link to it is connected.
     fn mark_unreachable(self: &Arc<Self>, peer: &Arc<str>) {
-        let mut unreachable = lock(&self.unreachable);
+        let mut unreachable = self.unreachable.lock();
         if self.monitor.get().is_none()
             || unreachable.contains_key(peer)
             || unreachable.len() >= MAX_UNREACHABLE_PEERS
@@ -463,7 +463,7 @@ impl ExchangeState {
     }
 
     fn mark_reachable(&self, peer: &str) {
-        let mut unreachable = lock(&self.unreachable);
+        let mut unreachable = self.unreachable.lock();
         if let Some(probing) = unreachable.remove(peer) {
             probing.abort();
             self.report_unreachable(&unreachable);
@@ -492,7 +492,7 @@ impl ExchangeState {
 
     /// Removes a failed link, so that a new one can replace it.
     fn remove_link(&self, link: &Arc<Link>) {
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if links.by_peer.get(&link.peer).is_some_and(|existing| Arc::ptr_eq(existing, link)) {
             links.by_peer.remove(&link.peer);
         }

@@ -5,14 +5,15 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
+
+use parking_lot::Mutex;
 
 use super::Counters;
 use super::connection::{self, ConnectionError};
 use super::link::Link;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameReceiver, FrameSender, Network};
 
@@ -29,7 +30,7 @@ impl Endpoint {
     }
 
     fn link(&self, peer: &str) -> Arc<Link> {
-        lock(&self.links).entry(peer.into()).or_insert_with(|| Link::new(peer.into())).clone()
+        self.links.lock().entry(peer.into()).or_insert_with(|| Link::new(peer.into())).clone()
     }
 }
 
@@ -112,7 +113,7 @@ pub fn connect(a: &Endpoint, b: &Endpoint, socket_bytes: usize) -> Vec<IoLoop> {
 /// [`IoLoop`]s.
 pub fn disconnect(a: &Endpoint, b: &Endpoint, reason: &str) {
     for (endpoint, peer) in [(a, b), (b, a)] {
-        if let Some(link) = lock(&endpoint.links).remove(&peer.address) {
+        if let Some(link) = endpoint.links.lock().remove(&peer.address) {
             link.fail(reason);
         }
     }

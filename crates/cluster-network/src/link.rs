@@ -6,10 +6,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use arrow::buffer::Buffer;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::monotonic;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind, FrameReceiver, FrameSender};
@@ -21,7 +22,6 @@ use super::credit::{MAX_GRANT_DELAY, ReceiveWindow, SMALL_GRANT_DIVISOR};
 use super::frame::{MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
 use super::heartbeat::Activity;
 use super::outbox::{OutFrame, Outbox, SenderKey};
-use streamkeeper_cluster_common::lock::lock;
 
 /// The state that a channel's producing task shares with the connection.
 struct SenderEnd {
@@ -54,13 +54,13 @@ struct ReceiveQueue {
 impl ReceiverEnd {
     /// Checks a frame against the channel's window, before its payload is read.
     pub(super) fn admit(&self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
-        lock(&self.state).window.on_arrival(kind, length)
+        self.state.lock().window.on_arrival(kind, length)
     }
 
     /// Queues a received frame for the task.
     pub(super) fn deliver(&self, kind: FrameKind, frame: Buffer) {
         let was_empty = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.frames.push_back((kind, frame));
             state.frames.len() == 1
         };
@@ -124,7 +124,7 @@ impl Link {
         producer: Arc<Signal>,
     ) -> Box<dyn FrameSender> {
         let end = Arc::new(SenderEnd { has_room: AtomicBool::new(true), producer });
-        let registered = lock(&self.state).outbox.register(channel, capacity as u64, end.clone());
+        let registered = self.state.lock().outbox.register(channel, capacity as u64, end.clone());
         let key = registered.unwrap_or_else(|violation| {
             self.fail(&violation.to_string());
             SenderKey::MAX
@@ -138,7 +138,7 @@ impl Link {
         capacity: usize,
         consumer: Arc<Signal>,
     ) -> Box<dyn FrameReceiver> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let handle = state.next_handle;
         state.next_handle += 1;
 
@@ -161,16 +161,16 @@ impl Link {
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        lock(&self.state).loss_reason.is_some()
+        self.state.lock().loss_reason.is_some()
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        lock(&self.state).is_connected
+        self.state.lock().is_connected
     }
 
     /// Registers an async task that is aborted when the link ends.
     pub(super) fn register_task(&self, task: AbortHandle) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match state.loss_reason {
             Some(_) => task.abort(),
             None => state.tasks.push(task),
@@ -179,13 +179,13 @@ impl Link {
 
     /// Marks the link as connected. Returns `false` if it already was, or if it has failed.
     pub(super) fn mark_connected(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         !std::mem::replace(&mut state.is_connected, true) && state.loss_reason.is_none()
     }
 
     /// Fails all channels of the link. Later calls have no effect, so the first reason is the one reported.
     pub(super) fn fail(&self, reason: &str) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.loss_reason.is_some() {
             return;
         }
@@ -202,7 +202,7 @@ impl Link {
         outbox.wakers().for_each(|end| end.wake());
         drop(state);
         for end in receivers.into_values() {
-            lock(&end.state).loss_reason = Some(reason.clone());
+            end.state.lock().loss_reason = Some(reason.clone());
             end.consumer.notify();
         }
         // The caller may be one of these tasks, and is aborted at its next await.
@@ -214,7 +214,7 @@ impl Link {
         loop {
             let mut has_frames = false;
             {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 while let Some(frame) = state.outbox.next_frame() {
                     has_frames = true;
                     if !take(frame) {
@@ -233,25 +233,25 @@ impl Link {
     pub(super) async fn run_grant_timer(&self) -> Infallible {
         loop {
             self.grant_timer_start.notified().await;
-            lock(&self.state).is_grant_timer_running = true;
+            self.state.lock().is_grant_timer_running = true;
             tokio::time::sleep(MAX_GRANT_DELAY).await;
-            lock(&self.state).is_grant_timer_running = false;
+            self.state.lock().is_grant_timer_running = false;
             self.writer_wakeup.notify_one();
         }
     }
 
     pub(super) fn send_heartbeat(&self) {
-        lock(&self.state).outbox.queue_heartbeat();
+        self.state.lock().outbox.queue_heartbeat();
         self.writer_wakeup.notify_one();
     }
 
     /// The receiver with this handle, unless it was dropped.
     pub(super) fn receiver_by_handle(&self, handle: u64) -> Option<Arc<ReceiverEnd>> {
-        lock(&self.state).receivers.get(&handle).cloned()
+        self.state.lock().receivers.get(&handle).cloned()
     }
 
     pub(super) fn on_open(&self, handle: u64, id: ChannelId, window: u64) -> Result<(), ProtocolViolation> {
-        lock(&self.state).outbox.on_open(handle, id, window)?;
+        self.state.lock().outbox.on_open(handle, id, window)?;
         self.writer_wakeup.notify_one();
         Ok(())
     }
@@ -261,7 +261,7 @@ impl Link {
         let now = monotonic::now();
         let consumed_at = now.checked_sub(MAX_GRANT_DELAY).unwrap_or(now);
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(end) = state.outbox.on_grant(handle, bytes, consumed_at)? {
             end.wake();
         }
@@ -273,15 +273,15 @@ impl Link {
     }
 
     pub(super) fn on_close(&self, handle: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(end) = state.outbox.on_close(handle) {
             end.has_room.store(false, Ordering::Release);
         }
     }
 
     pub(super) fn on_finish(&self, handle: u64) {
-        if let Some(end) = lock(&self.state).receivers.remove(&handle) {
-            lock(&end.state).finished = true;
+        if let Some(end) = self.state.lock().receivers.remove(&handle) {
+            end.state.lock().finished = true;
         }
     }
 }
@@ -306,7 +306,7 @@ impl FrameSender for LinkSender {
             )));
         }
 
-        let mut state = lock(&self.link.state);
+        let mut state = self.link.state.lock();
         if state.loss_reason.is_some() {
             drop(state);
             return self.check_connection();
@@ -325,14 +325,14 @@ impl FrameSender for LinkSender {
     }
 
     fn block_until_empty(&mut self) {
-        let mut state = lock(&self.link.state);
+        let mut state = self.link.state.lock();
         if state.loss_reason.is_none() {
             self.end.has_room.store(state.outbox.block_until_empty(self.key), Ordering::Release);
         }
     }
 
     fn check_connection(&self) -> OperatorResult<()> {
-        match &lock(&self.link.state).loss_reason {
+        match &self.link.state.lock().loss_reason {
             // Losing the link unblocks every sender, except those whose receiver had already closed the
             // channel. Such a sender has nothing more to deliver, so the loss is not an error for it.
             Some(reason) if self.has_room() => Err(OperatorError::recoverable(reason)),
@@ -343,7 +343,7 @@ impl FrameSender for LinkSender {
 
 impl Drop for LinkSender {
     fn drop(&mut self) {
-        lock(&self.link.state).outbox.finish(self.key);
+        self.link.state.lock().outbox.finish(self.key);
         self.link.writer_wakeup.notify_one();
     }
 }
@@ -357,7 +357,7 @@ struct LinkReceiver {
 
 impl FrameReceiver for LinkReceiver {
     fn receive(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
-        let mut queue = lock(&self.end.state);
+        let mut queue = self.end.state.lock();
         let Some((kind, frame)) = queue.frames.pop_front() else {
             return match &queue.loss_reason {
                 Some(reason) => Err(OperatorError::recoverable(reason)),
@@ -376,7 +376,7 @@ impl FrameReceiver for LinkReceiver {
 
 impl LinkReceiver {
     fn grant(&self, bytes: u64) {
-        let mut state = lock(&self.link.state);
+        let mut state = self.link.state.lock();
         if !state.receivers.contains_key(&self.handle) {
             return;
         }
@@ -395,7 +395,7 @@ impl LinkReceiver {
 
 impl Drop for LinkReceiver {
     fn drop(&mut self) {
-        let mut state = lock(&self.link.state);
+        let mut state = self.link.state.lock();
         if state.receivers.remove(&self.handle).is_some() {
             state.outbox.close(self.handle);
             drop(state);

@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
 use streamkeeper_diagnostics::warn;
 
@@ -97,8 +97,7 @@ static RECENT_WARNINGS: Mutex<VecDeque<(Instant, String)>> = Mutex::new(VecDeque
 /// Logs a warning about an incompatible peer, unless it was logged recently.
 pub fn warn(peer: impl std::fmt::Display, reason: &str) {
     let text = format!("cannot communicate with {peer}: {reason}");
-    if should_log(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now())
-    {
+    if should_log(&mut RECENT_WARNINGS.lock(), &text, Instant::now()) {
         warn!(Retry, "{text}");
     }
 }

@@ -9,13 +9,13 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::JobJournal;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::source::SourceProgress;
@@ -137,7 +137,7 @@ impl Planner for IsolatedPlanner {
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
-        let decrypted = lock(&self.opened_catalog).update(catalog);
+        let decrypted = self.opened_catalog.lock().update(catalog);
         self.run(move |planner| planner.check_catalog(&decrypted, complete)).unwrap_or_else(|error| {
             let name = |(database, object): (&str, &str)| (database.to_owned(), object.to_owned());
             let all = catalog.objects().map(|(database, object, _)| name((database, object)));
@@ -266,8 +266,9 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
     use std::sync::mpsc::{Receiver, channel};
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -278,7 +279,7 @@ mod tests {
         fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
             match spec.name.as_str() {
                 "panic" => panic!("at the {}", "disco"),
-                "wait" => drop(self.0.lock().expect("no panic").recv()),
+                "wait" => drop(self.0.lock().recv()),
                 _ => {}
             }
             Err("it has ended".into())

@@ -45,7 +45,7 @@ MUTATIONS = [
     ("a job that cannot be planned now is ended", "jobmanager/job/backoff.rs", "Self::Fatal(reason) => Self::Recoverable(reason),", "Self::Fatal(reason) => Self::Fatal(reason),"),
     ("a damaged document is an empty one", "jobmanager/documents/mod.rs", "if let Some(reason) = documents.problems.get(&part) {", "if let Some(reason) = documents.problems.get(&part).filter(|_| part == JobPart::Spec) {"),
     ("a spec that a shell has changed stays", "jobmanager/job/known_documents.rs", "self.is_written && documents.is_live()", "!self.is_written && documents.is_live()"),
-    ("slots stay reserved", "jobmanager/dispatcher/end.rs", "        lock(&self.slots).release(id);", ""),
+    ("slots stay reserved", "jobmanager/dispatcher/end.rs", "        self.slots.lock().release(id);", ""),
     ("a hot key is scaled", "../../cluster-scheduler/src/scaling/load.rs", "*percent >= HOT_KEY_PERCENT", "*percent > 100"),
     ("a scale-down is not delayed", "../../cluster-scheduler/src/scaling/autoscaler.rs", "now_ms - since_ms < self.settings.scale_down_interval_ms", "now_ms < since_ms"),
     ("an elastic job does not grow back", "jobmanager/job_master/elasticity.rs", "(0, _) => highest_parallelism(&plan(0)?.graph.vertices)", "(0, _) => parallelism"),

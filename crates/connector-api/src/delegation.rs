@@ -3,8 +3,9 @@
 //! A cluster's sessions see stored secrets only as ciphertext, and its secret references name files and variables
 //! of the cluster's hosts. Invariant: no response contains a plaintext secret.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_diagnostics::secret_reference::has_references;
 use streamkeeper_types::ConnectorError;
@@ -55,12 +56,12 @@ static DELEGATE: RwLock<Option<Arc<dyn Delegate>>> = RwLock::new(None);
 
 /// Sets the delegate of this process's sessions.
 pub fn set_delegate(delegate: Arc<dyn Delegate>) {
-    *DELEGATE.write().unwrap_or_else(PoisonError::into_inner) = Some(delegate);
+    *DELEGATE.write() = Some(delegate);
 }
 
 /// The delegate of this process's sessions, if they belong to a cluster.
 pub fn delegate() -> Option<Arc<dyn Delegate>> {
-    DELEGATE.read().unwrap_or_else(PoisonError::into_inner).clone()
+    DELEGATE.read().clone()
 }
 
 /// The [`delegate`], if only it can connect with these options.

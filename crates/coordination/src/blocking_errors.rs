@@ -5,9 +5,9 @@
 //! lasts. Lost connections are reported by the session instead.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_diagnostics::warn;
 
 use crate::cluster::Cluster;
@@ -25,7 +25,7 @@ pub(crate) struct BlockingErrors(Mutex<BTreeMap<&'static str, String>>);
 
 impl BlockingErrors {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records the error of an operation. Returns whether it differs from the previous one.

@@ -14,9 +14,10 @@ pub mod writes;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::CodedError;
 
@@ -24,7 +25,6 @@ use self::index::IndexQuery;
 use self::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
 use self::writes::{WriteId, WriteSession};
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 
 /// The name of a table in a cluster's catalog.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -245,7 +245,7 @@ impl TableLocation {
         question: ShardQuery,
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn ShardResponse>, ShardError> {
-        let seen = *lock(&self.seen);
+        let seen = *self.seen.lock();
         self.shards[shard].ask_at(&Request { wanted, seen, question }, version)
     }
 
@@ -259,7 +259,7 @@ impl TableLocation {
             return Err(ShardError::Passing("its job is being rescaled".into()));
         }
         self.max_parallelism.get_or_init(|| head.max_parallelism);
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         *seen = (*seen).max(Some(head.version));
         Ok(head)
     }
@@ -318,7 +318,7 @@ static DIRECTORIES: Mutex<Vec<Weak<dyn Directory>>> = Mutex::new(Vec::new());
 
 /// Registers a directory for this process. Only a weak reference is held.
 pub fn look_in(directory: &Arc<dyn Directory>) {
-    let mut directories = lock(&DIRECTORIES);
+    let mut directories = DIRECTORIES.lock();
     directories.retain(|registered| registered.strong_count() > 0);
     directories.push(Arc::downgrade(directory));
 }
@@ -335,7 +335,7 @@ pub fn directory() -> Result<Arc<dyn Directory>, ShardError> {
                 .into(),
         )
     };
-    lock(&DIRECTORIES).iter().find_map(Weak::upgrade).ok_or_else(not_connected)
+    DIRECTORIES.lock().iter().find_map(Weak::upgrade).ok_or_else(not_connected)
 }
 
 /// The registered shards, by checkpoint chain and subtask.
@@ -352,7 +352,7 @@ pub struct ShardRegistration {
 
 /// Registers the shard of a subtask, replacing the shard of an earlier attempt.
 pub fn serve(chain_id: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegistration {
-    lock(&SERVED_SHARDS).entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
+    SERVED_SHARDS.lock().entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
     ShardRegistration { chain_id: chain_id.to_owned(), subtask, shard }
 }
 
@@ -365,7 +365,7 @@ pub fn served(chain_id: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardErr
 }
 
 fn task_shard(chain_id: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
-    lock(&SERVED_SHARDS).get(chain_id)?.get(&subtask).cloned()
+    SERVED_SHARDS.lock().get(chain_id)?.get(&subtask).cloned()
 }
 
 fn restoring_error() -> ShardError {
@@ -374,7 +374,7 @@ fn restoring_error() -> ShardError {
 
 impl Drop for ShardRegistration {
     fn drop(&mut self) {
-        let mut served_shards = lock(&SERVED_SHARDS);
+        let mut served_shards = SERVED_SHARDS.lock();
         let Some(shards) = served_shards.get_mut(&self.chain_id) else { return };
         if shards.get(&self.subtask).is_some_and(|shard| Arc::ptr_eq(shard, &self.shard)) {
             shards.remove(&self.subtask);

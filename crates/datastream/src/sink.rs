@@ -2,8 +2,9 @@
 
 use std::fmt::Display;
 use std::io::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -105,12 +106,12 @@ impl<T> Default for Collected<T> {
 impl<T> Collected<T> {
     /// Removes and returns the records collected so far.
     pub fn take(&self) -> Vec<T> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock())
     }
 
     /// Returns the number of records that have not been taken.
     pub fn len(&self) -> usize {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.0.lock().len()
     }
 
     /// Returns whether there are no records to take.
@@ -127,7 +128,7 @@ impl<T: Send + 'static> Sink<Records<T>> for Collected<T> {
 
 impl<T> SinkWriter<Records<T>> for Collected<T> {
     fn write(&mut self, batch: Records<T>) -> OperatorResult<()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(batch.values);
+        self.0.lock().extend(batch.values);
         Ok(())
     }
 

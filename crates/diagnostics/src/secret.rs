@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 /// The replacement for a redacted value, as in Flink.
 pub const HIDDEN: &str = "******";
@@ -282,10 +283,7 @@ static DECLARED_SECRET_OPTIONS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet:
 
 /// Declares an option as secret, so that its value is redacted everywhere.
 pub fn declare(option: &str) {
-    DECLARED_SECRET_OPTIONS
-        .write()
-        .unwrap_or_else(PoisonError::into_inner)
-        .insert(option.to_ascii_lowercase());
+    DECLARED_SECRET_OPTIONS.write().insert(option.to_ascii_lowercase());
 }
 
 /// Whether the value of a table or job option is a secret. ZooKeeper credentials are named after their
@@ -298,7 +296,7 @@ pub fn names_secret(option: &str) -> bool {
 /// changes. Stored fingerprints depend on this set. It omits most secrets that [`names_secret`] finds.
 pub fn is_credential(option: &str) -> bool {
     let is_declared = || {
-        let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
+        let declared = DECLARED_SECRET_OPTIONS.read();
         !declared.is_empty() && declared.contains(&option.to_ascii_lowercase())
     };
     contains_any(option, CREDENTIAL_PARTS)

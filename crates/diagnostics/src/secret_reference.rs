@@ -7,8 +7,9 @@ use std::borrow::Cow;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
 use std::{env, fmt, fs};
+
+use parking_lot::RwLock;
 
 /// The configuration key of [`Allowlist::directories`].
 pub const DIRECTORIES_KEY: &str = "security.references.directories";
@@ -154,11 +155,11 @@ static ALLOWLIST: RwLock<Option<Allowlist>> = RwLock::new(None);
 
 /// Limits the references that this process [resolves](resolve). A cluster's processes call it at startup.
 pub fn restrict(allowlist: Allowlist) {
-    *ALLOWLIST.write().unwrap_or_else(PoisonError::into_inner) = Some(allowlist);
+    *ALLOWLIST.write() = Some(allowlist);
 }
 
 fn allowlist() -> Option<Allowlist> {
-    ALLOWLIST.read().unwrap_or_else(PoisonError::into_inner).clone()
+    ALLOWLIST.read().clone()
 }
 
 /// The references in a text, with their positions.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
@@ -12,6 +12,7 @@ use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, Ht
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 use object_store::{ClientOptions, ObjectStore};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 pub(crate) use streamkeeper_net::blocking::begin;
 
@@ -63,7 +64,7 @@ static BUCKETS: Mutex<BTreeMap<(Service, String), Bucket>> = Mutex::new(BTreeMap
 
 /// Drops the cached clients after a settings change. Clients in use keep their old settings.
 pub(crate) fn clear_client_cache() {
-    BUCKETS.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    BUCKETS.lock().clear();
 }
 
 /// Returns the store that holds a remote path, and the path's key in that store.
@@ -119,7 +120,7 @@ pub(crate) fn bucket(path: &Path) -> io::Result<(Bucket, Key)> {
 
 /// Returns the client for a path's authority, and creates it on first use.
 fn cached_bucket(service: Service, authority: &str) -> io::Result<Bucket> {
-    let mut buckets = BUCKETS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut buckets = BUCKETS.lock();
     let id = (service, authority.to_owned());
     if let Some(cached) = buckets.get(&id) {
         return Ok(cached.clone());

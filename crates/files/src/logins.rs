@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, service};
@@ -30,7 +32,7 @@ pub(crate) struct Login {
 static LOGINS: Mutex<VecDeque<Login>> = Mutex::new(VecDeque::new());
 
 fn logins() -> MutexGuard<'static, VecDeque<Login>> {
-    LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
+    LOGINS.lock()
 }
 
 /// Returns a path that accesses an S3 object with `settings`, which override the process's settings. The

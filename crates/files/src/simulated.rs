@@ -1,7 +1,7 @@
 //! An in-memory object store for tests and simulations. It injects outages and data loss, and counts round trips.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// The duration of a request while round trips are counted.
 const LATENCY: Duration = Duration::from_millis(10);
@@ -42,7 +43,7 @@ struct StoreState {
 
 impl SimulatedObjectStore {
     fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Begins or ends an outage, during which all requests fail.

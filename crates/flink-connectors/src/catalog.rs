@@ -7,9 +7,10 @@
 //! another JVM.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_connector_api::jar::{
     CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, ObjectKind, StoredObject,
 };
@@ -19,7 +20,7 @@ use streamkeeper_diagnostics::warn;
 use crate::catalog_table::{encode_column, encode_table};
 use crate::protocol::{Frame, Payload, PayloadReader, tag};
 use crate::runtime::JarConnectors;
-use crate::worker::{Worker, locked};
+use crate::worker::Worker;
 
 /// Maximum number of catalogs that the sessions of one process have open, since each needs a JVM.
 const MAX_OPEN_CATALOGS: usize = 32;
@@ -147,7 +148,7 @@ impl JarCatalog {
 
     /// Sends a request. The secrets among `options` are redacted from then on.
     fn send(&self, request: &Payload, options: &[(String, String)]) -> OperatorResult<Frame> {
-        let mut running = locked(&self.worker);
+        let mut running = self.worker.lock();
         let mut worker = match running.take() {
             Some(worker) if !worker.has_failed() => worker,
             _ => {

@@ -9,17 +9,17 @@ use std::io::{self, BufRead, BufReader, PipeReader, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_diagnostics::relay_warning;
 
 use crate::protocol::{Frame, tag};
 use crate::secrets::Secrets;
-use crate::worker::locked;
 
 /// How many frames from the JVM may wait for one worker.
 const MAX_BUFFERED_FRAMES: usize = 8;
@@ -107,7 +107,7 @@ impl Process {
     pub(crate) fn add_inbox(&self, id: i64, waker: Arc<Signal>) -> Inbox {
         debug_assert_ne!(id, OWNER_ID);
         let (route, inbox) = Route::with_inbox(Some(waker));
-        let mut routes = locked(&self.routes);
+        let mut routes = self.routes.lock();
         if routes.is_empty() {
             route.close();
         } else {
@@ -118,7 +118,7 @@ impl Process {
 
     /// Kills the JVM, and returns its exit status. A JVM that is already exiting keeps its own status.
     pub(crate) fn kill(&self) -> String {
-        let mut child = locked(&self.child);
+        let mut child = self.child.lock();
         let status = child.kill().and_then(|()| child.wait());
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
@@ -129,16 +129,16 @@ fn read_frames(socket: UnixStream, routes: &Routes) {
     while let Ok((id, frame)) = read_addressed_frame(&mut input) {
         // A delivery can block, so it must not hold the lock.
         if id == OWNER_ID && matches!(frame.tag, tag::FAILED | tag::OUTPUT_LOST) {
-            let all = Vec::from_iter(locked(routes).values().cloned());
+            let all = Vec::from_iter(routes.lock().values().cloned());
             all.iter().for_each(|route| route.deliver(frame.clone()));
         } else if id != OWNER_ID && frame.tag == tag::FINISHED {
-            locked(routes).remove(&id);
+            routes.lock().remove(&id);
         } else {
-            let Some(route) = locked(routes).get(&id).cloned() else { continue };
+            let Some(route) = routes.lock().get(&id).cloned() else { continue };
             route.deliver(frame);
         }
     }
-    locked(routes).drain().for_each(|(_, route)| route.close());
+    routes.lock().drain().for_each(|(_, route)| route.close());
 }
 
 /// Reads the next frame, and the id of its worker.

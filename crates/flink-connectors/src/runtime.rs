@@ -9,9 +9,10 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_connector_api::jar::CATALOG_OPTION_PREFIX;
 use streamkeeper_connectors::catalog;
 use streamkeeper_connectors::registry::all_names;
@@ -23,7 +24,7 @@ use streamkeeper_types::ConnectorError;
 
 use crate::http_jar::has_http_factory;
 use crate::protocol::{Frame, Payload};
-use crate::worker::{Worker, locked};
+use crate::worker::Worker;
 
 const MAIN_CLASS: &str = "io.streamkeeper.connectors.Main";
 /// Default JVM options, which `java.options` can override.
@@ -245,7 +246,7 @@ impl JarConnectors {
     ) -> OperatorResult<Frame> {
         self.is_used.store(true, Ordering::Relaxed);
 
-        let mut planner = locked(&self.planner);
+        let mut planner = self.planner.lock();
         let key = (tag, payload.0.clone());
         if let Some(response) = planner.responses.get(&key) {
             return Ok(response.clone());
@@ -266,7 +267,7 @@ impl JarConnectors {
         tag: u8,
         payload: &Payload,
     ) -> OperatorResult<Frame> {
-        self.request(&mut locked(&self.planner), options, tag, payload)?
+        self.request(&mut self.planner.lock(), options, tag, payload)?
     }
 
     /// Starts the planning JVM if necessary, and returns the result of [`Worker::request`].
@@ -296,7 +297,7 @@ impl JarConnectors {
 
     /// Adds a worker to the JVM with this key, and starts that JVM unless it is running.
     pub(crate) fn join_shared(&self, key: SharedJvmKey, waker: Arc<Signal>) -> OperatorResult<Worker> {
-        let mut jvms = locked(&self.shared_jvms);
+        let mut jvms = self.shared_jvms.lock();
         if let Some(owner) = jvms.get(&key).and_then(Weak::upgrade) {
             return Ok(Worker::in_jvm_of(owner, waker));
         }
@@ -369,7 +370,7 @@ fn stop_when_idle(planner: &Weak<Mutex<Planner>>) {
     loop {
         std::thread::sleep(PLANNER_IDLE_TIMEOUT / 2);
         let Some(planner) = planner.upgrade() else { return };
-        let worker = &mut locked(&planner).worker;
+        let worker = &mut planner.lock().worker;
         worker.take_if(|(_, last_used)| last_used.elapsed() >= PLANNER_IDLE_TIMEOUT);
         if worker.is_none() {
             return;

@@ -2,12 +2,10 @@
 //! form, so the values themselves are searched for.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use streamkeeper_connectors::secrets::is_secret_of_unknown_connector;
 use streamkeeper_diagnostics::secret::{HIDDEN, hidden, with_passwords};
-
-use crate::worker::locked;
 
 /// Shorter secrets are not redacted, because they would match ordinary text.
 const MIN_SECRET_BYTES: usize = 3;
@@ -20,7 +18,7 @@ impl Secrets {
     pub(crate) fn add(&self, options: &BTreeMap<String, String>) {
         let add = |secret: &str| {
             if secret.len() >= MIN_SECRET_BYTES {
-                locked(&self.0).insert(secret.to_owned());
+                self.0.lock().insert(secret.to_owned());
             }
             None
         };
@@ -36,7 +34,7 @@ impl Secrets {
     pub(crate) fn redact(&self, text: &str) -> String {
         // Iterate in reverse order, so that a secret is replaced before any shorter secret that is its
         // prefix.
-        let secrets = locked(&self.0);
+        let secrets = self.0.lock();
         let text = secrets.iter().rev().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN));
         hidden(&text).into_owned()
     }

@@ -6,11 +6,12 @@
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -33,10 +34,6 @@ thread_local! {
 fn next_id() -> i64 {
     static NEXT_ID: AtomicI64 = AtomicI64::new(1);
     NEXT_ID.fetch_add(1, Ordering::Relaxed)
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A worker's part in the JVM of another one.
@@ -69,8 +66,8 @@ impl Worker {
 
     /// Creates the worker of a lake table's writer in the JVM of `owner`, which must get no requests itself.
     pub(crate) fn in_jvm_of(owner: Arc<Mutex<Self>>, waker: Arc<Signal>) -> Self {
-        let process = Arc::clone(&locked(&owner).process);
-        let secrets = Arc::clone(&locked(&owner).secrets);
+        let process = Arc::clone(&owner.lock().process);
+        let secrets = Arc::clone(&owner.lock().secrets);
 
         let id = next_id();
         let inbox = process.add_inbox(id, waker);
@@ -110,7 +107,7 @@ impl Worker {
         head.0.push(tag);
         head = head.count(payload.0.len());
 
-        let mut socket = locked(&self.process.socket);
+        let mut socket = self.process.socket.lock();
         let written = write_parts(&mut socket, [&head.0, &payload.0]);
         if written.is_err() {
             // No frame can follow an incomplete one.

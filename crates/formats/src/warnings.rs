@@ -1,8 +1,9 @@
 //! Collects warnings about a statement's tables during planning.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_diagnostics::WarningKind;
 
 /// A set of planning warnings. Clones share it, and duplicates are dropped.
@@ -39,9 +40,8 @@ impl Warnings {
         ignored.into_iter().map(sentence).chain(others).collect()
     }
 
-    /// Locks the set. Poisoning is ignored, because each update is a single insertion.
     fn locked(&self) -> MutexGuard<'_, WarningSet> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -49,7 +49,7 @@ pub struct Client {
     /// The name under which the client holds its leases.
     pub(crate) name: String,
     pub(crate) namenode: NameService,
-    pub(crate) failed_nodes: std::sync::Mutex<FailedNodes>,
+    pub(crate) failed_nodes: parking_lot::Mutex<FailedNodes>,
     pub(crate) encryption_key: Mutex<Option<DataEncryptionKey>>,
     pub(crate) leases_renewed_at: Mutex<Instant>,
     server_defaults: OnceCell<FsServerDefaults>,
@@ -65,7 +65,7 @@ impl Client {
         Ok(Self {
             name: format!("DFSClient_streamkeeper_{:016x}", crate::random_u64()),
             namenode: NameService::new(authority, config.clone(), keytab)?,
-            failed_nodes: std::sync::Mutex::default(),
+            failed_nodes: parking_lot::Mutex::default(),
             encryption_key: Mutex::default(),
             leases_renewed_at: Mutex::new(Instant::now()),
             server_defaults: OnceCell::new(),

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use hadoop_native::HadoopError;
 use hadoop_native::rpc::{RpcCallError, RpcConnection, RpcConnectionSettings};
 use hadoop_native::security::user;
+use parking_lot::MutexGuard;
 use prost::Message;
 use streamkeeper_diagnostics::warn;
 use tokio::runtime::Handle;
@@ -102,7 +102,7 @@ impl FailedNodes {
 
 impl Client {
     fn failed_nodes(&self) -> MutexGuard<'_, FailedNodes> {
-        self.failed_nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failed_nodes.lock()
     }
 
     /// The nodes that reads and writes should avoid.

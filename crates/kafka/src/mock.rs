@@ -5,9 +5,10 @@ pub(crate) mod log;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_test_rounds::Random64;
 
 use self::log::{NOT_LEADER, PartitionLog};
@@ -63,7 +64,7 @@ impl Mock {
     }
 
     pub(crate) fn with_state<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.state.lock().unwrap())
+        act(&mut self.state.lock())
     }
 
     /// The values that a partition has accepted.
@@ -113,7 +114,7 @@ impl Mock {
     }
 
     fn respond(&self, key: i16, request: &mut Reader<'_>) -> Writer {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let out = Writer::default();
         match key {
             0 => {

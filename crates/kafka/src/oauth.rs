@@ -4,11 +4,12 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use serde_json::Value;
 use streamkeeper_diagnostics::{secret_reference, warn};
 use streamkeeper_net::blocking::{Client, Method, Server};
@@ -140,7 +141,7 @@ impl Tokens {
         };
 
         // Hold the lock during the request, so that concurrent callers share its token.
-        let mut cached = self.0.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.cached.lock();
         let now = Instant::now();
         if let Some(token) = cached.as_ref().filter(|token| now < token.refresh_at) {
             return Ok(token.text.clone());

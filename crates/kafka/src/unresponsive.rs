@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// The time of each address's last timeout.
 fn timeouts() -> MutexGuard<'static, BTreeMap<String, Instant>> {
     static TIMEOUTS: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
-    TIMEOUTS.lock().unwrap_or_else(PoisonError::into_inner)
+    TIMEOUTS.lock()
 }
 
 /// Adds a broker to the list if its connection has failed with a timeout.

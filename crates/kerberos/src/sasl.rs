@@ -6,7 +6,7 @@
 //! Invariant: a client completes only after the server has proved its identity, and a server only after the
 //! client has signed its selection. An exchange that has failed accepts no further token.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::gssapi::{Context, Name};
 use crate::{Error, ErrorKind, Login, Result};
@@ -61,7 +61,7 @@ impl Client {
         // Start one exchange at a time, because a renewal replaces the tickets in the cache that all
         // exchanges of a login share.
         static TICKET_CACHES: Mutex<()> = Mutex::new(());
-        let _guard = TICKET_CACHES.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = TICKET_CACHES.lock();
 
         let credential = login.client_credential()?;
         let (name, display_name) = match target {

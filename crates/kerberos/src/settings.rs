@@ -7,7 +7,8 @@
 //! Invariant: the settings are local to the process, and are never part of a job.
 
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 use crate::jaas::{self, Module};
 use crate::{Error, ErrorKind, Login, Result};
@@ -45,12 +46,12 @@ impl Settings {
 
     /// The settings of this process.
     pub fn current() -> Self {
-        CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
+        CURRENT.read().clone()
     }
 
     /// Makes these the settings of this process.
     pub fn install(self) {
-        *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = self;
+        *CURRENT.write() = self;
     }
 
     fn get(&self, keys: &[&str]) -> Option<&str> {

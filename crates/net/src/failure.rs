@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::io::ErrorKind;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
 use hyper::{HeaderMap, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::client::RequestError;
 use crate::response::{ResponseClass, meaning};
@@ -62,7 +63,7 @@ pub struct ServiceId(u64);
 /// The services that have worked, most recent first.
 fn working_services() -> MutexGuard<'static, VecDeque<ServiceId>> {
     static WORKING: Mutex<VecDeque<ServiceId>> = Mutex::new(VecDeque::new());
-    WORKING.lock().unwrap_or_else(PoisonError::into_inner)
+    WORKING.lock()
 }
 
 impl ServiceId {

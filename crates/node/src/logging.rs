@@ -8,8 +8,8 @@
 use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use streamkeeper_cluster_common::logs::RotatingFile;
 use streamkeeper_diagnostics::secret::hidden;
@@ -40,7 +40,7 @@ pub fn start() {
 
 /// Logs to this file as well from now on.
 pub(crate) fn to_file(file: RotatingFile) {
-    *LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+    *LOG_FILE.lock() = Some(file);
 }
 
 /// Switches JSON log lines on or off.
@@ -138,7 +138,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LineFormatter {
 
         // Ignore write errors, because there is nowhere to report them.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
-        if let Some(file) = LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(file) = LOG_FILE.lock().as_mut() {
             let _ = file.append(line.as_bytes());
         }
     }

@@ -4,9 +4,10 @@
 use std::io::ErrorKind;
 use std::io::Write;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret, restrict_secret_references};
 use streamkeeper_cluster::peer::tls::RestTls;
@@ -530,9 +531,9 @@ impl LogDestination {
             let job_output = Mutex::new(JobOutputFiles::new(lease.clone()));
             print::copy_to(move |job, lines| {
                 // If the append fails, the lines still go to standard output.
-                let _ = out.lock().unwrap_or_else(PoisonError::into_inner).append(lines);
+                let _ = out.lock().append(lines);
                 if !job.is_empty() {
-                    let _ = job_output.lock().unwrap_or_else(PoisonError::into_inner).append(job, lines);
+                    let _ = job_output.lock().append(job, lines);
                 }
             });
             Ok(lease)

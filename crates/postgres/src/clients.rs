@@ -4,16 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::net::{Shutdown, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::Activity;
 
 use crate::engine::Role;
 use crate::error::{Result, error};
 use crate::interrupt::Interrupt;
-use crate::lock;
 
 /// The number of connections beyond the limit that are reserved for administrators, like PostgreSQL's
 /// `superuser_reserved_connections`.
@@ -40,20 +40,20 @@ impl ClientState {
     }
 
     pub(crate) fn database(&self) -> String {
-        lock(&self.activity).database.clone()
+        self.activity.lock().database.clone()
     }
 
     /// Records that the client is running the statement `text`.
     pub(crate) fn set_active(&self, text: &str) {
         let end = (0..=text.len().min(MAX_QUERY_BYTES)).rfind(|end| text.is_char_boundary(*end));
-        let (mut activity, now) = (lock(&self.activity), SystemTime::now());
+        let (mut activity, now) = (self.activity.lock(), SystemTime::now());
         text[..end.unwrap_or(0)].clone_into(&mut activity.query);
         (activity.state, activity.query_start, activity.state_change) = (Some("active"), Some(now), now);
     }
 
     /// Records that the server is waiting for the client.
     pub(crate) fn set_idle(&self, state: &'static str, application: &str) {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         application.clone_into(&mut activity.application);
         (activity.state, activity.state_change) = (Some(state), SystemTime::now());
     }
@@ -76,7 +76,7 @@ pub(crate) struct Registration<'a>(&'a Clients, CancelKey);
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        lock(&self.0.by_key).remove(&self.1);
+        self.0.by_key.lock().remove(&self.1);
     }
 }
 
@@ -87,7 +87,7 @@ impl Clients {
 
     pub(crate) fn register(&self, key: CancelKey, client: Arc<ClientState>) -> Result<Registration<'_>> {
         let reserve = if client.interrupt.may_use_admin_reserve() { RESERVED_CONNECTIONS } else { 0 };
-        let mut clients = lock(&self.by_key);
+        let mut clients = self.by_key.lock();
         if clients.len() >= self.limit + reserve {
             let message =
                 format!("sorry, too many clients already: sql.postgres.max-connections is {}", self.limit);
@@ -99,17 +99,17 @@ impl Clients {
 
     /// Handles a cancel request of the wire protocol.
     pub(crate) fn cancel(&self, key: &CancelKey) {
-        lock(&self.by_key).get(key).into_iter().for_each(|client| client.interrupt.cancel());
+        self.by_key.lock().get(key).into_iter().for_each(|client| client.interrupt.cancel());
     }
 
     pub(crate) fn terminate_all(&self) {
-        lock(&self.by_key).values().for_each(|client| client.terminate());
+        self.by_key.lock().values().for_each(|client| client.terminate());
     }
 
     /// Cancels the running statement of the connection `id`, or closes the connection if `terminates` is set.
     /// Returns whether that connection exists.
     pub(crate) fn signal(&self, caller: &Interrupt, id: i32, terminates: bool) -> Result<bool> {
-        let Some(client) = lock(&self.by_key).values().find(|client| client.id == id).cloned() else {
+        let Some(client) = self.by_key.lock().values().find(|client| client.id == id).cloned() else {
             return Ok(false);
         };
         if client.interrupt.user != caller.user && caller.role()? < Role::Administer {
@@ -131,10 +131,10 @@ impl Clients {
     pub(crate) fn activity(&self, viewer: &Interrupt) -> Vec<Activity> {
         let role = viewer.role().unwrap_or(Role::Read);
         let sees_all = role == Role::Administer;
-        let mut clients: Vec<_> = lock(&self.by_key).values().cloned().collect();
+        let mut clients: Vec<_> = self.by_key.lock().values().cloned().collect();
         clients.retain(|client| role > Role::Read || client.interrupt.user == viewer.user);
         let shown = |client: &Arc<ClientState>| {
-            let mut activity = lock(&client.activity).clone();
+            let mut activity = client.activity.lock().clone();
             if sees_all || activity.user == viewer.user {
                 activity.query = hidden(&activity.query).into_owned();
             } else {

@@ -2,16 +2,16 @@
 
 use std::io::ErrorKind;
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql_planner::catalog::ObjectPath;
 
 use crate::engine::{Cluster, Role};
 use crate::error::{Result, error};
-use crate::lock;
 
 /// The permissions with which a query was planned. The user must retain them to fetch its rows.
 pub(crate) struct Permissions {
@@ -37,7 +37,7 @@ impl Interrupt {
     /// Starts a statement's timeout, and clears any earlier cancel request.
     pub(crate) fn begin_statement(&self, timeout: Option<Duration>) {
         self.is_cancelled.store(false, Ordering::Relaxed);
-        *lock(&self.deadline) = timeout.map(|timeout| Instant::now() + timeout);
+        *self.deadline.lock() = timeout.map(|timeout| Instant::now() + timeout);
     }
 
     pub(crate) fn cancel(&self) {
@@ -94,7 +94,7 @@ impl Interrupt {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(error("57014", "canceling statement due to user request"));
         }
-        if lock(&self.deadline).is_some_and(|deadline| Instant::now() >= deadline) {
+        if self.deadline.lock().is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(error("57014", "canceling statement due to statement timeout"));
         }
         let peeked = self.socket.set_nonblocking(true).and_then(|()| self.socket.peek(&mut [0]));

@@ -60,7 +60,3 @@ pub use self::engine::{Role, StagedDdl};
 pub use self::error::{of_coded, of_sql};
 pub use self::server::{Limits, Server};
 pub use self::tables::{RelationCache, Tables};
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -3,10 +3,11 @@
 //! Invariant: the result ends without an error only if the job has finished, or has produced all the rows
 //! that a LIMIT requests.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::queryable::versions::TableVersion;
@@ -23,7 +24,6 @@ use streamkeeper_types::schema::Field;
 use crate::engine::Engine;
 use crate::error::{Result, error, of_coded, of_sql};
 use crate::interrupt::Interrupt;
-use crate::lock;
 use crate::position::{cannot_resume, version_lost_error};
 use crate::query_limit::{Admission, QueryLimiter, QueryPermit};
 
@@ -106,7 +106,7 @@ impl ResultChannel {
     /// Records the final status unless one is already set, and drops the pending output if the status is an
     /// error.
     fn finish(&self, status: Result<()>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.final_status.get_or_insert(status).is_err() {
             state.output = None;
         }
@@ -115,7 +115,7 @@ impl ResultChannel {
 
     /// Passes output to the connection, as soon as it has taken the previous output.
     fn send(&self, output: Output) -> OperatorResult<()> {
-        let (started_at, mut state) = (Instant::now(), lock(&self.state));
+        let (started_at, mut state) = (Instant::now(), self.state.lock());
         while state.final_status.is_none() && state.output.is_some() {
             let waited = started_at.elapsed();
             if waited > STALL_TIMEOUT || waited > CONTENDED_STALL_TIMEOUT && self.limiter.has_waiters() {
@@ -132,11 +132,7 @@ impl ResultChannel {
                     ResultChannelState { output: None, final_status: Some(Err(error("57014", &message))) };
                 return Err(OperatorError::fatal(message));
             }
-            state = self
-                .changed
-                .wait_timeout(state, STALL_CHECK_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            self.changed.wait_for(&mut state, STALL_CHECK_INTERVAL);
         }
         if state.final_status.is_none() {
             state.output = Some(output);
@@ -345,8 +341,8 @@ impl RunningQuery {
 
         let is_empty =
             |state: &mut ResultChannelState| state.output.is_none() && state.final_status.is_none();
-        let waited = self.channel.changed.wait_timeout_while(lock(&self.channel.state), wait, is_empty);
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut state = self.channel.state.lock();
+        self.channel.changed.wait_while_for(&mut state, is_empty, wait);
         if let Some(output) = state.output.take() {
             self.channel.changed.notify_all();
             let Output::Rows(batch) = output else { return Ok(Poll::Batch(output)) };

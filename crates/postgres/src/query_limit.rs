@@ -5,12 +5,13 @@
 //! overloaded server can still be inspected.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Result, error};
 use crate::interrupt::Interrupt;
-use crate::lock;
 
 /// How long a statement may wait for a permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +87,7 @@ pub(crate) struct QueryPermit(Arc<QueryLimiter>);
 
 impl QueryLimiter {
     pub(crate) fn has_waiters(&self) -> bool {
-        !lock(&self.queue).waiting.is_empty()
+        !self.queue.lock().waiting.is_empty()
     }
 
     /// Waits for a permit, until the statement is interrupted or the queue's timeout has passed.
@@ -95,7 +96,7 @@ impl QueryLimiter {
         let started_at = Instant::now();
         let has_reserve = interrupt.may_use_admin_reserve();
 
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.waiting.push_back(wakeup.clone());
 
         let admission = loop {
@@ -110,7 +111,7 @@ impl QueryLimiter {
             if let Err(error) = interrupt.check() {
                 break Err(error);
             }
-            queue = wakeup.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            wakeup.wait_for(&mut queue, POLL_INTERVAL);
         };
 
         queue.waiting.retain(|other| !Arc::ptr_eq(other, &wakeup));
@@ -122,7 +123,7 @@ impl QueryLimiter {
 
 impl Drop for QueryPermit {
     fn drop(&mut self) {
-        let mut queue = lock(&self.0.queue);
+        let mut queue = self.0.queue.lock();
         queue.running -= 1;
         queue.waiting.front().into_iter().for_each(|next| next.notify_one());
     }

@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 
 use crate::clients::{CancelKey, ClientState, Clients, Registration};
@@ -17,7 +18,6 @@ use crate::connection::Connection;
 use crate::engine::Cluster;
 use crate::error::Result;
 use crate::interrupt::Interrupt;
-use crate::lock;
 use crate::login::{Client, StartupRequest, random_bytes, read_startup};
 use crate::query_limit::Admission;
 use crate::session::{Session, SharedState};
@@ -91,7 +91,7 @@ impl Drop for Server {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         // Connect to the listener, to wake the thread that is blocked in `accept`.
         drop(TcpStream::connect_timeout(&self.address, Duration::from_secs(1)));
-        lock(&self.shared.unauthenticated).values().for_each(|socket| close(socket));
+        self.shared.unauthenticated.lock().values().for_each(|socket| close(socket));
         self.shared.sessions.clients.terminate_all();
     }
 }
@@ -109,14 +109,14 @@ impl ServerState {
             }
             if let Err(error) = stream.and_then(|stream| self.spawn_client_thread(number, Arc::new(stream))) {
                 warn!(Retry, %error, "cannot accept a PostgreSQL client connection");
-                lock(&self.unauthenticated).remove(&number);
+                self.unauthenticated.lock().remove(&number);
                 std::thread::sleep(Duration::from_millis(100));
             }
         }
     }
 
     fn spawn_client_thread(self: &Arc<Self>, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
-        let mut unauthenticated = lock(&self.unauthenticated);
+        let mut unauthenticated = self.unauthenticated.lock();
         unauthenticated.insert(number, stream.clone());
         if unauthenticated.len() > self.limits.connections.max(MIN_UNAUTHENTICATED_LIMIT) {
             unauthenticated.pop_first().into_iter().for_each(|(_, oldest)| close(&oldest));
@@ -128,7 +128,7 @@ impl ServerState {
             if let Err(error) = shared.serve(number, stream) {
                 tracing::debug!(%error, "PostgreSQL client disconnected");
             }
-            lock(&shared.unauthenticated).remove(&number);
+            shared.unauthenticated.lock().remove(&number);
         };
         std::thread::Builder::new()
             .name("postgres-client".into())
@@ -155,7 +155,7 @@ impl ServerState {
         let mut key = random_bytes::<8>()?;
         key[..4].copy_from_slice(&id.to_be_bytes());
         let user = client.authenticate(&*self.cluster, from)?;
-        lock(&self.unauthenticated).remove(&number);
+        self.unauthenticated.lock().remove(&number);
         match user.and_then(|user| self.admit(&client, &user, from, key, stream)) {
             Ok((_registration, session)) => Connection::new(client.wire, session).serve(key),
             Err(rejection) => client.wire.put_error("FATAL", &rejection).and_then(|()| client.wire.send()),

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
@@ -17,7 +18,6 @@ use streamkeeper_sql_planner::catalog::{
 };
 use streamkeeper_types::schema::Field;
 
-use crate::lock;
 use crate::values::{type_modifier, type_of};
 
 pub(crate) const PUBLIC_SCHEMA: &str = "public";
@@ -143,7 +143,7 @@ impl Tables {
                 return self.granted_catalog(user);
             }
 
-            let mut cache = lock(&self.relations.0);
+            let mut cache = self.relations.0.lock();
             let mut previous = std::mem::take(&mut *cache);
             let mut relations = self.temporary.clone();
             let mut inputs = Vec::new();
@@ -257,7 +257,7 @@ impl Tables {
     /// The tables with this name in all databases, ignoring case.
     pub(crate) fn by_name(&self, name: &str) -> Vec<Arc<Table>> {
         let lower_case = name.to_lowercase();
-        if let Some(tables) = lock(&self.tables).get(&lower_case) {
+        if let Some(tables) = self.tables.lock().get(&lower_case) {
             return tables.clone();
         }
 
@@ -265,7 +265,7 @@ impl Tables {
         let tables: Vec<_> = paths.into_iter().filter_map(|path| self.table(path)).map(Arc::new).collect();
         // Unknown names are not cached, because clients can send any number of them.
         if !tables.is_empty() {
-            lock(&self.tables).insert(lower_case, tables.clone());
+            self.tables.lock().insert(lower_case, tables.clone());
         }
         tables
     }

@@ -2,9 +2,10 @@
 //! regardless of the database in their name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_openai as openai;
@@ -146,7 +147,7 @@ impl Models {
     }
 
     fn lock_used_models(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 }
 

@@ -8,9 +8,10 @@
 
 mod shard;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::Timestamp;

@@ -5,13 +5,14 @@
 //! task asks only that operator whether it is ready for input.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -67,7 +68,7 @@ struct ResponseQueue {
 
 impl ResponseQueue {
     fn replies(&self) -> MutexGuard<'_, Vec<(u64, Reply)>> {
-        self.replies.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replies.lock()
     }
 }
 
@@ -348,9 +349,9 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     /// after all earlier requests have been sent.
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         while self.in_flight > 0 {
-            drop(
-                self.responses.has_replies.wait_while(self.responses.replies(), |replies| replies.is_empty()),
-            );
+            self.responses
+                .has_replies
+                .wait_while(&mut self.responses.replies(), |replies| replies.is_empty());
             self.advance(out)?;
         }
         Ok(())

@@ -13,10 +13,11 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use arrow::ipc::reader::StreamReader;
 use arrow::ipc::writer::StreamWriter;
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -113,15 +114,15 @@ impl LocalTables {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TableKey, OpenTable>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     pub(crate) fn staged(&self) -> MutexGuard<'_, StagedNames> {
-        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.staged.lock()
     }
 
     pub(crate) fn outdated(&self) -> MutexGuard<'_, BTreeSet<TableKey>> {
-        self.outdated.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outdated.lock()
     }
 
     /// Fails if another process has redefined the table.

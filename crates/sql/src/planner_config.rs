@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
 use streamkeeper_dataflow::queryable::TableName;
@@ -119,7 +120,7 @@ impl RefreshJobSources {
     /// from the declared options.
     pub(crate) fn adapt_source_options(&self, options: &mut BTreeMap<String, String>) {
         streamkeeper_connectors::change_logs::adapt_to_refresh_job(options, self.slot_suffix.as_deref());
-        self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner).insert(options.clone());
+        self.planned.lock().insert(options.clone());
     }
 }
 
@@ -185,14 +186,14 @@ impl PlannerConfig {
         let cause = cause.into();
         self.reject_unless_restored(WarningKind::Chosen(PLAN_VERSION), cause.as_str())?;
         if !self.names_plan_version {
-            self.lossy_constructs.lock().unwrap_or_else(PoisonError::into_inner).insert(cause);
+            self.lossy_constructs.lock().insert(cause);
         }
         Ok(())
     }
 
     /// One of the causes for which the job must not start, if it has any.
     pub(crate) fn lossy_construct(&self) -> Option<String> {
-        self.lossy_constructs.lock().unwrap_or_else(PoisonError::into_inner).first().cloned()
+        self.lossy_constructs.lock().first().cloned()
     }
 
     /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.

@@ -4,9 +4,10 @@
 //! Invariant: the files are read when a connection needs them, and again after they have changed.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore};
 use streamkeeper_net::certificates::{self, HostCheck, Trust};
 use streamkeeper_net::crypto;
@@ -88,7 +89,7 @@ impl ClientStores {
             Source::Pem(..) => None,
         };
         let mtimes: Vec<_> = self.trust_store.iter().chain(&self.key_store).map(modified).collect();
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some((_, config)) = cached.as_ref().filter(|(cached_times, _)| *cached_times == mtimes) {
             return Ok(Arc::clone(config));
         }

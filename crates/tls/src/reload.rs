@@ -5,9 +5,9 @@
 //! logged once.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 
 /// Minimum interval between checks of the files.
@@ -61,7 +61,7 @@ impl<T: Clone> Reloadable<T> {
 
     /// Returns the current value, after reloading it if the files have changed.
     pub fn current(&self) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.last_check.elapsed() >= MIN_CHECK_INTERVAL {
             state.last_check = Instant::now();
             self.reload_if_changed(&mut state);
@@ -124,13 +124,13 @@ mod tests {
 
         let reload = |text: &str| {
             std::fs::write(&path, text).expect("write the file");
-            reloadable.state.lock().expect("the lock is not poisoned").last_check -= MIN_CHECK_INTERVAL;
+            reloadable.state.lock().last_check -= MIN_CHECK_INTERVAL;
             reloadable.current()
         };
         assert_eq!((reload("x"), reload("22"), reload("yyy"), reload("3")), (1, 22, 22, 3));
 
         std::fs::remove_file(&path).expect("remove the file");
-        reloadable.state.lock().expect("the lock is not poisoned").last_check -= MIN_CHECK_INTERVAL;
+        reloadable.state.lock().last_check -= MIN_CHECK_INTERVAL;
         assert_eq!(reloadable.current(), 3);
 
         assert!(Reloadable::new("gone", vec![], || Err::<(), _>("gone")).is_err());

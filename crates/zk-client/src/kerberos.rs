@@ -8,8 +8,9 @@
 //! selects a keytab.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_kerberos::sasl::{Client, Target};
 use streamkeeper_kerberos::{Login, Principal};
@@ -55,7 +56,7 @@ pub enum Role {
 /// The registered settings with their tokens. Equal settings share one entry.
 fn registry() -> MutexGuard<'static, Vec<(Secret, Arc<Kerberos>)>> {
     static REGISTRY: Mutex<Vec<(Secret, Arc<Kerberos>)>> = Mutex::new(Vec::new());
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+    REGISTRY.lock()
 }
 
 impl Kerberos {

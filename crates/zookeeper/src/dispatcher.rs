@@ -5,8 +5,9 @@
 //! connection sets all watches before it sends any other request.
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_zk_client::client::{Chroot, Incoming, Pipeline, Reply, ResponseBody};
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::numbers::op;
@@ -57,7 +58,7 @@ impl Dispatcher {
     }
 
     fn lock(&self) -> MutexGuard<'_, DispatcherState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Queues `request` immediately, and returns a future of its response. Dropping the future does not cancel

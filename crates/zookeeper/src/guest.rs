@@ -1,7 +1,7 @@
 //! The process's guest login. It admits clients without the cluster's credentials, such as those of tables, to a
 //! keeper that requires authentication. No ACL names it.
 
-use std::sync::{PoisonError, RwLock};
+use parking_lot::RwLock;
 
 use crate::options::{Access, Options};
 
@@ -15,7 +15,7 @@ static GUEST_LOGIN: RwLock<Option<GuestLogin>> = RwLock::new(None);
 /// Makes this process's clients of the servers in `quorum` also authenticate with these `user:password` credentials.
 pub fn set_guest_login(quorum: &str, credentials: String) {
     let login = GuestLogin { quorum: quorum.to_owned(), credentials };
-    *GUEST_LOGIN.write().unwrap_or_else(PoisonError::into_inner) = Some(login);
+    *GUEST_LOGIN.write() = Some(login);
 }
 
 /// The guest credentials for a client's connection to `server`, if that server belongs to the cluster.
@@ -24,7 +24,7 @@ pub(crate) fn credentials(options: &Options, server: &str) -> Option<String> {
     if options.access == Access::Creator {
         return None;
     }
-    let login = GUEST_LOGIN.read().unwrap_or_else(PoisonError::into_inner);
+    let login = GUEST_LOGIN.read();
     let login = login.as_ref()?;
     servers(&login.quorum).any(|own| own == server).then(|| login.credentials.clone())
 }

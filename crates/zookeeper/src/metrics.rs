@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::error::Error;
 
@@ -57,7 +58,7 @@ impl Counters {
             Err(error) if error.is_transient() => drop(self.connection_losses.fetch_add(1, Relaxed)),
             Err(_) => drop(self.refused.fetch_add(1, Relaxed)),
         }
-        let mut latencies = self.latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latencies = self.latencies.lock();
         latencies.push_back(latency);
         if latencies.len() > MAX_LATENCY_SAMPLES {
             latencies.pop_front();
@@ -77,8 +78,7 @@ impl Counters {
     }
 
     pub(crate) fn snapshot(&self) -> Metrics {
-        let mut sorted: Vec<Duration> =
-            self.latencies.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
+        let mut sorted: Vec<Duration> = self.latencies.lock().iter().copied().collect();
         sorted.sort_unstable();
         Metrics {
             requests: self.requests.load(Relaxed),

@@ -3,9 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::jobs::{parse_file_row, parse_printed_row};
 use super::schedule::{Arrival, Arrivals};
@@ -46,7 +48,7 @@ impl ArrivalLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Arrivals>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records the rows on a TaskManager's standard output, until the process closes it.

@@ -1,9 +1,8 @@
 //! Materializes a query's changelog, from Streamkeeper or from Flink, into its final rows.
 
-use std::sync::{Mutex, PoisonError};
-
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
+use parking_lot::Mutex;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -35,13 +34,13 @@ impl RowCollector {
     pub(super) fn begin(&self, columns: &[Field], max_rows: usize) -> OperatorResult<()> {
         let collected =
             CollectedRows { rows: MaterializedChangelog::new(columns)?, max_rows, has_retractions: false };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(collected);
+        *self.0.lock() = Some(collected);
         Ok(())
     }
 
     /// Returns the final rows as text, and whether they are in arrival order.
     pub(super) fn finish(&self, columns: &[Field], config: &Config) -> Result<(Vec<Row>, bool), Failure> {
-        let collected = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let collected = self.0.lock().take();
         let Some(collected) = collected else { return Ok((Vec::new(), true)) };
         let zone = time_zone(config);
         let mut rows = Vec::with_capacity(collected.rows.len());
@@ -58,7 +57,7 @@ impl RowCollector {
 
 impl RowConsumer for RowCollector {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        let mut collected = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut collected = self.0.lock();
         let collected = collected.as_mut().ok_or_else(|| {
             OperatorError::fatal("rows arrived before the result collector was initialized")
         })?;

@@ -3,8 +3,8 @@
 //! Invariant: the output of [`print_message`] and of the log stays readable while a live display is drawn.
 
 use std::io::{IsTerminal, Write};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_diagnostics::WarningKind;
 pub(crate) use streamkeeper_text::visible;
 use unicode_width::UnicodeWidthChar;
@@ -16,7 +16,7 @@ use super::messages::{self, Message};
 static LIVE_DISPLAY_LINES: Mutex<usize> = Mutex::new(0);
 
 fn lock_display_height() -> MutexGuard<'static, usize> {
-    LIVE_DISPLAY_LINES.lock().unwrap_or_else(PoisonError::into_inner)
+    LIVE_DISPLAY_LINES.lock()
 }
 
 /// Prints a message on standard error.

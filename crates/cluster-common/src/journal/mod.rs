@@ -15,10 +15,11 @@ mod ring;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::warn;
 
@@ -26,7 +27,6 @@ pub use self::event::cut;
 pub use self::event::{ClusterEvent, JournalEntry, Kind};
 use self::ring::EventRing;
 pub use self::ring::{EventFilter, MAX_EVENTS, merge};
-use crate::lock::lock;
 use crate::time::now_ms;
 
 /// Maximum number of events queued for the journal file. Further events are not written, and the file records
@@ -192,7 +192,7 @@ impl Journal {
     }
 
     fn ring(&self) -> MutexGuard<'_, EventRing> {
-        lock(&self.0.ring)
+        self.0.ring.lock()
     }
 }
 

@@ -24,17 +24,17 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_cluster_alerts::settings::{Receiver, Settings};
 use streamkeeper_cluster_alerts::state::{
     ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, Silence,
 };
 use streamkeeper_cluster_alerts::{acknowledgement, deliver, message};
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 
 pub use self::acknowledgement::AlertAction;
@@ -135,7 +135,7 @@ impl Alerts {
     }
 
     fn lock(&self) -> MutexGuard<'_, AlertsSnapshot> {
-        lock(&self.snapshot)
+        self.snapshot.lock()
     }
 
     /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.

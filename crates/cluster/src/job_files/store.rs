@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore, JobsView};
 use streamkeeper_files::path::{absolute, is_remote};
@@ -89,7 +88,7 @@ impl ChunkStore {
 
     /// Prevents this JobManager from deleting chunks until the result is dropped.
     pub(crate) fn block_deletion(&self) -> RwLockReadGuard<'_, ()> {
-        self.deletion_lock.read().unwrap_or_else(PoisonError::into_inner)
+        self.deletion_lock.read()
     }
 
     fn directory(&self) -> Result<PathBuf> {
@@ -119,7 +118,7 @@ impl ChunkStore {
     }
 
     fn reserve(&self, name: &str, cost: u64) -> std::result::Result<(), UploadError> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         pending.retain(|_, chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
         let budget = self.max_bytes.max(MAX_CHUNK_BYTES as u64).saturating_mul(MAX_PENDING_JOBS);
         let uploads = pending.get(name).map_or(0, |chunk| chunk.uploads);
@@ -149,7 +148,7 @@ impl ChunkStore {
 
     /// Writes a chunk even if it exists, which resets its age and repairs a corrupt copy.
     fn write(&self, directory: &Path, name: &str, chunk: &[u8]) -> Result<()> {
-        *lock(&self.last_sweep) = None;
+        *self.last_sweep.lock() = None;
         let path = directory.join(name);
         let written = match is_remote(directory) {
             true => disk::write_object(&path, chunk.to_vec(), true).map(drop),
@@ -185,7 +184,7 @@ impl ChunkStore {
             }
         }
 
-        lock(&self.uses).record(files.iter().flat_map(|file| &file.chunks), SystemTime::now());
+        self.uses.lock().record(files.iter().flat_map(|file| &file.chunks), SystemTime::now());
         spec.details.file_store = Some(directory.to_path_buf());
         Ok(None)
     }
@@ -195,8 +194,8 @@ impl ChunkStore {
         let files = files_of(spec).unwrap_or_default();
         let chunks: BTreeSet<String> = files.into_iter().flat_map(|file| file.chunks).collect();
 
-        let mut pending = lock(&self.pending);
-        lock(&self.uses).record(chunks.iter().filter(|name| pending.contains_key(*name)), SystemTime::now());
+        let mut pending = self.pending.lock();
+        self.uses.lock().record(chunks.iter().filter(|name| pending.contains_key(*name)), SystemTime::now());
         pending.retain(|name, chunk| {
             chunk.uploads -= usize::from(chunks.contains(name));
             chunk.uploads > 0
@@ -207,12 +206,12 @@ impl ChunkStore {
     /// an unnecessary sweep.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
         let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
-        lock(&self.uses).record(&needed, SystemTime::now());
+        self.uses.lock().record(&needed, SystemTime::now());
 
         // Record the sweep before deleting, so that a concurrent write resets `last_sweep` and forces another
         // sweep.
         {
-            let mut last_sweep = lock(&self.last_sweep);
+            let mut last_sweep = self.last_sweep.lock();
             if last_sweep
                 .as_ref()
                 .is_some_and(|(swept, at)| *swept == needed && at.elapsed() < FULL_SWEEP_INTERVAL)
@@ -224,7 +223,7 @@ impl ChunkStore {
 
         let is_complete = self.delete_except(&needed);
         if !matches!(is_complete, Ok(true)) {
-            *lock(&self.last_sweep) = None;
+            *self.last_sweep.lock() = None;
         }
         is_complete.map(drop)
     }
@@ -245,7 +244,7 @@ impl ChunkStore {
             return Ok(count == 0);
         }
 
-        let Ok(_exclusive) = self.deletion_lock.try_write() else { return Ok(false) };
+        let Some(_exclusive) = self.deletion_lock.try_write() else { return Ok(false) };
         block_on(self.cluster.sync())?;
         let jobs = block_on(JobStore::new(self.cluster.clone()).list())?;
         let Some(needed) = chunks_needed_by(&jobs) else { return Ok(false) };
@@ -262,13 +261,13 @@ impl ChunkStore {
     /// Whether a job that uses the chunk may be about to be submitted.
     fn may_be_needed_soon(&self, directory: &Path, name: &str) -> bool {
         let is_pending =
-            lock(&self.pending).get(name).is_some_and(|chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
+            self.pending.lock().get(name).is_some_and(|chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
         if is_pending {
             return true;
         }
 
         let written = disk::about(&directory.join(name)).ok().and_then(|about| about.modified);
-        written.is_none_or(|written| !lock(&self.uses).may_delete(name, written, SystemTime::now()))
+        written.is_none_or(|written| !self.uses.lock().may_delete(name, written, SystemTime::now()))
     }
 }
 

@@ -5,9 +5,8 @@
 //! was lost.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::ids::WorkerId;
 
 use crate::rpc::connection::Connection;
@@ -34,7 +33,7 @@ impl Connections {
     /// Adds a connection and closes the previous one. No command is sent until [`Self::admit`].
     pub(crate) fn insert(&self, worker: WorkerId, number: u64, connection: Connection) {
         if let Some(old) =
-            lock(&self.open).insert(worker, OpenConnection { number, connection, is_registered: false })
+            self.open.lock().insert(worker, OpenConnection { number, connection, is_registered: false })
         {
             old.connection.close();
         }
@@ -42,19 +41,19 @@ impl Connections {
 
     /// Allows commands to be sent to a registered TaskManager.
     pub(crate) fn admit(&self, worker: &WorkerId) {
-        if let Some(open) = lock(&self.open).get_mut(worker) {
+        if let Some(open) = self.open.lock().get_mut(worker) {
             open.is_registered = true;
         }
     }
 
     /// Whether `number` identifies the TaskManager's current connection.
     pub(crate) fn is_current(&self, worker: &WorkerId, number: u64) -> bool {
-        lock(&self.open).get(worker).is_some_and(|open| open.number == number)
+        self.open.lock().get(worker).is_some_and(|open| open.number == number)
     }
 
     /// Removes a closed connection.
     pub(crate) fn remove(&self, worker: &WorkerId) {
-        lock(&self.open).remove(worker);
+        self.open.lock().remove(worker);
     }
 
     /// Sends a command, or drops it if the TaskManager has no admitted connection.
@@ -65,7 +64,7 @@ impl Connections {
     /// As [`Self::send`]. Returns whether the TaskManager has an admitted connection.
     pub(crate) fn try_send(&self, worker: &WorkerId, command: Command) -> bool {
         let message = FromLeader { epoch: self.epoch, command };
-        let connections = lock(&self.open);
+        let connections = self.open.lock();
         let Some(open) = connections.get(worker).filter(|open| open.is_registered) else { return false };
         open.connection.send(&message);
         true
@@ -73,12 +72,12 @@ impl Connections {
 
     /// Breaks all connections, to simulate a network failure.
     pub(crate) fn break_all(&self) {
-        lock(&self.open).values().for_each(|open| open.connection.close());
+        self.open.lock().values().for_each(|open| open.connection.close());
     }
 
     /// Closes and removes all connections.
     pub(crate) fn close(&self) {
-        for open in std::mem::take(&mut *lock(&self.open)).into_values() {
+        for open in std::mem::take(&mut *self.open.lock()).into_values() {
             open.connection.close();
         }
     }

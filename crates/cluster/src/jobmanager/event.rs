@@ -1,9 +1,9 @@
 //! The events of the JobManager's main thread, and the handshake with incoming RPC connections.
 
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
@@ -83,7 +83,7 @@ pub(crate) fn on_hello(
     key: Option<ClusterKey>,
 ) -> Arc<HelloHandler> {
     Arc::new(move |hello: Hello, mut stream: Stream| {
-        let epoch = *lock(&leading);
+        let epoch = *leading.lock();
         let refusal = match (&hello.role, epoch) {
             (_, None) => Welcome::Refused("this JobManager is not the leader".to_owned()),
             (PeerRole::TaskManager { epoch: peer_epoch, .. }, Some(own_epoch)) if *peer_epoch > own_epoch => {

@@ -3,9 +3,7 @@
 //! Invariant: once [`Fence::close`] has returned, the job master sends no more commands. It does not treat a
 //! checkpoint with an unknown outcome as failed, because it learns of its own termination first.
 
-use std::sync::{Condvar, Mutex, PoisonError};
-
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::{Condvar, Mutex};
 
 /// The fence of one job master.
 #[derive(Debug, Default)]
@@ -17,7 +15,7 @@ pub(crate) struct Fence {
 impl Fence {
     /// Runs `send`, unless the master was replaced.
     pub(crate) fn run_if_open(&self, send: impl FnOnce()) {
-        let closed = lock(&self.closed);
+        let closed = self.closed.lock();
         if !*closed {
             send();
         }
@@ -25,20 +23,20 @@ impl Fence {
 
     /// Whether the master was replaced.
     pub(crate) fn is_closed(&self) -> bool {
-        *lock(&self.closed)
+        *self.closed.lock()
     }
 
     /// Closes the fence. Call this only after notifying the master that it is replaced.
     pub(crate) fn close(&self) {
-        *lock(&self.closed) = true;
+        *self.closed.lock() = true;
         self.closed_signal.notify_all();
     }
 
     /// Blocks until the fence is closed.
     pub(crate) fn wait(&self) {
-        let mut closed = lock(&self.closed);
+        let mut closed = self.closed.lock();
         while !*closed {
-            closed = self.closed_signal.wait(closed).unwrap_or_else(PoisonError::into_inner);
+            self.closed_signal.wait(&mut closed);
         }
     }
 }

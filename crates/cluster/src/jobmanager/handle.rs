@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::Journal;
 use streamkeeper_cluster_common::time::{monotonic_ms, now_ms};

@@ -2,14 +2,13 @@
 //! so that an idle leader rarely polls ZooKeeper.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_zookeeper::block_on;
@@ -86,9 +85,9 @@ impl Documents {
 impl JobManagerHandle {
     fn cache_of(&self, kind: IntentKind) -> MutexGuard<'_, CachedIntents> {
         match kind {
-            IntentKind::Backfill => lock(&self.intent_cache.backfills),
-            IntentKind::SlotRelease => lock(&self.intent_cache.slot_releases),
-            IntentKind::SharedReaders => lock(&self.intent_cache.shared_readers),
+            IntentKind::Backfill => self.intent_cache.backfills.lock(),
+            IntentKind::SlotRelease => self.intent_cache.slot_releases.lock(),
+            IntentKind::SharedReaders => self.intent_cache.shared_readers.lock(),
         }
     }
 

@@ -5,9 +5,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::warn;
 
@@ -75,7 +75,7 @@ impl IoExecutor {
         #[cfg_attr(not(test), expect(irrefutable_let_patterns, reason = "there is no simulation then"))]
         let IoBackend::Threads(queues) = &self.0 else { return };
         {
-            let mut queues = lock(queues);
+            let mut queues = queues.lock();
             match queues.jobs.entry(job) {
                 Entry::Occupied(mut queue) => return queue.get_mut().push_back(Box::new(work)),
                 Entry::Vacant(queue) => {
@@ -99,9 +99,9 @@ impl IoExecutor {
 
 fn serve(queues: &Mutex<WorkQueues>) {
     loop {
-        let Some(job) = lock(queues).next_job() else { return };
+        let Some(job) = queues.lock().next_job() else { return };
         loop {
-            let Some(work) = lock(queues).next_work(job) else { break };
+            let Some(work) = queues.lock().next_work(job) else { break };
             if catch_unwind(AssertUnwindSafe(work)).is_err() {
                 tracing::error!(%job, "background work for the job panicked");
             }

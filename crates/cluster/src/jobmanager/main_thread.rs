@@ -1,12 +1,12 @@
 //! The JobManager's main thread: takes part in the election, and acts as a standby or as the leader.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::monotonic_ms;
 use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::drains::Drains;
@@ -350,7 +350,7 @@ impl MainThread {
             leader.step(dispatcher::Event::Suspended);
         }
         self.leader = Some(leader);
-        *lock(&self.leader_epoch) = Some(epoch);
+        *self.leader_epoch.lock() = Some(epoch);
     }
 
     fn step_down(&mut self, why: &str) {
@@ -363,7 +363,7 @@ impl MainThread {
     }
 
     fn abandon_leadership(&mut self) {
-        *lock(&self.leader_epoch) = None;
+        *self.leader_epoch.lock() = None;
         self.pending_leadership = None;
         self.standbys.clear();
         if let Some(leader) = self.leader.take() {
@@ -476,7 +476,7 @@ impl Simulated<'_> {
 
     /// The epoch in which a handshake would be accepted, if any.
     pub(super) fn accepting_epoch(&self) -> Option<u64> {
-        *lock(&self.0.leader_epoch)
+        *self.0.leader_epoch.lock()
     }
 
     /// Adds a TaskManager connection that was accepted in `epoch`, and returns its number.

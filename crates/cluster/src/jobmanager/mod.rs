@@ -90,11 +90,12 @@ pub mod view;
 mod watches;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc;
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry, JournalOptions, Kind};
 use streamkeeper_cluster_network::TlsSettings;

@@ -4,7 +4,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_diagnostics::warn;
 
 use super::event::LeaderEpoch;
@@ -44,7 +43,7 @@ impl PeriodicTasks {
         let run = move || {
             let mut last_reason: Option<String> = None;
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                if lock(&leader_epoch).is_none() {
+                if leader_epoch.lock().is_none() {
                     continue;
                 }
                 let reason = work(&handle).err().map(|error| error.to_string());

@@ -1,11 +1,11 @@
 //! The in-memory state that the checks of a pipeline job share with each other and with users' requests.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 /// The entry of each pipeline job that this leader has followed.
@@ -36,23 +36,23 @@ pub(super) struct SnapshotProgress {
 
 impl PipelineRegistry {
     pub(super) fn entry(&self, job: JobId) -> Arc<PipelineEntry> {
-        Arc::clone(lock(&self.0).entry(job).or_default())
+        Arc::clone(self.0.lock().entry(job).or_default())
     }
 
     pub(super) fn retain(&self, is_needed: impl Fn(JobId) -> bool) {
-        lock(&self.0).retain(|job, _| is_needed(*job));
+        self.0.lock().retain(|job, _| is_needed(*job));
     }
 
     /// The problems of each job, by id.
     pub(super) fn problems(&self) -> BTreeMap<String, Option<Vec<String>>> {
-        lock(&self.0).iter().map(|(job, entry)| (job.to_string(), lock(&entry.problems).clone())).collect()
+        self.0.lock().iter().map(|(job, entry)| (job.to_string(), entry.problems.lock().clone())).collect()
     }
 }
 
 impl PipelineEntry {
     /// Records a version's progress, and returns for how long it has been the same.
     pub(super) fn stalled_for(&self, progress: SnapshotProgress) -> Duration {
-        let mut last = lock(&self.progress);
+        let mut last = self.progress.lock();
         last.take_if(|(known, _)| *known != progress);
         last.get_or_insert_with(|| (progress, Instant::now())).1.elapsed()
     }

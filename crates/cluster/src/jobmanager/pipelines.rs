@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -136,7 +135,7 @@ impl JobManagerHandle {
                 continue;
             }
 
-            let step_guard = lock(&entry.step_lock);
+            let step_guard = entry.step_lock.lock();
             let checked = if has_failed {
                 self.resume_pipeline(job, &mut *controller)
             } else {
@@ -188,7 +187,7 @@ impl JobManagerHandle {
                 if is_upgraded { POLL_INTERVAL } else { controller.interval() }.max(delay),
             );
         }
-        *lock(&entry.problems) = Some(Vec::new());
+        *entry.problems.lock() = Some(Vec::new());
     }
 
     /// Whether the job's spec has changed since it had these `documents`.
@@ -221,7 +220,7 @@ impl JobManagerHandle {
     }
 
     fn report_problems(&self, job: JobId, problems: Vec<String>) {
-        let known = lock(&self.pipelines.entry(job).problems).replace(problems.clone()).unwrap_or_default();
+        let known = self.pipelines.entry(job).problems.lock().replace(problems.clone()).unwrap_or_default();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             warn!(Retry, "job {job}: {problem}");
             self.journal()
@@ -296,7 +295,7 @@ impl JobManagerHandle {
         }
 
         let entry = self.pipelines.entry(job);
-        let _step_guard = lock(&entry.step_lock);
+        let _step_guard = entry.step_lock.lock();
         let started_at = Instant::now();
         while self.is_upgrading(job)? && started_at.elapsed() < UPGRADE_TIMEOUT {
             std::thread::sleep(POLL_INTERVAL);

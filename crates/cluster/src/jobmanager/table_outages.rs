@@ -11,7 +11,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::intents::IntentKind;
@@ -127,7 +126,7 @@ impl OutageMonitor {
             tables.entry(table).and_modify(|details| details.outage = observed);
         }
 
-        *lock(&handle.stale_causes) = describe_causes(&stale_tables(&tables));
+        *handle.stale_causes.lock() = describe_causes(&stale_tables(&tables));
         self.last_idle_inputs = is_idle.then_some(inputs);
         result
     }
@@ -255,7 +254,7 @@ fn describe_causes(stale: &BTreeMap<TableName, StaleTable>) -> BTreeMap<String, 
 impl JobManagerHandle {
     /// Describes each job that makes tables stale, by its id. Only the leader knows them.
     pub(crate) fn stale_causes(&self) -> BTreeMap<String, String> {
-        lock(&self.stale_causes).clone()
+        self.stale_causes.lock().clone()
     }
 
     /// Whether a job, live or ended, is known to have computed a materialized table.

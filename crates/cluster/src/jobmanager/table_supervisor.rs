@@ -12,7 +12,7 @@
 pub(super) mod steps;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, TryLockError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::Result;
@@ -108,10 +108,7 @@ impl JobManagerHandle {
         mark: impl FnOnce(&mut TableDetails),
     ) -> Result<()> {
         // A running statement would conflict with this write, so leave it to a later check.
-        let statement_guard = self.statement_lock.try_write();
-        if matches!(statement_guard, Err(TryLockError::WouldBlock)) {
-            return Ok(());
-        }
+        let Some(_statement_guard) = self.statement_lock.try_write() else { return Ok(()) };
 
         let current = self.current_object(table)?.filter(|(_, current)| *current == version);
         let Some((object, _)) = current else { return Ok(()) };
@@ -155,7 +152,7 @@ impl JobManagerHandle {
     }
 
     fn serve_last_checkpoint(&self, table: &TableEntry<'_>, failed: &Job) -> Result<()> {
-        let _statement_guard = self.statement_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let _statement_guard = self.statement_lock.write();
         // A statement may have resumed the table meanwhile.
         if self.current_object(&table.name)?.is_none_or(|(_, version)| version != table.version) {
             return Ok(());

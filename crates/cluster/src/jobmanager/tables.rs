@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::{Error, Result};
@@ -99,7 +98,7 @@ impl JobManagerHandle {
         let mut jobs = AffectedJobs::default();
         sealed::seal_changes(&mut changes, self.planner())?;
 
-        let statement_guard = self.statement_lock.read().unwrap_or_else(PoisonError::into_inner);
+        let statement_guard = self.statement_lock.read();
         let mut starts = self.decide_table_starts(&mut changes)?;
         let begun = changes
             .iter_mut()

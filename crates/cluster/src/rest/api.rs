@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use axum::extract::rejection::{BytesRejection, RawPathParamsRejection};
@@ -11,11 +11,11 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde_json::Value;
 use streamkeeper_cluster_access::Role;
 use streamkeeper_cluster_access::audit::AuditLogWriter;
 use streamkeeper_cluster_common::error::Error;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::monitoring::process::{ProcessMeter, ProcessStatus};
@@ -124,7 +124,7 @@ impl ApiState {
 
     /// This process's resource usage.
     pub(super) fn process(&self) -> ProcessStatus {
-        lock(&self.process).read()
+        self.process.lock().read()
     }
 
     /// A client for requests to other JobManagers with these credentials.
@@ -181,12 +181,12 @@ pub(super) struct AffectedObjects(pub(super) Arc<Mutex<Vec<String>>>);
 impl RestRequest {
     /// Adds an affected table or job to the request's audit log entry.
     pub(super) fn audit(&self, object: String) {
-        lock(&self.objects.0).push(object);
+        self.objects.0.lock().push(object);
     }
 
     /// Removes the affected tables and jobs, for work that is audited after the response.
     pub(super) fn take_audited(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.objects.0))
+        std::mem::take(&mut self.objects.0.lock())
     }
 
     /// A path parameter.

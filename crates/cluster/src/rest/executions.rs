@@ -4,12 +4,12 @@
 //! JobManager knows the id, so a client can repeat either request after a lost connection or a failover.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -48,7 +48,7 @@ pub(super) struct Execution<T, S = ()> {
 impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
     /// Starts the work on a thread of its own, unless it has been started.
     pub(super) fn start(self: &Arc<Self>) {
-        let Some(work) = lock(&self.work).take() else { return };
+        let Some(work) = self.work.lock().take() else { return };
         let execution = self.clone();
         let run = move || {
             let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&execution)));
@@ -62,17 +62,16 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
     }
 
     fn end(&self, outcome: Result<T, CodedError>) {
-        *lock(&self.outcome) = Some(outcome);
+        *self.outcome.lock() = Some(outcome);
         self.end_signal.notify_all();
     }
 
     /// Waits at most `timeout` for the outcome.
     pub(super) fn poll(&self, timeout: Duration) -> Result<Option<T>, RestError> {
-        *lock(&self.polled_at) = Instant::now();
-        let waited =
-            self.end_signal.wait_timeout_while(lock(&self.outcome), timeout, |outcome| outcome.is_none());
-        let outcome = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
-        outcome.transpose().map_err(|reason| RestError::bad_request(reason.to_string()))
+        *self.polled_at.lock() = Instant::now();
+        let mut outcome = self.outcome.lock();
+        self.end_signal.wait_while_for(&mut outcome, |outcome| outcome.is_none(), timeout);
+        outcome.clone().transpose().map_err(|reason| RestError::bad_request(reason.to_string()))
     }
 
     /// Requests cancellation. The work may have taken effect already.
@@ -90,12 +89,12 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Execution<T, S> {
     }
 
     fn is_abandoned(&self) -> bool {
-        lock(&self.polled_at).elapsed() > CLIENT_TIMEOUT
+        self.polled_at.lock().elapsed() > CLIENT_TIMEOUT
     }
 
     fn is_running(&self) -> bool {
-        let is_started = lock(&self.work).is_none();
-        is_started && lock(&self.outcome).is_none()
+        let is_started = self.work.lock().is_none();
+        is_started && self.outcome.lock().is_none()
     }
 }
 
@@ -116,7 +115,7 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Executions<T, S> {
         shared: S,
         work: impl FnOnce(&Execution<T, S>) -> Result<T, CodedError> + Send + 'static,
     ) -> Result<Arc<Execution<T, S>>, RestError> {
-        let mut executions = lock(&self.0);
+        let mut executions = self.0.lock();
         executions.retain(|_, execution| execution.is_running() || !execution.is_abandoned());
         if executions.values().filter(|execution| execution.is_running()).count() >= MAX_RUNNING {
             let message =
@@ -125,7 +124,7 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Executions<T, S> {
         }
         if executions.len() >= MAX_RETAINED {
             let idle = executions.iter().filter(|(_, execution)| !execution.is_running());
-            let oldest = idle.min_by_key(|(_, execution)| *lock(&execution.polled_at)).map(|(id, _)| *id);
+            let oldest = idle.min_by_key(|(_, execution)| *execution.polled_at.lock()).map(|(id, _)| *id);
             executions.retain(|id, _| Some(*id) != oldest);
         }
 
@@ -141,7 +140,7 @@ impl<T: Clone + Send + 'static, S: Send + Sync + 'static> Executions<T, S> {
     }
 
     pub(super) fn get(&self, id: &str) -> Result<Arc<Execution<T, S>>, RestError> {
-        let found = id.parse().ok().and_then(|id: JobId| lock(&self.0).get(&id).cloned());
+        let found = id.parse().ok().and_then(|id: JobId| self.0.lock().get(&id).cloned());
         found.ok_or_else(|| {
             let message = "The statement is unknown here, as after a failover: read the table to see whether it took effect";
             RestError::not_found(SqlState::StatementCompletionUnknown.error(message).to_string())

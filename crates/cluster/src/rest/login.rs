@@ -14,7 +14,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use streamkeeper_cluster_access::audit::AuditEntry;
 use streamkeeper_cluster_access::{AuthenticationError, Authenticator, Role, User};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_net::http::ClientCertificate;
 
@@ -91,7 +90,7 @@ pub(super) async fn authorize_and_audit(
     entry.time_ms = now_ms();
     // Write the audit line before the client gets the response.
     let objects = response.extensions().get::<AffectedObjects>().cloned().unwrap_or_default();
-    let write = move || audit.write_with_objects(&entry, &lock(&objects.0), is_rejected || is_unmatched);
+    let write = move || audit.write_with_objects(&entry, &objects.0.lock(), is_rejected || is_unmatched);
     if tokio::task::spawn_blocking(write).await.is_err() {
         tracing::error!("a request could not be written to the audit log");
     }

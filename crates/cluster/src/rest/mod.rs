@@ -72,14 +72,14 @@ mod zookeeper;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_access::Authenticator;
 use streamkeeper_cluster_access::audit::AuditLogWriter;
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_dataflow::monitoring::process::ProcessMeter;
 use streamkeeper_diagnostics::warn;
@@ -239,7 +239,7 @@ async fn sample_trends(api: Arc<ApiState>) {
             let view = api.handle.view()?;
             let latencies = api.handle.cluster().zookeeper().metrics().latency_ms;
             let latencies = latencies.map(|[_, p50, _, p99, _]| [p50, p99]);
-            let process = lock(&meter).read();
+            let process = meter.lock().read();
             api.trends.record_sample(ClockReading::read(), &view, &process, latencies);
             Ok::<_, Error>(())
         };

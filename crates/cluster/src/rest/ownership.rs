@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec, JobStore};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -40,7 +39,7 @@ pub(super) fn check(api: &ApiState, request: &RestRequest, job: JobId) -> Result
 }
 
 fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestError> {
-    let mut cache = lock(&api.query_owners);
+    let mut cache = api.query_owners.lock();
     cache.retain(|_, (_, fetched)| fetched.elapsed() < CACHE_TTL);
     if let Some((owner, fetched)) =
         cache.get_mut(&job).filter(|(owner, _)| owner.as_ref().is_none_or(|owner| owner == user))
@@ -63,6 +62,6 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
         JobRole::Query { owner } => owner,
         _ => None,
     };
-    lock(&api.query_owners).insert(job, (owner.clone(), Instant::now()));
+    api.query_owners.lock().insert(job, (owner.clone(), Instant::now()));
     Ok(owner)
 }

@@ -5,11 +5,11 @@
 //! Invariant: on one leader, that write waits for the step in progress, and no step of the earlier apply follows it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::error::Error;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_zookeeper::block_on;
 
 use super::reply::{Reply, RestError};
@@ -22,7 +22,7 @@ pub(super) struct ProjectLocks(Mutex<BTreeMap<String, Arc<Mutex<()>>>>);
 
 impl ProjectLocks {
     pub(super) fn of(&self, project: &str) -> Arc<Mutex<()>> {
-        let mut locks = lock(&self.0);
+        let mut locks = self.0.lock();
         locks.retain(|_, project_lock| Arc::strong_count(project_lock) > 1);
         locks.entry(project.to_owned()).or_default().clone()
     }
@@ -44,7 +44,7 @@ impl ProjectLocks {
         })?;
 
         let project_lock = self.of(project);
-        let _step_guard = lock(&project_lock);
+        let _step_guard = project_lock.lock();
         if block_on(handle.cluster().project_version(project)).map_err(Error::from)? != Some(version) {
             let message =
                 format!("another apply of the project `{project}` has started, so this one ends here");

@@ -4,7 +4,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::projects::ProjectRecord;
 use streamkeeper_zookeeper::block_on;
@@ -44,7 +43,7 @@ pub(super) fn write(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
     let project = request.param("project");
     request.audit(format!("apply project {project}"));
     let project_lock = api.project_locks.of(project);
-    let _step_guard = lock(&project_lock);
+    let _step_guard = project_lock.lock();
     let version =
         block_on(api.handle.cluster().write_project(project, &record, version)).map_err(Error::from)?;
     Ok(json!({ "version": version }).into())

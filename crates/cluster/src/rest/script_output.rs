@@ -1,7 +1,8 @@
 //! What a running script shares with the requests of its client.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::console::ScriptEvent;
 

@@ -3,9 +3,8 @@
 //! Invariant: at most [`MAX_PEERS`] peers are remembered, each until it is accepted or has stopped retrying.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 
 use super::version::{MIN_PROTOCOL, PROTOCOL};
 
@@ -32,7 +31,7 @@ pub(crate) struct RejectedPeers(Mutex<BTreeMap<String, (u32, u64)>>);
 
 impl RejectedPeers {
     pub(crate) fn reject(&self, peer: &str, protocol: u32, now_ms: u64) {
-        let mut peers = lock(&self.0);
+        let mut peers = self.0.lock();
         peers.retain(|_, (_, at)| now_ms.saturating_sub(*at) < EXPIRY_MS);
         if peers.len() < MAX_PEERS || peers.contains_key(peer) {
             peers.insert(peer.to_owned(), (protocol, now_ms));
@@ -42,12 +41,12 @@ impl RejectedPeers {
     /// Removes a peer that has offered a supported version. A peer of the next release does so on its second
     /// attempt.
     pub(crate) fn accept(&self, peer: &str) {
-        lock(&self.0).remove(peer);
+        self.0.lock().remove(peer);
     }
 
     /// The protocol version of each peer that is being rejected.
     pub(crate) fn current(&self, now_ms: u64) -> BTreeMap<String, u32> {
-        let peers = lock(&self.0);
+        let peers = self.0.lock();
         let recent = peers.iter().filter(|(_, (_, at))| now_ms.saturating_sub(*at) < EXPIRY_MS);
         recent.map(|(peer, (protocol, _))| (peer.clone(), *protocol)).collect()
     }

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::time::monotonic_ms;
 use streamkeeper_cluster_network::tls_mismatch::{self, TlsSide};
 use streamkeeper_diagnostics::warn;
@@ -44,7 +44,7 @@ impl HandshakeGuard {
     /// Registers a pending handshake, and evicts the oldest if there are too many.
     fn register(number: u64, socket: &TcpStream, pending: &Arc<PendingHandshakes>) -> io::Result<Self> {
         let socket = socket.try_clone()?;
-        let mut sockets = lock(pending);
+        let mut sockets = pending.lock();
         if sockets.len() >= MAX_PENDING_HANDSHAKES
             && let Some((_, oldest)) = sockets.pop_first()
         {
@@ -59,7 +59,7 @@ impl HandshakeGuard {
 
 impl Drop for HandshakeGuard {
     fn drop(&mut self) {
-        lock(&self.pending).remove(&self.number);
+        self.pending.lock().remove(&self.number);
     }
 }
 
@@ -87,14 +87,14 @@ impl InProcessServer {
                 tracing::debug!("an RPC handshake failed: {error}");
             }
         };
-        lock(&IN_PROCESS_SERVERS).insert(address.clone(), Arc::new(handler));
+        IN_PROCESS_SERVERS.lock().insert(address.clone(), Arc::new(handler));
         Self { address }
     }
 }
 
 impl Drop for InProcessServer {
     fn drop(&mut self) {
-        lock(&IN_PROCESS_SERVERS).remove(&self.address);
+        IN_PROCESS_SERVERS.lock().remove(&self.address);
     }
 }
 
@@ -335,7 +335,7 @@ pub(crate) fn responds_to_handshake(address: &str, tls: &RpcTls) -> bool {
 }
 
 fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
-    let in_process_handler = lock(&IN_PROCESS_SERVERS).get(address).cloned();
+    let in_process_handler = IN_PROCESS_SERVERS.lock().get(address).cloned();
     if let Some(on_hello) = in_process_handler {
         let (mut client, server) = Stream::pair()?;
         on_hello(hello.clone(), server);

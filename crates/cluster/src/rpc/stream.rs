@@ -7,12 +7,12 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use streamkeeper_cluster_common::error::Error;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_network::tls::{InternalTls, server_name};
 use streamkeeper_tls::Settings as TlsSettings;
 
@@ -128,14 +128,14 @@ impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.read(buffer) };
         loop {
-            match lock(&tls.connection).reader().read(buffer) {
+            match tls.connection.lock().reader().read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return done,
             }
 
             let mut ciphertext = [0; READ_BYTES];
             let bytes = self.socket.read(&mut ciphertext)?;
-            let mut connection = lock(&tls.connection);
+            let mut connection = tls.connection.lock();
             let mut rest = &ciphertext[..bytes];
 
             // End of stream. Buffered plaintext has already been returned.
@@ -154,10 +154,10 @@ impl Read for Stream {
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.write(bytes) };
-        let _write_guard = lock(&tls.write_lock);
+        let _write_guard = tls.write_lock.lock();
         let mut ciphertext = Vec::new();
         let written = {
-            let mut connection = lock(&tls.connection);
+            let mut connection = tls.connection.lock();
             let written = connection.writer().write(bytes)?;
             while connection.wants_write() {
                 connection.write_tls(&mut ciphertext)?;

@@ -4,10 +4,10 @@
 //! Invariant: while ZooKeeper is unavailable, the last known location is used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::CatalogStore;
@@ -50,7 +50,7 @@ static LOCAL_TASK_MANAGERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new()
 
 /// Registers a TaskManager as local, so that its shards are read without the network.
 pub(crate) fn register_local_task_manager(worker: &str) {
-    lock(&LOCAL_TASK_MANAGERS).insert(worker.to_owned());
+    LOCAL_TASK_MANAGERS.lock().insert(worker.to_owned());
 }
 
 /// Where a table's shards run: the job's checkpoint chain id, under which TaskManagers serve the shards, and
@@ -219,12 +219,12 @@ impl TableDirectory {
     }
 
     fn locate(&self, assignment: &ShardAssignment) -> TableLocation {
-        let mut peers = lock(&self.peers);
+        let mut peers = self.peers.lock();
         peers.retain(|_, peer| peer.strong_count() > 0);
         let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
             let chain_id = assignment.chain_id.clone();
             let address = &worker.exchange_address;
-            if lock(&LOCAL_TASK_MANAGERS).contains(&worker.id) {
+            if LOCAL_TASK_MANAGERS.lock().contains(&worker.id) {
                 return Arc::new(LocalShard { chain_id, subtask });
             }
             let peer = peers.get(address).and_then(Weak::upgrade);
@@ -249,7 +249,7 @@ impl queryable::Directory for TableDirectory {
     ) -> Result<Arc<TableLocation>, ShardError> {
         let key = (table.clone(), replacements.to_vec());
         let mut last_known = None;
-        if let Some(cached) = lock(&self.cache).get_mut(&key) {
+        if let Some(cached) = self.cache.lock().get_mut(&key) {
             let is_fresh =
                 cached.refreshed_at.elapsed() < if is_suspect { SUSPECT_CACHE_TTL } else { CACHE_TTL };
             if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
@@ -266,7 +266,7 @@ impl queryable::Directory for TableDirectory {
                     .ok_or_else(|| ShardError::Passing(format!("its location is unknown: {reason}").into()));
             }
         };
-        let mut entries = lock(&self.cache);
+        let mut entries = self.cache.lock();
         let cached = entries.remove(&key);
         let assignment = assignment?;
         // Do not cache an empty assignment: a plain table's first write may come at any time, and every later

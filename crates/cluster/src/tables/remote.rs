@@ -4,12 +4,12 @@
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 use rustls::{ClientConnection, StreamOwned};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_network::table_socket::{Stream, TableSocket};
 use streamkeeper_cluster_network::tls::{InternalTls, server_name};
 use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
@@ -57,7 +57,7 @@ impl Peer {
     /// Closes the idle connections, and converts `error` to a retryable shard error.
     fn on_io_error(&self, error: &io::Error) -> ShardError {
         // Close the idle connections, because they are probably broken too.
-        lock(&self.idle).clear();
+        self.idle.lock().clear();
         let reason = match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "the request timed out".to_owned(),
             io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
@@ -69,12 +69,12 @@ impl Peer {
     }
 
     fn acquire_connection(&self) -> io::Result<TableConnection> {
-        let pooled = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+        let pooled = self.idle.lock().pop().filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
         pooled.map_or_else(|| self.connect(), |(_, connection)| Ok(connection))
     }
 
     fn release_connection(&self, connection: TableConnection) {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if idle.len() < MAX_IDLE_CONNECTIONS {
             idle.push((Instant::now(), connection));
         }

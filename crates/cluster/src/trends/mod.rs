@@ -13,10 +13,9 @@ mod ring;
 mod sample;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
@@ -156,7 +155,7 @@ impl Trends {
     }
 
     fn state(&self) -> MutexGuard<'_, TrendState> {
-        lock(&self.0)
+        self.0.lock()
     }
 }
 

@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::codec::{BATCH_ROWS, Decoder, ReportedWarnings};
 use streamkeeper_formats::csv::end_of_records;
@@ -93,7 +94,7 @@ impl ParallelDecoder {
             let path = range.path.clone();
             let decode = move || {
                 loop {
-                    let next = chunks.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                    let next = chunks.lock().recv();
                     // A closed channel means that the reader was dropped.
                     let Ok(Chunk { text, reply }) = next else { return };
                     let _ = reply.send(decode_chunk(&mut *decoder, &text, &path, &reported_warnings));

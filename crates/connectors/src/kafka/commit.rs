@@ -2,9 +2,10 @@
 //! checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
@@ -42,7 +43,7 @@ struct IdPoolState {
 
 impl TransactionalIdPool {
     fn state(&self) -> MutexGuard<'_, IdPoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn on_committed(&self, checkpoint: CheckpointId, id: String) {
@@ -113,7 +114,7 @@ impl KafkaCommitter {
         transaction: &PendingTransaction,
         commit: bool,
     ) -> OperatorResult<Option<Code>> {
-        let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut client = self.client.lock();
         match client.end_transaction(&transaction.id, transaction.producer_id(), commit) {
             Ok(()) => Ok(None),
             Err(error) if error.code().is_some_and(Code::is_fenced) => Ok(error.code()),
@@ -223,7 +224,7 @@ impl KafkaCommitter {
 
     /// Aborts the open transactions that have records, and whose id `is_lingering` accepts.
     fn abort_open_transactions(&self, is_lingering: impl Fn(&str) -> bool) -> OperatorResult<()> {
-        let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut client = self.client.lock();
         let open = match client.open_transactions() {
             Ok(open) => open,
             Err(error) => {
@@ -262,14 +263,14 @@ impl OrphanSearch {
     /// Returns `None` if the same search is running.
     fn start(settings: &Settings, prefix: &str) -> Option<Self> {
         let namespace = namespace(settings, prefix);
-        let is_new = ORPHAN_SEARCHES.lock().unwrap_or_else(PoisonError::into_inner).insert(namespace.clone());
+        let is_new = ORPHAN_SEARCHES.lock().insert(namespace.clone());
         is_new.then(|| Self(namespace))
     }
 }
 
 impl Drop for OrphanSearch {
     fn drop(&mut self) {
-        ORPHAN_SEARCHES.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        ORPHAN_SEARCHES.lock().remove(&self.0);
     }
 }
 

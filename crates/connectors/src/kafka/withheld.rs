@@ -9,9 +9,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, Serializer};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
@@ -98,7 +99,7 @@ impl JobTotals {
     fn of(context: &OperatorContext) -> Arc<Self> {
         static JOBS: Mutex<BTreeMap<(String, u32), Weak<JobTotals>>> = Mutex::new(BTreeMap::new());
 
-        let mut jobs = JOBS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = JOBS.lock();
         jobs.retain(|_, totals| totals.strong_count() > 0);
 
         let entry = jobs.entry((context.lineage.clone(), context.attempt)).or_default();

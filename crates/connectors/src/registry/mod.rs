@@ -1,7 +1,6 @@
 //! The list of all connectors: those that are built in, and those that a program has registered.
 
-use std::sync::{PoisonError, RwLock};
-
+use parking_lot::RwLock;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_diagnostics::secret::declare;
@@ -71,7 +70,7 @@ pub fn register_with(
     connector: &'static Connector,
     capabilities: Capabilities,
 ) -> Result<(), ConnectorError> {
-    let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
+    let mut registered = REGISTERED.write();
     if BUILT_IN.iter().chain(registered.iter()).any(|(existing, _)| existing.name == connector.name) {
         return Err(ConnectorError::invalid(format!(
             "a connector named '{}' is already registered",
@@ -89,7 +88,7 @@ pub(crate) fn all_connectors() -> impl Iterator<Item = &'static Connector> {
 }
 
 fn registrations() -> impl Iterator<Item = Registration> {
-    let registered = REGISTERED.read().unwrap_or_else(PoisonError::into_inner).clone();
+    let registered = REGISTERED.read().clone();
     BUILT_IN.iter().copied().chain(registered)
 }
 

@@ -2,10 +2,11 @@
 //! durable.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
+use parking_lot::Mutex;
 use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
 use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::api::operator::OperatorContext;
@@ -96,7 +97,7 @@ struct Shared {
 
 impl Shared {
     fn zookeeper(&self) -> OperatorResult<ZooKeeper> {
-        let mut session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut session = self.session.lock();
         match &*session {
             Some(zookeeper) => Ok(zookeeper.clone()),
             None => {
@@ -367,8 +368,7 @@ impl Committer for ZooKeeperCommitter {
         let zookeeper = self.shared.zookeeper()?;
         let SinkOptions { mode, on_conflict, .. } = self.shared.options;
         // Hold the lock while committing, so that the cached versions stay consistent with the writes.
-        let mut written_versions =
-            self.shared.written_versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written_versions = self.shared.written_versions.lock();
         block_on(async {
             for chunk in &chunks {
                 commit(&zookeeper, chunk, mode, on_conflict, &mut written_versions).await?;

@@ -4,9 +4,10 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_zookeeper::Error as ZkError;
 use tokio::sync::watch;
 
@@ -128,12 +129,12 @@ impl Leadership {
 
     /// Returns the cache of a job's documents. Its lock must be held while writing any of them.
     pub(crate) fn job_cache(&self, job: &str) -> Arc<tokio::sync::Mutex<JobCache>> {
-        let mut jobs = self.inner.job_caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = self.inner.job_caches.lock();
         jobs.entry(job.to_owned()).or_default().clone()
     }
 
     pub(crate) fn evict_job_cache(&self, job: &str) {
-        self.inner.job_caches.lock().unwrap_or_else(PoisonError::into_inner).remove(job);
+        self.inner.job_caches.lock().remove(job);
     }
 
     /// Returns the cache of retained job results.

@@ -11,8 +11,9 @@
 //! another attempt gets an error.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::committer::Committable;
@@ -20,7 +21,6 @@ use super::operator::OperatorContext;
 use super::sink::{Sink, SinkWriter};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::data::batch::Batch;
 use crate::transport::channel::Signal;
 
@@ -82,7 +82,7 @@ impl std::fmt::Debug for Results {
 impl Results {
     /// Returns the available frames without waiting.
     pub fn fetch(&self, request: &Request) -> Reply {
-        let mut buffer = lock(&self.0);
+        let mut buffer = self.0.lock();
         let Some(attempt) = buffer.attempt else { return Reply::NotYet };
         if request.attempt.is_some_and(|client_attempt| client_attempt != attempt) {
             return Reply::Refused(
@@ -138,7 +138,7 @@ impl Results {
         let mut frame = Vec::new();
         batch.encode(&mut frame)?;
         match batch.num_rows() {
-            _ if frame.len() <= MAX_FRAME_BYTES => lock(&self.0).add(frame),
+            _ if frame.len() <= MAX_FRAME_BYTES => self.0.lock().add(frame),
             0 | 1 => {
                 return Err(OperatorError::fatal(format!(
                     "a row of {} bytes cannot be fetched: the limit is {MAX_FRAME_BYTES}; write it to a table",
@@ -158,7 +158,7 @@ impl<B: Batch> Sink<B> for Results {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<B>>> {
         let attempt = Some(context.attempt);
         let waker = Some(context.waker.clone());
-        *lock(&self.0) = ResultBuffer { attempt, waker, ..ResultBuffer::default() };
+        *self.0.lock() = ResultBuffer { attempt, waker, ..ResultBuffer::default() };
         Ok(Box::new(self.clone()))
     }
 }
@@ -178,11 +178,11 @@ impl<B: Batch> SinkWriter<B> for Results {
     }
 
     fn wants_input(&self) -> bool {
-        lock(&self.0).bytes < CAPACITY_BYTES
+        self.0.lock().bytes < CAPACITY_BYTES
     }
 
     fn is_drained(&self) -> bool {
-        let mut buffer = lock(&self.0);
+        let mut buffer = self.0.lock();
         if !std::mem::replace(&mut buffer.has_end, true) {
             buffer.add(Vec::new());
         }
@@ -284,7 +284,7 @@ mod tests {
         assert!(written < 12, "{written} rows");
 
         let waker = OperatorContext::detached("a", 0, 1).waker;
-        lock(&results.0).waker = Some(waker.clone());
+        results.0.lock().waker = Some(waker.clone());
         fetch_results(&results, Some(0), 2, 9);
         assert!(writer.wants_input());
         // This wait does not block, because the task has already been woken.

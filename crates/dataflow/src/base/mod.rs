@@ -3,7 +3,7 @@
 //! - [`ids`], [`job_id`], [`random`]: identifiers
 //! - [`error`]: failures; [`notice`]: non-fatal warnings from a job to its user; [`fault`]: fault injection
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
-//! - [`print`](mod@print): standard output, and a copy of it; [`sync`]: locking
+//! - [`print`](mod@print): standard output, and a copy of it
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
 //! - [`shared_file`]: immutable files that state stores share with checkpoints
 
@@ -18,5 +18,4 @@ pub mod random;
 pub mod read_ahead;
 pub mod renumbering;
 pub mod shared_file;
-pub(crate) mod sync;
 pub mod time;

@@ -9,14 +9,14 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::{WarningKind, relay_warning};
 
 use super::error::OperatorError;
-use super::sync::lock;
 
 /// The log target under which users filter notices.
 const LOG_TARGET: &str = "streamkeeper_dataflow::notice";
@@ -213,7 +213,7 @@ impl Notices {
     }
 
     fn raise(&self, kind: Kind, rows: u64, text: &str) {
-        let due = lock(&self.0.raised).add(kind, rows, text, Instant::now());
+        let due = self.0.raised.lock().add(kind, rows, text, Instant::now());
         if let Some(notice) = due {
             let job = self.0.job.as_deref();
             // Log the original text, even if the notice has the overflow text.
@@ -234,13 +234,13 @@ impl Notices {
 
     /// Reports the counts that have changed since their last report. Called before a thread exits.
     pub(crate) fn flush(&self) {
-        let unreported = lock(&self.0.raised).take_unreported();
+        let unreported = self.0.raised.lock().take_unreported();
         unreported.into_iter().for_each(|notice| self.report_notice(notice));
     }
 
     /// All notices raised so far.
     pub(crate) fn all(&self) -> Vec<Notice> {
-        lock(&self.0.raised).all()
+        self.0.raised.lock().all()
     }
 }
 
@@ -321,15 +321,15 @@ mod tests {
     fn repeated_notice_is_counted_and_its_final_count_is_reported() {
         let reported: Arc<Mutex<Vec<Notice>>> = Arc::default();
         let recorded = reported.clone();
-        let notices = Notices::new(None, Some(Box::new(move |notice| lock(&recorded).push(notice))));
+        let notices = Notices::new(None, Some(Box::new(move |notice| recorded.lock().push(notice))));
         notices.enter();
         for _ in 0..7 {
             lost(WarningKind::Chosen("auto.offset.reset"), 2, "the broker is older than the rows");
         }
-        assert_eq!(lock(&reported).iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
+        assert_eq!(reported.lock().iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
         notices.flush();
         notices.flush();
-        let reported = lock(&reported);
+        let reported = reported.lock();
         assert_eq!((reported.len(), reported[3].times, reported[3].rows), (4, 7, 14));
         assert_eq!(reported[3].to_string(), "14 ROWS ARE LOST: the broker is older than the rows (7 times)");
         assert_eq!(reported[3].kind, Kind::RowsLost);

@@ -10,11 +10,10 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-
-use super::sync::lock;
+use parking_lot::Mutex;
 
 /// Random access to one copy of a file. Reads may block.
 pub trait FileContent: Debug + Send + Sync {
@@ -145,25 +144,25 @@ impl SharedFile {
 
     /// The copy that serves the reads.
     pub(crate) fn content(&self) -> Arc<dyn FileContent> {
-        lock(&self.0.source).content.clone()
+        self.0.source.lock().content.clone()
     }
 
     /// Whether reads are independent of checkpoint storage.
     pub(crate) fn is_local(&self) -> bool {
-        lock(&self.0.source).is_local
+        self.0.source.lock().is_local
     }
 
     /// Serves further reads from a downloaded copy.
     pub fn set_local(&self, copy: Arc<dyn FileContent>) {
         debug_assert_eq!(copy.size(), self.size(), "a local copy holds the whole file");
-        let mut source = lock(&self.0.source);
+        let mut source = self.0.source.lock();
         source.content = copy;
         source.is_local = true;
     }
 
     /// Drops the local copy if the file is uploaded. Returns whether reads now go to checkpoint storage.
     pub(crate) fn release_local(&self) -> bool {
-        let mut source = lock(&self.0.source);
+        let mut source = self.0.source.lock();
         if let Some(stored) = source.stored.clone() {
             source.content = stored;
             source.is_local = false;
@@ -173,7 +172,7 @@ impl SharedFile {
 
     /// Records a new copy in checkpoint storage, which serves the reads unless there is a local one.
     pub(crate) fn set_stored(&self, copy: Arc<dyn FileContent>) {
-        let mut source = lock(&self.0.source);
+        let mut source = self.0.source.lock();
         if !source.is_local {
             source.content = copy.clone();
         }
@@ -182,7 +181,7 @@ impl SharedFile {
 
     /// Withdraws the copy in checkpoint storage before its deletion. Returns false if reads depend on it.
     pub(crate) fn withdraw_stored(&self) -> bool {
-        let mut source = lock(&self.0.source);
+        let mut source = self.0.source.lock();
         source.stored = None;
         source.is_local
     }

@@ -3,12 +3,13 @@
 //! Invariant: one deletion runs at a time. Checkpoints that expire meanwhile are deleted together by the next
 //! deletion.
 
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::storage::CheckpointStorage;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 
 /// Maximum number of checkpoints that are queued for deletion. Further checkpoints are left to garbage
 /// collection.
@@ -45,7 +46,7 @@ impl CheckpointCleaner {
 
     /// Schedules the deletion of the `expired` checkpoints, except the files that the `retained` ones refer to.
     pub(crate) fn expire(self: &Arc<Self>, expired: Vec<CheckpointId>, retained: Vec<CheckpointId>) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.expired.extend(expired);
         queue.expired.truncate(MAX_QUEUED_CHECKPOINTS);
         queue.retained = retained;
@@ -64,12 +65,12 @@ impl CheckpointCleaner {
 
     /// Waits until the scheduled deletions are done, for at most `timeout`.
     pub(crate) fn wait(&self, timeout: Duration) {
-        drop(self.drained.wait_timeout_while(lock(&self.queue), timeout, |queue| queue.is_draining));
+        self.drained.wait_while_for(&mut self.queue.lock(), |queue| queue.is_draining, timeout);
     }
 
     fn drain(&self) {
         loop {
-            let mut queue = lock(&self.queue);
+            let mut queue = self.queue.lock();
             if queue.expired.is_empty() {
                 queue.is_draining = false;
                 self.drained.notify_all();

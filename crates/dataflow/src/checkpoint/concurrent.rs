@@ -1,9 +1,8 @@
 //! Overlaps requests to an object store, so that an operation on many files does not take one round trip for each.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 use super::storage::CheckpointStorage;
-use crate::base::sync::lock;
 
 /// Maximum number of requests that one operation has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -35,14 +34,14 @@ impl CheckpointStorage {
 
         let remaining = Mutex::new(0..items.len());
         let results = Mutex::new(Vec::with_capacity(items.len()));
-        let next_index = || lock(&remaining).next();
+        let next_index = || remaining.lock().next();
         let work = || {
             while let Some(index) = next_index() {
                 let result = request(&items[index]);
                 if result.is_err() {
-                    *lock(&remaining) = 0..0;
+                    *remaining.lock() = 0..0;
                 }
-                lock(&results).push((index, result));
+                results.lock().push((index, result));
             }
         };
         std::thread::scope(|scope| {
@@ -53,7 +52,7 @@ impl CheckpointStorage {
             work();
         });
 
-        let mut results = std::mem::take(&mut *lock(&results));
+        let mut results = std::mem::take(&mut *results.lock());
         results.sort_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
     }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Mutex;
 
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::disk::delete_objects;
 use streamkeeper_files::explain;
@@ -16,7 +16,6 @@ use streamkeeper_files::explain;
 use super::storage::{CheckpointStorage, OWNER_FILE, shared_file_name};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::snapshot::manifest::Manifest;
 
 impl CheckpointStorage {
@@ -92,7 +91,7 @@ impl CheckpointStorage {
         let still_referenced = Mutex::new(BTreeSet::new());
         self.request_all(&retained, |other| {
             let files = self.own_files(&self.manifest(*other)?);
-            lock(&still_referenced).extend(files);
+            still_referenced.lock().extend(files);
             Ok::<_, Error>(())
         })?;
 
@@ -100,7 +99,7 @@ impl CheckpointStorage {
         let with_manifest: Vec<CheckpointId> = expired.intersection(&listing.manifests).copied().collect();
         let origins = self.request_all(&with_manifest, |checkpoint| {
             let Ok(manifest) = self.manifest(*checkpoint) else { return Ok(None) };
-            lock(&inherited).extend(self.own_files(&manifest));
+            inherited.lock().extend(self.own_files(&manifest));
             Ok::<_, Error>(manifest.origin)
         })?;
         for origin in origins.into_iter().flatten().filter(|origin| with_claimed && origin.claimed) {
@@ -109,8 +108,8 @@ impl CheckpointStorage {
             }
         }
 
-        let still_referenced = lock(&still_referenced);
-        let inherited = lock(&inherited);
+        let still_referenced = still_referenced.lock();
+        let inherited = inherited.lock();
         let mut unreferenced = super::undo_log::expired_segments(&listing, checkpoints, others);
         for (path, file) in listing.files {
             let Some(directory) = file.checkpoint else { continue };

@@ -10,14 +10,13 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::snapshot::entry::StateEntry;
 
 /// Local copies leave 1/N of the disk free, because spilling may need the space.
@@ -66,13 +65,13 @@ impl LocalCopies {
         objects: impl Iterator<Item = &'a String>,
     ) {
         let files = objects.filter_map(|object| file_name(object)).collect();
-        lock(&self.files_by_checkpoint).insert(checkpoint, files);
+        self.files_by_checkpoint.lock().insert(checkpoint, files);
     }
 
     /// Deletes the copies that a completed checkpoint has superseded.
     pub(super) fn on_checkpoint_complete(&self, checkpoint: CheckpointId) {
         let needed = {
-            let mut pending = lock(&self.files_by_checkpoint);
+            let mut pending = self.files_by_checkpoint.lock();
             let needed = pending.remove(&checkpoint);
             pending.retain(|other, _| *other > checkpoint);
             needed
@@ -80,7 +79,7 @@ impl LocalCopies {
         // An unknown checkpoint was written by an earlier process. Delete nothing, because its copies may be
         // about to be restored.
         let Some(needed) = needed else { return };
-        lock(&self.logged_objects).clear();
+        self.logged_objects.lock().clear();
         for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if !needed.contains(&name) && checkpoint_of(&name).is_some_and(|id| id <= checkpoint) {
@@ -91,7 +90,7 @@ impl LocalCopies {
 
     /// Deletes the copy of an object of an aborted checkpoint.
     pub(super) fn on_checkpoint_aborted(&self, checkpoint: CheckpointId, object: &str) {
-        lock(&self.files_by_checkpoint).remove(&checkpoint);
+        self.files_by_checkpoint.lock().remove(&checkpoint);
         self.remove_object(object);
     }
 
@@ -135,7 +134,7 @@ impl LocalCopies {
                 "the local copy of {object} is incomplete or corrupt; reading the checkpoint directory"
             );
             self.remove_object(object);
-        } else if lock(&self.logged_objects).insert(object.to_owned()) {
+        } else if self.logged_objects.lock().insert(object.to_owned()) {
             tracing::info!("restoring {object} from its local copy");
         }
     }

@@ -7,10 +7,10 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use streamkeeper_files::{disk, explain};
 
@@ -19,7 +19,6 @@ use super::storage::CheckpointStorage;
 use crate::base::error::Error;
 use crate::base::fault;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::snapshot::manifest::VERSION;
 
 pub(super) const POINTER_FILE: &str = "_latest";
@@ -115,7 +114,7 @@ impl Default for Ownership {
 
 impl Ownership {
     fn state(&self) -> MutexGuard<'_, OwnershipState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Releases the lease, so that other processes can acquire the chain.

@@ -4,11 +4,10 @@
 //!
 //! Invariant: an abandoned task takes no further step once its call returns, and is listed until then.
 
-use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::base::sync::lock;
+use parking_lot::Mutex;
 
 /// Maximum number of abandoned threads per process. Beyond that, a stuck task is waited for and keeps its
 /// slot.
@@ -55,14 +54,14 @@ static ABANDONED_TASKS: Mutex<Vec<(AbandonedTask, JoinHandle<()>)>> = Mutex::new
 
 /// The abandoned tasks of this process whose threads are still running.
 pub fn left_behind() -> Vec<AbandonedTask> {
-    let mut abandoned = lock(&ABANDONED_TASKS);
+    let mut abandoned = ABANDONED_TASKS.lock();
     abandoned.retain(|(_, thread)| !thread.is_finished());
     abandoned.iter().map(|(task, _)| task.clone()).collect()
 }
 
 /// Abandons a thread. If [`MAX_ABANDONED_TASKS`] is reached, the thread is returned as the error.
 pub(super) fn abandon(task: AbandonedTask, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
-    let mut abandoned = lock(&ABANDONED_TASKS);
+    let mut abandoned = ABANDONED_TASKS.lock();
     abandoned.retain(|(_, thread)| !thread.is_finished());
     if abandoned.len() >= MAX_ABANDONED_TASKS {
         return Err(thread);

@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::StartMode;
 use super::master_snapshot::MasterSnapshot;
 use crate::api::committer::Committer;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::graph::JobGraph;
 use crate::restart::{RestartStrategy, RestartTracker};
@@ -49,7 +50,7 @@ impl std::fmt::Debug for NamespaceCommitters {
 impl Handover {
     /// Clears the failure history, for a new version of the job.
     pub fn reset_restarts(&self) {
-        lock(&self.0).restarts = None;
+        self.0.lock().restarts = None;
     }
 
     /// The id of the savepoint at `path`, if it is the latest completed one.
@@ -60,12 +61,12 @@ impl Handover {
 
     /// Records that a savepoint is complete.
     pub fn record_savepoint(&self, checkpoint: CheckpointId, path: &str) {
-        lock(&self.0).savepoint = Some((checkpoint, path.to_owned()));
+        self.0.lock().savepoint = Some((checkpoint, path.to_owned()));
     }
 
     /// Records the master's own state in a checkpoint, unless that of a later checkpoint is already recorded.
     pub fn record_snapshot(&self, snapshot: Arc<MasterSnapshot>) {
-        let recorded = &mut lock(&self.0).snapshot;
+        let recorded = &mut self.0.lock().snapshot;
         if recorded.as_ref().is_none_or(|recorded| recorded.checkpoint <= snapshot.checkpoint) {
             *recorded = Some(snapshot);
         }
@@ -74,29 +75,29 @@ impl Handover {
     /// The snapshot from which a master can start in mode `begin` without reading checkpoint storage, if any.
     pub fn snapshot_for(&self, graph: &JobGraph, begin: &StartMode) -> Option<Arc<MasterSnapshot>> {
         let StartMode::Adopt { retained, adoption } = begin else { return None };
-        let snapshot = lock(&self.0).snapshot.clone()?;
+        let snapshot = self.0.lock().snapshot.clone()?;
         snapshot.suffices_for(graph, *retained.last()?, adoption).then_some(snapshot)
     }
 
     /// Returns the savepoint that completed after the checkpoint `latest`, if any. The savepoint's output is
     /// not committed yet.
     pub(super) fn savepoint_after(&self, latest: Option<CheckpointId>) -> Option<(CheckpointId, String)> {
-        lock(&self.0).savepoint.clone().filter(|(savepoint, _)| Some(*savepoint) > latest)
+        self.0.lock().savepoint.clone().filter(|(savepoint, _)| Some(*savepoint) > latest)
     }
 
     /// Records a failure. Returns the restart delay, or `None` to fail the job.
     pub(super) fn on_failure(&self, strategy: &RestartStrategy, now_ms: Timestamp) -> Option<i64> {
-        lock(&self.0).restarts.get_or_insert_with(|| RestartTracker::new(strategy.clone())).on_failure(now_ms)
+        self.0.lock().restarts.get_or_insert_with(|| RestartTracker::new(strategy.clone())).on_failure(now_ms)
     }
 
     /// Returns the first state that was passed with this id.
     pub(super) fn pin_start_position(&self, id: &str, state: Vec<u8>) -> Vec<u8> {
-        lock(&self.0).start_positions.entry(id.to_owned()).or_insert(state).clone()
+        self.0.lock().start_positions.entry(id.to_owned()).or_insert(state).clone()
     }
 
     /// Retains the committers that have an output namespace, for a later version of the job that lacks it.
     pub(super) fn record_committers(&self, graph: &JobGraph) {
-        let recorded = &mut lock(&self.0).committers.0;
+        let recorded = &mut self.0.lock().committers.0;
         for (_, committer) in graph.vertices.iter().flat_map(|vertex| &vertex.committers) {
             if let Some(namespace) = committer.output_namespace() {
                 recorded.insert(namespace.to_owned(), Arc::clone(committer));
@@ -106,14 +107,14 @@ impl Handover {
 
     /// Removes and returns the committers of the namespaces that the job no longer uses.
     pub(super) fn take_committers(&self, is_unused: impl Fn(&str) -> bool) -> Vec<Arc<dyn Committer>> {
-        let recorded = &mut lock(&self.0).committers.0;
+        let recorded = &mut self.0.lock().committers.0;
         let unused = Vec::from_iter(recorded.keys().filter(|namespace| is_unused(namespace)).cloned());
         unused.iter().filter_map(|namespace| recorded.remove(namespace)).collect()
     }
 
     /// Exempts checkpoints from retention, and returns all that are exempt.
     pub(super) fn pin(&self, checkpoints: &[CheckpointId]) -> Vec<CheckpointId> {
-        let pinned = &mut lock(&self.0).pinned;
+        let pinned = &mut self.0.lock().pinned;
         pinned.extend(checkpoints);
         pinned.iter().copied().collect()
     }

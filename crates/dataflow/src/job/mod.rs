@@ -25,9 +25,11 @@ mod version;
 pub mod workers;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use self::launch::launch_with_reset;
 pub use self::launch::{job_config, launch};
@@ -41,7 +43,6 @@ pub use self::version::{check_switch, commit_pending_output, has_pending_output,
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, WorkerId};
-use crate::base::sync::lock;
 use crate::base::time::SystemClock;
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
@@ -164,12 +165,12 @@ impl JobHandle {
 
     /// The job's current status.
     pub fn status(&self) -> JobStatus {
-        lock(&self.observed).status
+        self.observed.lock().status
     }
 
     /// The progress and metrics of each vertex.
     pub fn vertices(&self) -> Vec<VertexProgress> {
-        lock(&self.observed).vertices.clone()
+        self.observed.lock().vertices.clone()
     }
 
     /// The job's checkpoint and restart metrics.
@@ -231,7 +232,7 @@ impl JobHandle {
 
     /// Stops the master but not the tasks, so that another master can adopt them.
     pub fn abandon(&self) {
-        lock(&self.observed).is_stopping = true;
+        self.observed.lock().is_stopping = true;
         self.send(MasterEvent::Abandon);
     }
 
@@ -254,7 +255,7 @@ impl JobHandle {
         let observed = self.observed.clone();
         let events = self.events.clone();
         move || {
-            lock(&observed).is_stopping = true;
+            observed.lock().is_stopping = true;
             // Ignore a send error: the job has already ended.
             let _ = events.send(MasterEvent::Cancel);
         }

@@ -1,11 +1,12 @@
 //! A registry of the jobs that run entirely in this process, so that they can be ended when the process shuts
 //! down.
 
-use std::sync::{Mutex, OnceLock, Weak, mpsc};
+use std::sync::{OnceLock, Weak, mpsc};
+
+use parking_lot::Mutex;
 
 use super::master::MasterEvent;
 use super::{JobStatus, ObservedJobState};
-use crate::base::sync::lock;
 
 struct RegisteredJob {
     observed: Weak<Mutex<ObservedJobState>>,
@@ -16,7 +17,7 @@ impl RegisteredJob {
     fn has_ended(&self) -> bool {
         let is_terminal =
             |status| matches!(status, JobStatus::Finished | JobStatus::Canceled | JobStatus::Failed);
-        self.observed.upgrade().is_none_or(|observed| is_terminal(lock(&observed).status))
+        self.observed.upgrade().is_none_or(|observed| is_terminal(observed.lock().status))
     }
 }
 
@@ -37,7 +38,7 @@ pub(super) fn run_first_job_hook() {
 }
 
 pub(super) fn register_job(observed: Weak<Mutex<ObservedJobState>>, events: mpsc::Sender<MasterEvent>) {
-    let mut jobs = lock(&JOBS);
+    let mut jobs = JOBS.lock();
     jobs.retain(|job| !job.has_ended());
     jobs.push(RegisteredJob { observed, events });
 }
@@ -45,11 +46,11 @@ pub(super) fn register_job(observed: Weak<Mutex<ObservedJobState>>, events: mpsc
 /// Cancels all local jobs, which then abort their pending output. Returns how many have not ended yet; poll
 /// until it returns 0.
 pub fn cancel_all() -> usize {
-    let mut jobs = lock(&JOBS);
+    let mut jobs = JOBS.lock();
     jobs.retain(|job| !job.has_ended());
     for job in jobs.iter() {
         if let Some(observed) = job.observed.upgrade() {
-            lock(&observed).is_stopping = true;
+            observed.lock().is_stopping = true;
         }
         // The send fails only if the job has already ended.
         let _ = job.events.send(MasterEvent::Cancel);

@@ -5,13 +5,11 @@
 //! clock reads per batch, not per row. A concurrent reader may briefly miss the latest call, but never counts
 //! a call twice.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::base::sync::lock;
 
 /// Minimum duration of a call that is reported as long-running, in milliseconds.
 const MIN_LONG_CALL_MS: u64 = 1_000;
@@ -173,7 +171,7 @@ impl CallTracker {
     /// The current call, if the task is busy and has been observed in it for at least [`MIN_LONG_CALL_MS`].
     pub(crate) fn long_running_call(&self, is_busy: bool, now: Instant) -> Option<LongRunningCall> {
         let call = self.current_call.load(Ordering::Relaxed);
-        let mut seen = lock(&self.last_observed);
+        let mut seen = self.last_observed.lock();
         let same_call = seen.filter(|(last_call, _)| is_busy && *last_call == call);
         let (_, since) = *seen.insert(same_call.unwrap_or((call, now)));
         let ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);

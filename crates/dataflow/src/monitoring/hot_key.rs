@@ -1,12 +1,10 @@
 //! Detects a subtask's most frequent key by sampling, so that a hot key that slows one subtask can be
 //! reported.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::base::sync::lock;
 
 /// A subtask samples at most one in this many rows, and at most one row per elapsed sampling interval. The
 /// cost is therefore negligible, however many channels it has.
@@ -57,7 +55,7 @@ struct KeyCounts {
 impl HotKeys {
     /// Counts a batch of `batch_rows` rows. If a sample is due, returns the indexes of the rows to sample.
     pub(crate) fn rows_to_sample(&self, batch_rows: usize) -> Option<impl Iterator<Item = usize> + use<>> {
-        let mut counts = lock(&self.0);
+        let mut counts = self.0.lock();
         counts.skipped_rows += batch_rows;
         if counts.skipped_rows < ROWS_PER_SAMPLE {
             return None;
@@ -79,7 +77,7 @@ impl HotKeys {
             key.truncate(end);
             key.push('…');
         }
-        let mut counts = lock(&self.0);
+        let mut counts = self.0.lock();
         let KeyCounts { sample_count: samples, keys, .. } = &mut *counts;
         *samples += 1;
         match keys.iter().position(|(tracked, _)| *tracked == key) {
@@ -99,7 +97,7 @@ impl HotKeys {
 
     /// The most frequent key, if its share is large enough to report.
     pub fn hottest(&self) -> Option<HotKey> {
-        let counts = lock(&self.0);
+        let counts = self.0.lock();
         let (key, count) = counts.keys.iter().max_by_key(|(_, count)| *count)?;
         let percent = (count * 100 / counts.sample_count.max(1)).min(100);
         let is_hot = counts.sample_count >= MIN_SAMPLES && percent >= MIN_HOT_KEY_PERCENT;

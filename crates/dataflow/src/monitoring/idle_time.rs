@@ -2,12 +2,13 @@
 //! still catching up with its input.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::metrics::{TaskActivity, TaskMetrics};
-use crate::base::sync::lock;
 
 /// The running tasks, by their job's checkpoint chain and a serial number.
 static TASKS: Mutex<BTreeMap<(String, u64), Arc<TaskLoad>>> = Mutex::new(BTreeMap::new());
@@ -28,7 +29,7 @@ impl MeteredTask {
         static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
         let key = (chain_id.to_owned(), NEXT_SERIAL.fetch_add(1, Ordering::Relaxed));
         let load = Arc::new(TaskLoad { metrics, is_fetching: AtomicBool::new(false) });
-        lock(&TASKS).insert(key.clone(), Arc::clone(&load));
+        TASKS.lock().insert(key.clone(), Arc::clone(&load));
         Self { key, load }
     }
 
@@ -40,7 +41,7 @@ impl MeteredTask {
 
 impl Drop for MeteredTask {
     fn drop(&mut self) {
-        lock(&TASKS).remove(&self.key);
+        TASKS.lock().remove(&self.key);
     }
 }
 
@@ -62,7 +63,7 @@ impl IdleTimeMeter {
     pub(crate) fn sample(&mut self) -> Option<Duration> {
         let previous = std::mem::take(&mut self.totals);
         let job_keys = (self.chain_id.clone(), 0)..=(self.chain_id.clone(), u64::MAX);
-        let tasks = lock(&TASKS);
+        let tasks = TASKS.lock();
         let idle_times = tasks.range(job_keys).map(|((_, serial), task)| {
             let total = task.metrics.time.on(TaskActivity::Idle);
             self.totals.insert(*serial, total);

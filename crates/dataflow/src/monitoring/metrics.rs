@@ -2,15 +2,16 @@
 //!
 //! Writers touch relaxed atomics once per batch, never per record; readers take [`TaskMetrics::snapshot`].
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::calls::{CallTracker, LongRunningCall};
 pub use super::counter::{Counter, Gauge};
 use super::hot_key::HotKeys;
 use super::table_status::SourceStatus;
 use super::user_metrics::UserMetrics;
-use crate::base::sync::lock;
 use crate::base::time::MIN_WATERMARK;
 
 /// The current activity of a task: busy, idle or backpressured.
@@ -50,7 +51,7 @@ impl TimeSpent {
     /// Switches to another activity. `None` stops the accounting.
     pub(crate) fn turn_to(&self, activity: Option<TaskActivity>) {
         let now = Instant::now();
-        let mut spent = lock(&self.0);
+        let mut spent = self.0.lock();
         *spent = ActivityTotals {
             current_activity: activity.map(|activity| (activity, now)),
             ..spent.accumulated_until(now)
@@ -59,13 +60,13 @@ impl TimeSpent {
 
     /// The total time spent in an activity so far.
     pub fn on(&self, activity: TaskActivity) -> Duration {
-        let spent = *lock(&self.0);
+        let spent = *self.0.lock();
         spent.accumulated_until(Instant::now()).total[activity as usize]
     }
 
     /// The milliseconds spent in each activity, and the current activity.
     fn totals_ms(&self) -> ([i64; 3], Option<TaskActivity>) {
-        let spent = *lock(&self.0);
+        let spent = *self.0.lock();
         let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         (
             spent.accumulated_until(Instant::now()).total.map(ms),

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::metrics::TaskMetrics;
 use super::user_metrics::Level;
-use crate::base::sync::lock;
 
 /// The fields of a table's gauges `table.NAME.FIELD`.
 const FIELDS: [&str; 4] = ["phase", "rows", "lagMs", "position"];
@@ -90,28 +89,28 @@ impl SourceStatus {
 impl TaskMetrics {
     /// The status that the task's source has published last.
     pub fn source_status(&self) -> SourceStatus {
-        lock(&self.source_status).clone()
+        self.source_status.lock().clone()
     }
 
     /// Publishes that the task's source lets no further barrier pass.
     pub fn block_checkpoints(&self) {
-        lock(&self.source_status).blocks_checkpoints = true;
+        self.source_status.lock().blocks_checkpoints = true;
         self.own.status_level(CHECKPOINTS_BLOCKED.to_owned()).set(1.0);
     }
 
     /// Publishes why the task's source cannot reach its server, or `None` once it can.
     pub fn set_source_outage(&self, cause: Option<String>) {
-        lock(&self.source_status).outage = cause;
+        self.source_status.lock().outage = cause;
     }
 
     /// Whether the task's source has published an outage, in this attempt or an earlier one.
     pub fn has_source_outage(&self) -> bool {
-        lock(&self.source_status).outage.is_some()
+        self.source_status.lock().outage.is_some()
     }
 
     /// Publishes whether the task's source defers a barrier.
     pub(crate) fn set_defers_checkpoint(&self, defers: bool) {
-        lock(&self.source_status).defers_checkpoint = defers;
+        self.source_status.lock().defers_checkpoint = defers;
         self.own.status_level(CHECKPOINT_DEFERRED.to_owned()).set(u8::from(defers).into());
     }
 }
@@ -139,7 +138,7 @@ impl TableReporter {
             gauge.set(value as f64);
         }
         let status = TableStatus { table: self.table.clone(), ..status };
-        lock(&self.task.source_status).tables.insert(self.table.clone(), status);
+        self.task.source_status.lock().tables.insert(self.table.clone(), status);
     }
 }
 

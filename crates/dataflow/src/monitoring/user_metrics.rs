@@ -4,14 +4,14 @@
 //! requested.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::counter::Counter;
 use crate::base::notice;
-use crate::base::sync::lock;
 
 /// Maximum number of user-defined metrics per subtask. Further metrics are not reported.
 const MAX_USER_METRICS: usize = 100;
@@ -113,7 +113,7 @@ impl UserMetrics {
     /// Registers a gauge of a source's status. The plan bounds their number, so no limit applies.
     pub(super) fn status_level(&self, name: String) -> Arc<Level> {
         let level = Arc::new(Level::default());
-        lock(&self.0).insert(name, UserMetric::Level(Arc::clone(&level)));
+        self.0.lock().insert(name, UserMetric::Level(Arc::clone(&level)));
         level
     }
 
@@ -127,7 +127,7 @@ impl UserMetrics {
 
     /// Gets or registers a metric. Returns `None` on a type conflict, or beyond [`MAX_USER_METRICS`].
     fn get(&self, name: &str, make: impl FnOnce() -> UserMetric) -> Option<UserMetric> {
-        let mut metrics = lock(&self.0);
+        let mut metrics = self.0.lock();
         let new = make();
         if let Some(existing) = metrics.get(name) {
             let is_same_type = std::mem::discriminant(existing) == std::mem::discriminant(&new);
@@ -156,7 +156,7 @@ impl UserMetrics {
 
     /// Returns all metric values by name. A histogram has several values, as in Flink's REST API.
     pub fn snapshot(&self) -> Vec<(String, f64)> {
-        let metrics = lock(&self.0).clone();
+        let metrics = self.0.lock().clone();
         let mut values = Vec::new();
         for (name, metric) in metrics {
             match metric {
@@ -194,6 +194,6 @@ mod tests {
         assert_eq!((reported("took_count"), reported("took_max")), (Some(2_000.0), Some(2_000.0)));
         assert!(reported("took_median").is_some_and(|median| (1_400.0..1_600.0).contains(&median)));
         (0..2 * MAX_USER_METRICS).for_each(|n| metrics.counter(&n.to_string()).add(1));
-        assert_eq!(lock(&metrics.0).len(), MAX_USER_METRICS);
+        assert_eq!(metrics.0.lock().len(), MAX_USER_METRICS);
     }
 }

@@ -2,12 +2,11 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
-
-use crate::base::sync::lock;
 
 /// How long a cancelled task may take to end its calls by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -32,7 +31,7 @@ pub(super) struct AbortHooks {
 
 impl AbortHooks {
     pub(super) fn add(&self, hook: &AbortHook) {
-        let mut hooks = lock(&self.hooks);
+        let mut hooks = self.hooks.lock();
         hooks.retain(|hook| hook.strong_count() > 0);
         hooks.push(Arc::downgrade(&hook.0));
     }
@@ -43,7 +42,7 @@ impl AbortHooks {
 
     /// Runs the hooks that still exist after the grace period.
     pub(super) fn schedule(&self) {
-        let hooks = std::mem::take(&mut *lock(&self.hooks));
+        let hooks = std::mem::take(&mut *self.hooks.lock());
         if hooks.is_empty() {
             return;
         }

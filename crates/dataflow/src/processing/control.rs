@@ -1,11 +1,12 @@
 //! The state through which other threads wake, cancel and observe a task, also in the middle of a step.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use parking_lot::Mutex;
+
 use super::abort::AbortHooks;
-use crate::base::sync::lock;
 use crate::monitoring::stall::Wait;
 use crate::transport::channel::Signal;
 
@@ -32,11 +33,11 @@ impl TaskControl {
     }
 
     pub(crate) fn publish_wait(&self, wait: Option<(Wait, Instant)>) {
-        *lock(&self.wait) = wait;
+        *self.wait.lock() = wait;
     }
 
     pub(crate) fn published_wait(&self) -> Option<(Wait, Instant)> {
-        lock(&self.wait).clone()
+        self.wait.lock().clone()
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {

@@ -6,8 +6,10 @@
 //! that has seen such a checkpoint in another process never gets the standby's rows.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::versions::TableVersion;
 use super::{
@@ -15,7 +17,6 @@ use super::{
     task_shard,
 };
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 
 /// For this long, subscribers wait for the restarted task instead. They reread the table from each shard that they
 /// follow, and most restarts are short.
@@ -48,7 +49,7 @@ pub(crate) fn register(
     attempt: u32,
 ) -> StandbyRegistration {
     // A task of an earlier attempt may still be stopping, and may have missed the checkpoint's completion.
-    if let Some(shards) = lock(&SERVED_SHARDS).get_mut(chain_id) {
+    if let Some(shards) = SERVED_SHARDS.lock().get_mut(chain_id) {
         shards.remove(&subtask);
     }
 
@@ -60,19 +61,19 @@ pub(crate) fn register(
         registered_at: Instant::now(),
         rows: OnceLock::new(),
     });
-    lock(&STANDBY_SHARDS).entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
+    STANDBY_SHARDS.lock().entry(chain_id.to_owned()).or_default().insert(subtask, shard.clone());
     StandbyRegistration(shard)
 }
 
 pub(super) fn find(chain_id: &str, subtask: usize) -> Option<Arc<dyn Shard>> {
-    let shard = lock(&STANDBY_SHARDS).get(chain_id)?.get(&subtask)?.clone();
+    let shard = STANDBY_SHARDS.lock().get(chain_id)?.get(&subtask)?.clone();
     Some(shard)
 }
 
 impl Drop for StandbyRegistration {
     fn drop(&mut self) {
         let StandbyShard { chain_id, subtask, .. } = &*self.0;
-        let mut standby_shards = lock(&STANDBY_SHARDS);
+        let mut standby_shards = STANDBY_SHARDS.lock();
         let Some(shards) = standby_shards.get_mut(chain_id) else { return };
         shards.retain(|number, shard| number != subtask || !Arc::ptr_eq(shard, &self.0));
         if shards.is_empty() {

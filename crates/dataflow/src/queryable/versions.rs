@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{SERVED_SHARDS, TableName, Version};
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 
 /// A version of a table, unique across the jobs that successively refresh the table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +56,7 @@ pub struct JobProgress {
 
 /// Passes a job's progress to its shards in this process.
 pub(crate) fn report_progress(chain_id: &str, progress: JobProgress) {
-    for shard in lock(&SERVED_SHARDS).get(chain_id).into_iter().flat_map(|shards| shards.values()) {
+    for shard in SERVED_SHARDS.lock().get(chain_id).into_iter().flat_map(|shards| shards.values()) {
         shard.on_progress(progress);
     }
 }

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 /// The pending result of a background thread. The thread is detached, because a joinable thread would keep
 /// its stack until the result is collected, which an idle window pane may not do for a long time.
@@ -36,7 +38,7 @@ impl<T> BackgroundWork<T> {
 
     /// Waits for the result. Fails if the thread panicked.
     pub(super) fn wait(self) -> io::Result<T> {
-        let result = self.result.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let result = self.result.into_inner();
         result.recv().map_err(|_| io::Error::other("the merge thread panicked"))
     }
 }

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
 use crate::base::monotonic;
-use crate::base::sync::lock;
 
 /// A barrier may copy fewer steps than this without a preparation.
 const MIN_BACKLOG_STEPS: usize = 2;
@@ -45,17 +46,17 @@ struct Reports {
 impl JobBacklog {
     /// Calls `listener` with `true` at intervals while an operator has a backlog, and then with `false`.
     pub(crate) fn set_listener(&self, listener: impl Fn(bool) + Send + 'static) {
-        lock(&self.reports).listener = Some(Box::new(listener));
+        self.reports.lock().listener = Some(Box::new(listener));
     }
 
     /// Asks the operators to write their backlogs, because a checkpoint is due.
     pub fn prepare_checkpoint(&self) {
         self.preparation_count.fetch_add(1, Ordering::Relaxed);
-        lock(&self.reports).operators.values().for_each(|wake| wake());
+        self.reports.lock().operators.values().for_each(|wake| wake());
     }
 
     fn add(&self, operator_id: u64, waker: &Waker) {
-        let mut reports = lock(&self.reports);
+        let mut reports = self.reports.lock();
         reports.operators.insert(operator_id, Arc::clone(waker));
 
         let now = monotonic::now();
@@ -66,7 +67,7 @@ impl JobBacklog {
     }
 
     fn remove(&self, operator_id: u64) {
-        let mut reports = lock(&self.reports);
+        let mut reports = self.reports.lock();
         reports.operators.remove(&operator_id);
         if reports.operators.is_empty() {
             reports.reported_at = None;

@@ -14,12 +14,12 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::limits::DiskQuota;
-use crate::base::sync::lock;
 
 /// The maximum number of open files per spill directory. A process has one such directory.
 pub(super) const MAX_FILES: usize = 32;
@@ -41,7 +41,7 @@ struct Registry {
 /// Creates the configured spill directory, and checks that a file can be created in it. After an error, every
 /// spill retries the creation.
 pub(crate) fn prepare(directory: &Path) -> io::Result<()> {
-    lock(&REGISTRY).configured_directories.insert(directory.to_owned());
+    REGISTRY.lock().configured_directories.insert(directory.to_owned());
     RunFile::create(directory).map(drop)
 }
 
@@ -119,7 +119,7 @@ impl RunFile {
 
     /// Creates an empty run file in `directory`, whose bytes count towards `quota`.
     pub(super) fn create_within(directory: &Path, quota: Option<Arc<DiskQuota>>) -> io::Result<Self> {
-        Ok(Self { shared: lock(&REGISTRY).file_in(directory)?, slots: Vec::new(), written_bytes: 0, quota })
+        Ok(Self { shared: REGISTRY.lock().file_in(directory)?, slots: Vec::new(), written_bytes: 0, quota })
     }
 
     /// The bytes of all successful appends.
@@ -146,7 +146,7 @@ impl RunFile {
 
     fn write_slots(&mut self, bytes: &[u8]) -> io::Result<()> {
         bytes.chunks(SLOT_BYTES).try_for_each(|piece| {
-            let slot = lock(&self.shared.slots).allocate();
+            let slot = self.shared.slots.lock().allocate();
             self.slots.push(slot);
             self.shared.file.write_all_at(piece, slot * SLOT_BYTES as u64)
         })
@@ -208,7 +208,7 @@ impl Drop for RunFile {
             }
         }
         // Free the slots last, because punching a hole would erase another run's data.
-        let free = &mut lock(&self.shared.slots).free;
+        let free = &mut self.shared.slots.lock().free;
         debug_assert!(self.slots.iter().all(|slot| !free.contains(slot)), "a slot belonged to two runs");
         free.extend(&self.slots);
     }
@@ -267,7 +267,7 @@ mod tests {
     use crate::data::key_group::hash_i64;
 
     fn open_files(directory: &Path) -> Vec<Arc<SharedFile>> {
-        let registry = lock(&REGISTRY);
+        let registry = REGISTRY.lock();
         let files = registry.files.iter().filter(|(parent, _)| parent == directory);
         files.filter_map(|(_, file)| file.upgrade()).collect()
     }

@@ -7,10 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::base::sync::lock;
+use parking_lot::Mutex;
 
 /// A holder's need is its peak usage, up to this multiple of its current usage. So a holder that has just
 /// spilled retains its share, and one that has emptied releases it.
@@ -63,7 +62,7 @@ impl Ledger {
     }
 
     pub(super) fn replace_need(&self, old: usize, new: usize) {
-        let mut needs = lock(&self.needs);
+        let mut needs = self.needs.lock();
         if let Entry::Occupied(mut holders) = needs.entry(old) {
             *holders.get_mut() -= 1;
             if *holders.get() == 0 {
@@ -77,7 +76,7 @@ impl Ledger {
 
     /// The size to which a holder may grow at the expense of the others. Its registered need is `own_need`.
     pub(super) fn fair_share(&self, own_need: usize) -> usize {
-        let needs = lock(&self.needs);
+        let needs = self.needs.lock();
         let others = || needs.iter().map(|(need, count)| (*need, count - usize::from(*need == own_need)));
         let mut remaining_bytes = self.limit;
         let mut competitors = 1 + others().map(|(_, count)| count).sum::<usize>();

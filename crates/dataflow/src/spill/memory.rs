@@ -6,8 +6,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::warn;
 
@@ -17,7 +18,6 @@ use super::limits::{DiskQuota, MEMORY_LIMIT_KEY, StateLimits};
 use super::machine::{self, MemoryLimit, part_of_machine};
 use super::pool::Pools;
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
 pub(crate) const DEFAULT_FRACTION: f64 = 0.4;
@@ -116,11 +116,11 @@ impl StateMemory {
     }
 
     pub(crate) fn set_merge_listener(&self, listener: impl Fn() + Send + 'static) {
-        *lock(&self.merge_listener) = Some(MergeListener(Box::new(listener)));
+        *self.merge_listener.lock() = Some(MergeListener(Box::new(listener)));
     }
 
     pub(super) fn report_merge(&self) {
-        if let Some(MergeListener(listener)) = &*lock(&self.merge_listener) {
+        if let Some(MergeListener(listener)) = &*self.merge_listener.lock() {
             listener();
         }
     }
@@ -294,7 +294,7 @@ impl MemoryShare {
         }
         self.memory.ledgers().for_each(|ledger| ledger.add_usage(growth));
 
-        let mut need = lock(&self.holder_usage.need);
+        let mut need = self.holder_usage.need.lock();
         let holder_bytes = self.holder_usage.used.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth);
         let new_need = next_need(*need, holder_bytes);
         if new_need != *need {
@@ -404,7 +404,7 @@ impl MemoryShare {
     }
 
     fn holder_share(&self, ledger: &Ledger) -> usize {
-        ledger.fair_share(*lock(&self.holder_usage.need))
+        ledger.fair_share(*self.holder_usage.need.lock())
     }
 
     fn part_count(&self) -> usize {

@@ -7,12 +7,13 @@ use std::fmt;
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
+
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -70,7 +71,7 @@ impl Pool {
 
     /// Fails if the pool has no thread, and cannot start one.
     pub(super) fn submit(self: &Arc<Self>, work: Work) -> io::Result<()> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.idle_count <= queue.work.len() && queue.thread_count < *MAX_THREADS {
             let pool = Arc::clone(self);
             match thread::Builder::new().name(self.thread_name.into()).spawn(move || pool.run()) {
@@ -87,17 +88,16 @@ impl Pool {
     fn run(&self) {
         while let Some(mut work) = self.next_work() {
             if work() {
-                lock(&self.queue).work.push_back(work);
+                self.queue.lock().work.push_back(work);
             }
         }
     }
 
     /// Waits for work. After `None`, the thread no longer counts, and must exit.
     fn next_work(&self) -> Option<Work> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.idle_count += 1;
-        let waited = self.has_work.wait_timeout_while(queue, IDLE_TIMEOUT, |queue| queue.work.is_empty());
-        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.has_work.wait_while_for(&mut queue, |queue| queue.work.is_empty(), IDLE_TIMEOUT);
         queue.idle_count -= 1;
         if queue.work.is_empty() {
             queue.thread_count -= 1;
@@ -146,7 +146,7 @@ fn fetch_concurrently<T: Sync, R: Send>(
             if result.is_err() {
                 next.store(requests.len(), Ordering::Relaxed);
             }
-            lock(&results).push((index, result));
+            results.lock().push((index, result));
         }
     };
     thread::scope(|scope| {
@@ -160,7 +160,7 @@ fn fetch_concurrently<T: Sync, R: Send>(
         work();
     });
 
-    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut results = results.into_inner();
     results.sort_unstable_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }

@@ -11,11 +11,11 @@ use std::hint::select_unpredictable;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::directory::{RunFile, SLOT_BYTES};
 use super::filter::BloomFilter;
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 
 const BLOCK_HEADER_BYTES: usize = 16;
@@ -64,7 +64,7 @@ impl Run {
     }
 
     pub(super) fn filter(&self) -> MutexGuard<'_, BloomFilter> {
-        lock(&self.filter)
+        self.filter.lock()
     }
 
     /// Bytes on disk.

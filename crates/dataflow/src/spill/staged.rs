@@ -11,16 +11,16 @@ use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, linkat};
 use streamkeeper_files::durable::sync_parent;
 use streamkeeper_files::private;
 
 use super::machine;
 use crate::base::shared_file::FileContent;
-use crate::base::sync::lock;
 
 /// The alignment of the offsets, lengths and buffers of direct I/O.
 const ALIGNMENT: usize = 4 << 10;
@@ -178,12 +178,12 @@ impl Drop for StagedFile {
 
 /// Lends a buffer of [`TRANSFER_BYTES`] that is aligned for direct I/O.
 fn with_aligned_buffer(transfer: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
-    let idle = lock(&IDLE_BUFFERS).pop();
+    let idle = IDLE_BUFFERS.lock().pop();
     let mut buffer = idle.unwrap_or_else(|| vec![0; TRANSFER_BYTES + ALIGNMENT]);
     let start = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
     let result = transfer(&mut buffer[start..start + TRANSFER_BYTES]);
 
-    let mut idle = lock(&IDLE_BUFFERS);
+    let mut idle = IDLE_BUFFERS.lock();
     if idle.len() < MAX_IDLE_BUFFERS {
         idle.push(buffer);
     }

@@ -15,10 +15,11 @@ mod chunks;
 use std::hash::BuildHasher;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
+use parking_lot::Mutex;
 
 pub use self::adoption::AdoptedEntry;
 use self::chunks::{Chunk, entry_of};
@@ -26,7 +27,6 @@ pub use self::chunks::{ChunkBatch, ChunkId, ChunkPiece, ChunkSnapshot, SeriesDel
 use super::{RowBytes, Snapshot, SpillWriter, SpilledRows};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::renumbering::Renumbering;
-use crate::base::sync::lock;
 
 /// Number of bits of an entry's hash in its sort position. The remaining bits hold the key's number.
 const HASH_BITS: u32 = 36;
@@ -276,7 +276,7 @@ impl WideKeyStore {
         for (key, chunk) in owners.iter().zip(chunks) {
             let Some(entries) = self.keys.get_mut(key) else { continue };
             if last_chunk.replace((*key, chunk)) != Some((*key, chunk)) {
-                let versions = lock(&entries.versions);
+                let versions = entries.versions.lock();
                 versions.iter().filter_map(Weak::upgrade).for_each(|version| version.record_removal(chunk));
             }
             entries.count -= 1;

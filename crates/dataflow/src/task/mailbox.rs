@@ -4,11 +4,12 @@
 //! triggered is therefore in the enumerator's snapshot or in the reader's, never in both.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::api::source::Assignment;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::data::element::Barrier;
 use crate::processing::control::TaskControl;
@@ -52,14 +53,14 @@ pub(crate) struct Mailbox {
 
 impl Mailbox {
     pub(crate) fn send(&self, mail: Mail) {
-        lock(&self.mail).push_back(mail);
+        self.mail.lock().push_back(mail);
         self.control.signal().notify();
     }
 
     /// Takes the next command. A cancelled task gets none, because a checkpoint that completes later must be
     /// committed by another attempt.
     pub(crate) fn take(&self) -> Option<Mail> {
-        let mut mail = lock(&self.mail);
+        let mut mail = self.mail.lock();
         if self.control.is_cancelled() { None } else { mail.pop_front() }
     }
 }

@@ -7,13 +7,14 @@
 //! much of the capacity is used.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::in_flight::InFlight;
 use crate::base::error::OperatorResult;
 use crate::base::monotonic;
-use crate::base::sync::lock;
 use crate::data::batch::Rows;
 use crate::data::element::Element;
 
@@ -33,7 +34,7 @@ struct SignalState {
 impl Signal {
     /// Wakes the task, now or when it next waits.
     pub fn notify(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let must_wake = !state.is_notified && state.waiter_count > 0;
         state.is_notified = true;
 
@@ -46,19 +47,19 @@ impl Signal {
 
     /// Consumes a pending notification without waiting.
     pub(crate) fn take(&self) -> bool {
-        std::mem::take(&mut lock(&self.state).is_notified)
+        std::mem::take(&mut self.state.lock().is_notified)
     }
 
     /// Waits for a notification, or until `deadline`.
     pub fn wait(&self, deadline: Option<Instant>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.waiter_count += 1;
         while !state.is_notified {
             match deadline {
-                None => state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner),
+                None => self.condvar.wait(&mut state),
                 Some(deadline) => {
                     let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
-                    state = self.condvar.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+                    self.condvar.wait_for(&mut state, left);
                 }
             }
         }
@@ -141,7 +142,7 @@ impl<B: Rows + Send> Sender<B> for MemorySender<B> {
         let bytes = accounted_bytes(&element);
         let now = monotonic::now();
         let was_empty = {
-            let mut queue = lock(&self.0.queue);
+            let mut queue = self.0.queue.lock();
             let was_empty = queue.elements.is_empty();
             queue.in_flight.sent(bytes, now);
             queue.elements.push_back(element);
@@ -154,17 +155,17 @@ impl<B: Rows + Send> Sender<B> for MemorySender<B> {
     }
 
     fn has_room(&self) -> bool {
-        lock(&self.0.queue).in_flight.has_room()
+        self.0.queue.lock().in_flight.has_room()
     }
 
     fn block_until_empty(&mut self) {
-        lock(&self.0.queue).in_flight.block_until_empty();
+        self.0.queue.lock().in_flight.block_until_empty();
     }
 }
 
 impl<B: Rows + Send> Receiver<B> for MemoryReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
-        let mut queue = lock(&self.0.queue);
+        let mut queue = self.0.queue.lock();
         let Some(element) = queue.elements.pop_front() else { return Ok(None) };
         let has_regained_room = queue.in_flight.taken(accounted_bytes(&element), monotonic::now());
         debug_assert!(

@@ -7,13 +7,14 @@
 //! Invariant: a consumer sees a published watermark only after all elements that were sent before it. The producer
 //! still sends the watermark through the channel before any later element.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::channel::{Receiver, Signal};
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 use crate::base::time::{MIN_WATERMARK, Timestamp};
 use crate::data::element::{Control, Element};
 
@@ -54,12 +55,12 @@ impl SharedWatermarks {
     /// [`Self::wake`] when it is due.
     pub(super) fn publish(&self, producer: usize, watermark: Timestamp) -> WakeUp {
         self.watermarks[producer].store(watermark, Ordering::Release);
-        *lock(&self.next_wake_up)
+        *self.next_wake_up.lock()
     }
 
     /// Wakes the consumers, unless another producer has already carried out this wake-up.
     pub(super) fn wake(&self, wake_up: WakeUp, now: Instant) {
-        let mut next = lock(&self.next_wake_up);
+        let mut next = self.next_wake_up.lock();
         if next.round != wake_up.round {
             return;
         }

@@ -1,9 +1,10 @@
 //! A job closes its external transactions, however it ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -37,7 +38,7 @@ struct Transactions(Arc<Mutex<Service>>);
 
 impl Transactions {
     fn service(&self) -> MutexGuard<'_, Service> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn count(&self, state: State) -> usize {

@@ -6,10 +6,11 @@
 //! earliest deadline.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
@@ -78,14 +79,14 @@ impl<O> Inbox<O> {
     }
 
     fn put(&self, sequence_number: u64, outcome: Outcome<O>) {
-        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).push((sequence_number, outcome));
+        self.outcomes.lock().push((sequence_number, outcome));
         self.has_outcomes.store(true, Ordering::Release);
         self.waker.notify();
     }
 
     fn take(&self) -> Vec<(u64, Outcome<O>)> {
         self.has_outcomes.store(false, Ordering::Release);
-        std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.outcomes.lock())
     }
 }
 

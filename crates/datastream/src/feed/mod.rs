@@ -11,9 +11,10 @@ mod buffer;
 mod drain;
 mod reader;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::time::MIN_WATERMARK;
@@ -58,7 +59,7 @@ struct Shared<T> {
 impl<T: Send + 'static> Shared<T> {
     /// Starts the feeder thread, unless an earlier attempt has.
     fn start_feeder(self: &Arc<Self>) -> OperatorResult<()> {
-        let next = self.next.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let next = self.next.lock().take();
         let Some(mut next) = next else { return Ok(()) };
         let guard = FeederGuard(Arc::downgrade(self));
         let feeder = self.feeder.clone();
@@ -80,7 +81,7 @@ impl<T: Send + 'static> Shared<T> {
 
 impl<T> Shared<T> {
     fn lock(&self) -> MutexGuard<'_, Buffer<T>> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 
     /// Adds a record once there is room for it. Returns false if the job has ended.
@@ -88,8 +89,7 @@ impl<T> Shared<T> {
         let Some(shared) = this.upgrade() else { return false };
         let mut buffer = shared.lock();
         while buffer.is_full() && buffer.stop != Stop::Done {
-            let waited = shared.not_full.wait_timeout(buffer, JOB_END_POLL_INTERVAL);
-            buffer = waited.unwrap_or_else(PoisonError::into_inner).0;
+            shared.not_full.wait_for(&mut buffer, JOB_END_POLL_INTERVAL);
             if Arc::strong_count(&shared) == 1 {
                 return false;
             }

@@ -1,9 +1,10 @@
 //! Async I/O, with a mock service and a clock that the test controls.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_datastream::{
     AsyncDataStream, AsyncFn, AsyncFunction, AsyncRetryStrategy, DataStream, HarnessOutput, HarnessSnapshot,
@@ -57,7 +58,7 @@ impl Drop for CallGuard {
 
 impl Service {
     fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calls.lock()
     }
 
     /// Supplies the response to the current or next call for `n`.

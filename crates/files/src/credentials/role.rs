@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::HttpRequestBody;
+use parking_lot::Mutex;
 use streamkeeper_net::blocking::{Body, Request};
 use streamkeeper_net::form::encoded;
 
@@ -32,7 +33,7 @@ pub(crate) fn provider(
         )));
     }
 
-    let mut providers = PROVIDERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut providers = PROVIDERS.lock();
     if providers.len() > MAX_CACHED_ROLES {
         providers.clear();
     }

@@ -7,7 +7,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -238,7 +238,7 @@ pub(crate) struct TemporaryCredentials {
     pub(super) origin: Arc<Origin>,
     client: Arc<Client<Body>>,
     /// The most recently fetched credentials.
-    last: std::sync::Mutex<Option<CachedCredential>>,
+    last: parking_lot::Mutex<Option<CachedCredential>>,
     /// Held by the task that renews the credentials.
     renewal_lock: Mutex<()>,
 }
@@ -270,7 +270,7 @@ impl TemporaryCredentials {
         Self {
             origin: Arc::new(origin),
             client,
-            last: std::sync::Mutex::default(),
+            last: parking_lot::Mutex::default(),
             renewal_lock: Mutex::default(),
         }
     }
@@ -281,7 +281,7 @@ impl TemporaryCredentials {
 
     /// Whether the cached credentials have expired, which means that their renewal has failed so far.
     pub(crate) fn have_expired(&self) -> bool {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.last.lock();
         last.as_ref().and_then(|last| last.expires_at).is_some_and(|expires_at| expires_at <= Utc::now())
     }
 
@@ -298,7 +298,7 @@ impl TemporaryCredentials {
         &self,
         is_rejected: &(dyn Fn(&AwsCredential) -> bool + Sync),
     ) -> io::Result<Arc<AwsCredential>> {
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last = || self.last.lock().clone();
         let cached_if_fresh = |margin: TimeDelta| {
             let last = last().filter(|last| !is_rejected(&last.credential))?;
             let is_fresh = last.expires_at.is_some_and(|expires_at| expires_at - margin > Utc::now());
@@ -335,7 +335,7 @@ impl TemporaryCredentials {
         };
 
         let credential = next.credential.clone();
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(next);
+        *self.last.lock() = Some(next);
         Ok(credential)
     }
 }

@@ -7,12 +7,13 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{MultipartId, MultipartUpload, PutPayload, PutResult, Result, UploadPart};
+use parking_lot::MutexGuard;
 use streamkeeper_hdfs::{Client, FileWriter};
 use tokio::sync::oneshot;
 
@@ -25,7 +26,7 @@ const IN_PROGRESS_SUFFIX: &str = "inprogress";
 
 impl HdfsStore {
     fn open_uploads(&self) -> MutexGuard<'_, HashMap<String, Option<FileWriter>>> {
-        self.open_uploads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_uploads.lock()
     }
 
     /// Appends a part to an open upload, or closes the upload if `part` is `None`. Neither operation can be

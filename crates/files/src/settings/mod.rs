@@ -8,7 +8,7 @@
 
 mod values;
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use streamkeeper_kerberos::settings as kerberos;
 
@@ -29,7 +29,7 @@ pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>
     kerberos::Settings::new(entries.iter().copied()).install();
 
     let settings = Settings::from_entries(entries.into_iter());
-    let mut current = CURRENT_SETTINGS.write().unwrap_or_else(PoisonError::into_inner);
+    let mut current = CURRENT_SETTINGS.write();
     if current.as_deref() != Some(&settings) {
         *current = Some(Arc::new(settings));
         crate::bucket::clear_client_cache();

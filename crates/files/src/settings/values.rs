@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 #[cfg(feature = "s3")]
-use std::sync::PoisonError;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use streamkeeper_kerberos::settings as kerberos;
 
 /// The keys of the directory with Hadoop's `core-site.xml` and `hdfs-site.xml`.
@@ -223,7 +223,7 @@ pub(super) static CURRENT_SETTINGS: RwLock<Option<Arc<Settings>>> = RwLock::new(
 
 #[cfg(feature = "s3")]
 pub(crate) fn current() -> Arc<Settings> {
-    CURRENT_SETTINGS.read().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
+    CURRENT_SETTINGS.read().clone().unwrap_or_default()
 }
 
 impl Settings {

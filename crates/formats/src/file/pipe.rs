@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::transport::channel::Signal;
 
@@ -44,7 +45,7 @@ enum PipeRemainder {
 /// # Errors
 /// When the pipe cannot be read, or was already consumed.
 pub(crate) fn peek(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)> {
-    let mut prefixes = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut prefixes = PIPE_PREFIXES.lock();
     if let Some(PipePrefix { peeked_bytes: first, rest }) = prefixes.get(path) {
         return match rest {
             PipeRemainder::Taken => Err(already_read_error()),
@@ -108,7 +109,7 @@ fn already_read_error() -> io::Error {
 
 /// Opens a pipe from its start, including the prefix that was already sampled.
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
-    let mut prefixes = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut prefixes = PIPE_PREFIXES.lock();
     let Some(PipePrefix { peeked_bytes: first, rest }) = prefixes.get_mut(path) else {
         return Ok(Box::new(File::open(path)?));
     };
@@ -131,7 +132,7 @@ fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
 /// When the pipe cannot be read, or was read before, or the disk is full.
 pub(super) fn spool_to_file(path: &Path) -> io::Result<File> {
     static SPOOL_FILES: Mutex<BTreeMap<PathBuf, File>> = Mutex::new(BTreeMap::new());
-    let mut spooled = SPOOL_FILES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut spooled = SPOOL_FILES.lock();
     if let Some(file) = spooled.get(path) {
         return file.try_clone();
     }

@@ -1,9 +1,10 @@
 //! Reads a Parquet column chunk with a few large reads.
 
 use std::io::{self, Read};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use parquet::errors::Result;
 use parquet::file::reader::{ChunkReader, Length};
 
@@ -29,7 +30,7 @@ impl Chunk {
 
     /// Reads at least `length` bytes at `start`, if that many remain.
     fn read_at(&self, start: u64, length: usize) -> io::Result<Bytes> {
-        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_read = self.last_read.lock();
         let (cached_start, bytes) = &*last_read;
         let skipped = start.checked_sub(*cached_start).and_then(|skipped| usize::try_from(skipped).ok());
         if let Some(offset) = skipped.filter(|skipped| *skipped < bytes.len())

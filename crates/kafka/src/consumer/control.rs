@@ -2,7 +2,7 @@
 //! discovers new partitions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_diagnostics::warn;
@@ -136,7 +136,7 @@ fn next_work(
             }
             return Some((unresolved, std::mem::take(&mut state.offsets_to_commit)));
         }
-        state = shared.changed.wait_timeout(state, wait).unwrap_or_else(PoisonError::into_inner).0;
+        shared.changed.wait_for(&mut state, wait);
     }
 }
 

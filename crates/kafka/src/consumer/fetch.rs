@@ -8,7 +8,6 @@
 //! readers of a job then deliver at the same moment, and wake the downstream tasks once. The pause is not left to
 //! `fetch.min.bytes`, with which the broker would check the waiting fetch after every produce request.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::buffers::{BufferPool, ResponseSlice};
@@ -64,8 +63,7 @@ impl Shared {
             let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
             !state.closed && assigned.all(Position::has_caught_up)
         };
-        let waited = self.changed.wait_timeout_while(self.state(), pause, may_pause);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        self.changed.wait_while_for(&mut self.state(), may_pause, pause);
     }
 
     /// Applies a fetch response to the positions, and adds an event for each partition with records.

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::*;
 use crate::Code;
@@ -60,7 +62,7 @@ impl Broker {
     }
 
     fn topic_state(&self) -> MutexGuard<'_, TopicState> {
-        self.topic_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topic_state.lock()
     }
 
     fn consumer(&self, properties: &[(&str, &str)]) -> Consumer {
@@ -94,7 +96,7 @@ fn serve(mut stream: TcpStream, topic_state: &Mutex<TopicState>, ports: [u16; 2]
         let response = match key {
             18 => out.i16(0).list(apis.iter(), |out, (api, newest)| out.i16(api.key()).i16(0).i16(*newest)),
             _ => {
-                let topic_state = topic_state.lock().unwrap_or_else(PoisonError::into_inner);
+                let topic_state = topic_state.lock();
                 match key {
                     3 => metadata_response(out, &topic_state, ports),
                     2 => list_offsets_response(out, &topic_state, request)?,

@@ -31,10 +31,10 @@ mod world;
 
 use std::io::Read;
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use registers::Records;
 use visitor::Visitor;
 use world::{Stop, World};
@@ -68,7 +68,7 @@ fn run_client(world: &World, number: u32, records: &Mutex<Records>) -> std::resu
         }
         thread::sleep(world.operation_delay);
     }
-    records.lock().unwrap_or_else(PoisonError::into_inner).add(client_records);
+    records.lock().add(client_records);
     visitor.close_session()
 }
 
@@ -114,7 +114,7 @@ fn run_and_verify(world: &World, clients: u32) -> std::result::Result<String, St
         .collect::<std::result::Result<Vec<_>, _>>()?;
     visitor.close_session()?;
 
-    let records = std::mem::take(&mut *records.lock().unwrap_or_else(PoisonError::into_inner));
+    let records = std::mem::take(&mut *records.lock());
     Ok(format!(
         "{}; {}; {znodes} znodes equal on {} members; {}",
         records.verify()?,

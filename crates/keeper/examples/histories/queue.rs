@@ -8,7 +8,7 @@ use streamkeeper_zk_client::proto::Request;
 
 use super::set::is_missing;
 use super::visitor::Visitor;
-use super::world::{Stop, lock, violation};
+use super::world::{Stop, violation};
 
 /// The queue's znode.
 pub(crate) const BASE: &str = "/queue";
@@ -38,7 +38,7 @@ pub(crate) fn enqueue_or_dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
 fn enqueue(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
     let item = visitor.unique();
-    lock(items).insert(item, Item::default());
+    items.lock().insert(item, Item::default());
 
     let prefix = format!("{BASE}/i-");
     let data = item.to_string();
@@ -51,7 +51,7 @@ fn enqueue(visitor: &mut Visitor) -> Result<(), Stop> {
         _ => None,
     };
     let Some(number) = number else { return violation(format!("{prefix} was answered {reply:?}")) };
-    lock(items).entry(item).or_default().enqueued = Some((number, reply.zxid));
+    items.lock().entry(item).or_default().enqueued = Some((number, reply.zxid));
     Ok(())
 }
 
@@ -75,11 +75,11 @@ fn read_head(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
 fn dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
     let Some((path, item)) = read_head(visitor)? else { return Ok(()) };
-    if !lock(items).contains_key(&item) {
+    if !items.lock().contains_key(&item) {
         return violation(format!("nobody put {item} into {path}"));
     }
     let taken = visitor.write(&Request::Delete { path: path.as_str().into(), version: 0 });
-    let mut items = lock(items);
+    let mut items = items.lock();
     let outcomes = items.entry(item).or_default();
     match taken {
         Ok(reply) if reply.err == 0 && outcomes.is_dequeued => {
@@ -102,13 +102,13 @@ fn dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
 pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     let mut remaining = 0;
     while let Some((path, item)) = read_head(visitor)? {
-        if lock(&visitor.world.items).get(&item).is_none_or(|item| item.is_dequeued) {
+        if visitor.world.items.lock().get(&item).is_none_or(|item| item.is_dequeued) {
             return violation(format!("{path} ({item}) was taken, and is still there"));
         }
         dequeue(visitor)?;
         remaining += 1;
     }
-    let items = lock(&visitor.world.items);
+    let items = visitor.world.items.lock();
     let mut numbers: Vec<(u32, i64)> = Vec::new();
     for (item, outcomes) in &*items {
         if outcomes.enqueued.is_some() && !outcomes.is_dequeued && !outcomes.may_be_dequeued {

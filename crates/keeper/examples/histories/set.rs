@@ -7,7 +7,7 @@ use streamkeeper_zk_client::client::{Create, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::visitor::Visitor;
-use super::world::{Stop, lock, violation};
+use super::world::{Stop, violation};
 
 /// The set's znode.
 pub(crate) const BASE: &str = "/set";
@@ -32,7 +32,8 @@ pub(crate) type Elements = BTreeMap<String, ElementState>;
 pub(crate) fn run_random_operation(visitor: &mut Visitor) -> Result<(), Stop> {
     let elements = &visitor.world.elements;
     let own_prefix = format!("{}-", visitor.number);
-    let own_elements: Vec<String> = lock(elements)
+    let own_elements: Vec<String> = elements
+        .lock()
         .range(own_prefix.clone()..)
         .take_while(|(name, _)| name.starts_with(&own_prefix))
         .filter(|(_, state)| **state == ElementState::Present)
@@ -52,18 +53,18 @@ pub(crate) fn run_random_operation(visitor: &mut Visitor) -> Result<(), Stop> {
         false => Request::Delete { path: path.as_str().into(), version: 0 },
     };
 
-    lock(elements).insert(name.clone(), ElementState::Unknown);
+    elements.lock().insert(name.clone(), ElementState::Unknown);
     let reply = visitor.write(&request)?;
     if reply.err != 0 {
         return violation(format!("{path}: adding ({add}) was answered {reply:?}"));
     }
-    lock(elements).insert(name, if add { ElementState::Present } else { ElementState::Removed });
+    elements.lock().insert(name, if add { ElementState::Present } else { ElementState::Removed });
     Ok(())
 }
 
 fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
     let elements = &visitor.world.elements;
-    let before = lock(elements).clone();
+    let before = elements.lock().clone();
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
     let (reply, is_up_to_date) = visitor.read_newest(&list)?;
     let ResponseBody::Children(names) = reply.answer else {
@@ -74,7 +75,7 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
     }
 
     let names: BTreeSet<String> = names.into_iter().collect();
-    let after = lock(elements);
+    let after = elements.lock();
     for (name, state) in &before {
         // Skip elements that changed concurrently with the read.
         let unchanged = after.get(name) == Some(state);
@@ -95,7 +96,7 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
 /// Checks the final contents of the set.
 pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     check_contents(visitor)?;
-    let elements = lock(&visitor.world.elements);
+    let elements = visitor.world.elements.lock();
     let unknown_count = elements.values().filter(|state| **state == ElementState::Unknown).count();
     Ok(format!("a set of {} elements ever ({unknown_count} unanswered)", elements.len()))
 }

@@ -4,9 +4,9 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_zk_client::client::Error;
 
 use super::queue::Items;
@@ -43,11 +43,6 @@ impl fmt::Display for Stop {
 /// Reports a violation, which ends the run.
 pub(crate) fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
     Err(Stop::Violation(what.into()))
-}
-
-/// Locks a mutex, ignoring poisoning. The panic is reported separately.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts for the final summary.
@@ -143,12 +138,12 @@ impl World {
 
     /// Records a failure. The first one ends the run.
     pub(crate) fn fail(&self, stop: Stop) {
-        lock(&self.failure).get_or_insert(stop.to_string());
+        self.failure.lock().get_or_insert(stop.to_string());
         self.signal_stop();
     }
 
     pub(crate) fn failure(&self) -> Option<String> {
-        lock(&self.failure).clone()
+        self.failure.lock().clone()
     }
 
     /// The newest zxid that any client has seen. Every later write must get a higher one.
@@ -168,7 +163,7 @@ impl World {
                 "a write got zxid 0x{zxid:x}, and 0x{newest_before:x} was seen before it"
             ));
         }
-        match lock(&self.zxids).insert(zxid) {
+        match self.zxids.lock().insert(zxid) {
             true => Ok(()),
             false => violation(format!("two writes got zxid 0x{zxid:x}")),
         }

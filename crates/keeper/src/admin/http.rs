@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::TryStreamExt;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use streamkeeper_keeper_database::storage::{self, Compression, RealDisk};
 use streamkeeper_net::cross_origin::OriginPolicy;
@@ -420,7 +421,7 @@ impl Admin {
                 Err(_) if reader.limit() == 0 => Err("the snapshot is too large".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
-            let mut storage_metrics = metrics::measurements::lock(&storage_metrics);
+            let mut storage_metrics = storage_metrics.lock();
             match &restored {
                 Ok(_) => storage_metrics.restore.add(started.elapsed().as_millis() as u64),
                 Err(_) => storage_metrics.restore_errors += 1,
@@ -452,7 +453,7 @@ impl Admin {
         select_last_run: impl FnOnce(&mut RateLimits) -> &mut Option<Instant>,
         interval: Duration,
     ) -> bool {
-        let mut limits = self.limits.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut limits = self.limits.lock();
         let last = select_last_run(&mut limits);
         let now = Instant::now();
         let is_allowed = last.is_none_or(|last| now.duration_since(last) >= interval);
@@ -475,7 +476,7 @@ fn take_snapshot(
         .ok_or("the server has stopped")?;
     let started = Instant::now();
     let written = storage::snapshot::write(&RealDisk, directory, &frozen, &sessions, compression);
-    let mut storage_metrics = metrics::measurements::lock(&storage_metrics);
+    let mut storage_metrics = storage_metrics.lock();
     storage_metrics.snapshot.add(started.elapsed().as_millis() as u64);
     storage_metrics.snapshot_errors += u64::from(written.is_err());
     Ok((frozen.zxid(), written.map_err(|error| error.to_string())?))

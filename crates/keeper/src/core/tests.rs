@@ -1,7 +1,8 @@
 //! Tests the core at the packet level: requests, commits and responses.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::ResponseBody;
 use streamkeeper_zk_client::proto::CreateRequest;
@@ -430,7 +431,7 @@ impl tracing::Subscriber for LogCapture {
         }
         let mut text = Text(format!("{}:", event.metadata().target()));
         event.record(&mut text);
-        self.0.lock().unwrap().push(text.0);
+        self.0.lock().push(text.0);
     }
     fn enter(&self, _: &tracing::span::Id) {}
     fn exit(&self, _: &tracing::span::Id) {}
@@ -440,7 +441,7 @@ impl tracing::Subscriber for LogCapture {
 fn capture_log_lines(pattern: &str, run: impl FnOnce()) -> Vec<String> {
     let lines = LogCapture::default();
     tracing::subscriber::with_default(lines.clone(), run);
-    let lines = lines.0.lock().unwrap().clone();
+    let lines = lines.0.lock().clone();
     lines.into_iter().filter(|line| line.contains(pattern)).collect()
 }
 

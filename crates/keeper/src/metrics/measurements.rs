@@ -1,8 +1,9 @@
 //! Server metrics beyond plain counters: latencies, sizes, per-namespace traffic and digests.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_zk_client::proto::EventType;
 use streamkeeper_zk_client::proto::numbers::op;
 
@@ -138,7 +139,7 @@ impl CoreMetrics {
 
     /// Locks the metrics of the storage threads.
     pub(crate) fn storage(&self) -> MutexGuard<'_, StorageMetrics> {
-        lock(&self.storage)
+        self.storage.lock()
     }
 
     /// Resets all metrics, but retains the namespace names.
@@ -214,11 +215,6 @@ impl Default for StorageMetrics {
             start_replay: Summary::default(),
         }
     }
-}
-
-/// Locks the storage metrics. Poisoning is ignored, because slightly wrong metrics are harmless.
-pub(crate) fn lock(metrics: &Mutex<StorageMetrics>) -> MutexGuard<'_, StorageMetrics> {
-    metrics.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 /// The sizes of the last, smallest and largest response to a client, in bytes; -1 before the first response.

@@ -6,13 +6,14 @@
 //! loop acknowledges the failure ([`DurableLog::resume`]). The log therefore never has a gap.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mio::Waker;
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_keeper_database::storage::epochs::{self, Epochs};
 use streamkeeper_keeper_database::storage::{
@@ -297,12 +298,12 @@ impl DurableLog {
             let zxid = frozen.zxid();
             let started = Instant::now();
             let written = snapshot::write(&*disk, &dirs.snapshots, &frozen, &sessions, compression);
-            measurements::lock(&metrics).snapshot.add(started.elapsed().as_millis() as u64);
+            metrics.lock().snapshot.add(started.elapsed().as_millis() as u64);
             match written {
                 Ok(path) => tracing::info!(path = %path.display(), znodes = frozen.len(), "took a snapshot"),
                 // Only report the failure: the log since the last snapshot is retained, so no data is lost.
                 Err(error) => {
-                    measurements::lock(&metrics).snapshot_errors += 1;
+                    metrics.lock().snapshot_errors += 1;
                     tracing::error!(zxid = format_args!("0x{zxid:x}"), %error, "cannot take a snapshot")
                 }
             }
@@ -430,7 +431,7 @@ fn write_log(
         let result = result.and_then(|()| log.commit());
         let slow = log.last_sync() > slow_sync;
         if result.is_ok() && transactions > 0 {
-            let mut metrics = measurements::lock(metrics);
+            let mut metrics = metrics.lock();
             metrics.batch.add(transactions);
             metrics.flush.add(started.elapsed().as_millis() as u64);
             metrics.sync.add(log.last_sync().as_millis() as u64);

@@ -2,10 +2,11 @@
 //! printed in the meantime.
 
 use std::io::{BufRead, IsTerminal, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -184,7 +185,7 @@ impl Completer for Completion {
         }
 
         let Some((parent, prefix)) = word.rsplit_once('/') else { return Ok((start, Vec::new())) };
-        let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut link = self.link.lock();
         let path = if parent.is_empty() { "/" } else { parent };
         let children = link.client().ok().and_then(|client| client.get_children(path, false).ok());
 

@@ -17,8 +17,10 @@ mod words;
 mod znodes;
 
 use std::io::{IsTerminal, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub use options::Options;
 
@@ -167,7 +169,7 @@ impl Shell {
     }
 
     fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+        self.link.lock()
     }
 
     fn print_line(&mut self, text: &str) {
@@ -281,7 +283,7 @@ impl Shell {
         arguments: &Arguments,
         input: Option<&mut Input>,
     ) -> Result<(), CommandError> {
-        let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut link = self.link.lock();
         let mut input = input;
         let stops_on_enter = input.as_ref().is_some_and(|input| input.is_terminal());
         let mut should_stop = || input.as_mut().is_some_and(|input| input.enter_was_pressed());

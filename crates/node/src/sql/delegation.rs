@@ -3,8 +3,9 @@
 //! Invariant: the JobManager encrypts the secrets in its responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use streamkeeper_cluster::{open_options, opened_secret, seal_options};
 use streamkeeper_connector_api::catalog::ExternalTable;
@@ -126,7 +127,7 @@ impl<F: Fn(&Value) -> std::result::Result<Value, String> + Send + Sync> Delegate
     }
 
     fn is_same_secret(&self, one: &str, other: &str) -> Result<bool> {
-        let mut comparisons = self.comparisons.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut comparisons = self.comparisons.lock();
         let pair = (one.to_owned(), other.to_owned());
         if let Some(is_same) = comparisons.get(&pair) {
             return Ok(*is_same);

@@ -3,9 +3,10 @@
 //! Invariant: the graph depends only on the spec, so every process of the cluster builds the same one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile};
@@ -295,7 +296,7 @@ impl Planner for SqlPlanner {
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
-        let lock = || self.validated.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.validated.lock();
         // Work on a copy, so that a slow definition blocks no other caller.
         let mut validated = lock().clone();
         let errors = validated.update(catalog, Session::new(self.defaults.clone()), complete);

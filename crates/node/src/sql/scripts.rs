@@ -4,10 +4,11 @@
 //! Invariant: a script cannot change the process that plans it. Statements that would do so are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{
     self, PlannedScript, Row, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings, SqlConsole, Step,
@@ -265,7 +266,7 @@ impl ScriptPlanner {
         job: &str,
         spec: &dyn Fn() -> Result<JobSpec, String>,
     ) -> Result<Arc<ResultSchema>, String> {
-        let lock_cache = || self.result_schemas.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_cache = || self.result_schemas.lock();
         if let Some((_, schema)) = lock_cache().iter().find(|(id, _)| id == job) {
             return Ok(schema.clone());
         }

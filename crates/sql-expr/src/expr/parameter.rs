@@ -6,11 +6,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int32Type;
+use parking_lot::Mutex;
 use sqlparser::ast::Expr as Ast;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -133,12 +134,12 @@ impl Parameters {
     }
 
     pub fn types(&self) -> BTreeMap<usize, DataType> {
-        self.inferred.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inferred.lock().clone()
     }
 
     /// Sets the type of a parameter in the PostgreSQL dialect, unless it already has one. Returns its type.
     pub(super) fn infer(&self, index: usize, data_type: &DataType) -> DataType {
-        let mut types = self.inferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut types = self.inferred.lock();
         types.entry(index).or_insert_with(|| data_type.clone()).clone()
     }
 
@@ -164,7 +165,7 @@ impl Parameters {
             (_, None | Some(T::Null | T::Char(_) | T::Varchar(_))) | ("||", _) => DataType::string().kind,
             (_, Some(kind)) => kind.clone(),
         };
-        let mut types = self.inferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut types = self.inferred.lock();
         literal_null(types.entry(number).or_insert(kind.into()).clone())
     }
 }

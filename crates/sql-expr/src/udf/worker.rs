@@ -11,10 +11,11 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::reservation::Reservation;
 
@@ -80,13 +81,13 @@ impl WorkerPool {
 
     /// Takes an idle worker. Those whose process has exited meanwhile are discarded.
     pub(super) fn take_idle(&self) -> Option<Worker> {
-        let mut idle = lock_ignoring_poison(&self.0);
+        let mut idle = self.0.lock();
         idle.retain_mut(Worker::is_alive);
         idle.pop()
     }
 
     pub(super) fn put_back(&self, worker: Worker) {
-        lock_ignoring_poison(&self.0).push(worker);
+        self.0.lock().push(worker);
     }
 
     /// Whether `self` and `other` are handles of the same pool.
@@ -100,7 +101,7 @@ impl WorkerPool {
             loop {
                 sleep(PLANNING_IDLE_TIMEOUT);
                 let Some(workers) = workers.upgrade() else { return };
-                let mut idle = lock_ignoring_poison(&workers);
+                let mut idle = workers.lock();
                 let is_expired = |worker: &mut Worker| {
                     worker.last_planning_response.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
                 };
@@ -118,10 +119,6 @@ impl WorkerPool {
         // If the thread cannot be started, idle workers exit with their session.
         let _ = std::thread::Builder::new().name("idle-workers".into()).spawn(watch);
     }
-}
-
-pub(super) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A failure of the function, or of its worker.

@@ -2,8 +2,9 @@
 //!
 //! Unlike a table's shard, it serves the current rows instead of those of a completed checkpoint.
 
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::queryable::{
     Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };

@@ -15,9 +15,10 @@ mod adoption;
 mod summary;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader, captured_parts, watermarks};
 use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
@@ -118,7 +119,7 @@ struct Base {
 
 impl Base {
     fn write(&self, max_parallelism: u16) -> OperatorResult<Vec<ListedFile>> {
-        let unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unwritten = self.unwritten.lock().take();
         let (rows, mut runs) =
             unwritten.ok_or_else(|| OperatorError::recoverable("writing buffered rows has panicked"))?;
 

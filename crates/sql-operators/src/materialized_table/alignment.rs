@@ -3,9 +3,9 @@
 //! Invariant: a boundary is reported only when every shard has sent exactly the rows of the same version. A
 //! shard that has reached a version is not read further until no other shard is behind it.
 
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_dataflow::queryable::Version;
 use streamkeeper_dataflow::queryable::versions::Provenance;
 
@@ -56,12 +56,11 @@ impl ShardAligner {
         report: &dyn Fn(AlignmentEvent),
         should_continue: &dyn Fn() -> bool,
     ) {
-        let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.positions.lock();
         positions.advance(shard, reached).into_iter().for_each(report);
         self.position_changed.notify_all();
         while reached.is_some_and(|reached| positions.is_any_behind(reached.version)) && should_continue() {
-            let waited = self.position_changed.wait_timeout(positions, END_POLL_INTERVAL);
-            positions = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.position_changed.wait_for(&mut positions, END_POLL_INTERVAL);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! A counter on which threads wait for changes.
 
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 /// A counter on which threads wait for changes. To avoid a lost wakeup, a thread reads the counter first,
 /// then checks its condition, and then waits.
@@ -13,19 +14,19 @@ pub(super) struct ChangeCounter {
 
 impl ChangeCounter {
     pub(super) fn current(&self) -> u64 {
-        *self.count.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.count.lock()
     }
 
     pub(super) fn notify(&self) {
-        *self.count.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        *self.count.lock() += 1;
         self.changed.notify_all();
     }
 
     /// Waits until the counter differs from `seen`. Returns `false` on timeout, and always if `timeout` is
     /// zero.
     pub(super) fn wait_past(&self, seen: u64, timeout: Duration) -> bool {
-        let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.changed.wait_timeout_while(count, timeout, |count| *count == seen);
-        !timeout.is_zero() && !waited.is_ok_and(|(_, wait)| wait.timed_out())
+        let mut count = self.count.lock();
+        self.changed.wait_while_for(&mut count, |count| *count == seen, timeout);
+        !timeout.is_zero() && *count != seen
     }
 }

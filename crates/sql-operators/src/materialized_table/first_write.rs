@@ -4,9 +4,9 @@
 //! for it, and the others wait for that reader.
 
 use std::collections::BTreeSet;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::reader::{Reader, ShouldContinue};
@@ -24,15 +24,12 @@ struct PollingGuard<'a>(&'a TableName);
 
 impl<'a> PollingGuard<'a> {
     fn acquire(table: &'a TableName, should_continue: ShouldContinue<'_>) -> Option<Self> {
-        let mut polled = POLLED_TABLES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut polled = POLLED_TABLES.lock();
         while should_continue() {
             if polled.insert(table.clone()) {
                 return Some(Self(table));
             }
-            polled = POLLING_ENDED
-                .wait_timeout(polled, CANCELLATION_CHECK_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            POLLING_ENDED.wait_for(&mut polled, CANCELLATION_CHECK_INTERVAL);
         }
         None
     }
@@ -40,7 +37,7 @@ impl<'a> PollingGuard<'a> {
 
 impl Drop for PollingGuard<'_> {
     fn drop(&mut self) {
-        POLLED_TABLES.lock().unwrap_or_else(PoisonError::into_inner).remove(self.0);
+        POLLED_TABLES.lock().remove(self.0);
         POLLING_ENDED.notify_all();
     }
 }

@@ -5,8 +5,9 @@
 //! unknown versions until its next checkpoint.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::versions::InputVersions;
@@ -35,7 +36,7 @@ struct FollowedTable {
 
 impl FollowedTables {
     fn lock(&self) -> MutexGuard<'_, Vec<FollowedTable>> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sources.lock()
     }
 
     /// Sets the subscriber of a job that has one source, before the job starts.

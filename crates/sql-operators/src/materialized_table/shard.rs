@@ -9,12 +9,13 @@
 mod handle;
 mod index_reads;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch};
 use arrow::compute::interleave;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::queryable::versions::{InputVersions, JobProgress, Provenance, ShardDetails};
@@ -199,14 +200,14 @@ impl Shard {
 
     /// Whether a reader has looked up keys within [`LOOKUP_ACTIVITY_PERIOD`].
     pub(super) fn has_recent_lookups(&self) -> bool {
-        let last_lookup = self.last_lookup.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_lookup = self.last_lookup.lock();
         last_lookup.is_some_and(|at| at.elapsed() < LOOKUP_ACTIVITY_PERIOD)
     }
 
     /// Frees the state when the subtask ends, even if readers still hold the shard.
     pub(super) fn close(&self) {
         let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
-        let rows = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), closed);
+        let rows = std::mem::replace(&mut *self.state.lock(), closed);
         self.notify_published();
         drop(rows);
     }
@@ -243,7 +244,7 @@ impl Shard {
     }
 
     fn progress(&self) -> (JobProgress, Option<Instant>) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.progress.lock()
     }
 
     fn version(&self, barrier: &Barrier) -> Version {

@@ -4,9 +4,9 @@
 //! plain table's version includes all writes that were committed before the query began.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -37,7 +37,7 @@ struct SnapshotState {
 
 impl QuerySnapshot {
     pub(super) fn add(&self, reader: Reader) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).readers.push(reader);
+        self.0.lock().readers.push(reader);
     }
 
     /// The version at which a table must be read. `None` means its latest version.
@@ -46,7 +46,7 @@ impl QuerySnapshot {
         table: &TableName,
         should_continue: ShouldContinue<'_>,
     ) -> OperatorResult<Option<TableVersion>> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if state.chosen_versions.is_none() && state.readers.len() > 1 {
             state.chosen_versions = Some(await_agreement(&state.readers, should_continue)?);
         }

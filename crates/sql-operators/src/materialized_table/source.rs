@@ -5,13 +5,14 @@
 //! whole table, and [`follow`](super::follow) computes the differences. A snapshot read cannot be repeated.
 //! A changelog reader delays checkpoint barriers until it has emitted a whole version of the table.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::SchemaRef;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -268,7 +269,7 @@ impl BatchSender {
         // Check the table's location, because a TaskManager that is partitioned from its leader would keep
         // responding.
         let has_moved = || -> Result<bool, ShardError> {
-            let mut checked_at = checked_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut checked_at = checked_at.lock();
             if checked_at.elapsed() < LOCATION_CHECK_INTERVAL {
                 return Ok(false);
             }

@@ -2,9 +2,10 @@
 //! the latest complete checkpoint.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use parking_lot::{Mutex, MutexGuard};
 use proptest::prelude::*;
 use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
@@ -27,7 +28,7 @@ pub(super) const HARNESS_CHAIN_ID: &str = "00000000000000000000000000000000";
 /// Takes a lock that prevents other tests from serving a shard at the same time.
 pub(super) fn lock_harness_chain_id() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
-    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+    LOCK.lock()
 }
 
 #[derive(Debug, Clone)]

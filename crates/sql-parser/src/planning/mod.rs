@@ -9,8 +9,8 @@ pub mod spare_stack;
 
 use std::cell::Cell;
 use std::panic::resume_unwind;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use self::spare_stack::SpareStack;
@@ -60,7 +60,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     let work = Mutex::new(Some(work));
     let run = || {
         REMAINING_STEPS.set(Some(MAX_STEPS));
-        let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let work = work.lock().take();
         work.expect("only one thread is started")()
     };
     std::thread::scope(|scope| {

@@ -7,8 +7,9 @@
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
+
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Default)]
 pub struct SpareStack(Mutex<State>);
@@ -27,7 +28,7 @@ impl SpareStack {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn reserve(&self, bytes: usize) {

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
 use streamkeeper_connector_api::jar::{HostedCatalog, JarChange};
@@ -94,7 +95,7 @@ impl CachedExternalCatalog {
     }
 
     fn table_cache(&self) -> MutexGuard<'_, TableCache> {
-        self.table_cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table_cache.lock()
     }
 
     /// Adds the catalog's name to the error of a request.
@@ -308,7 +309,7 @@ impl Catalog {
 
     /// Clears the cached external tables, so that the next statement reloads them.
     pub fn forget_seen(&self) {
-        self.connection_tables.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.connection_tables.0.lock().clear();
         self.catalogs
             .values()
             .filter_map(|entry| entry.external.as_ref())

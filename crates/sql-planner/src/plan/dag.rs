@@ -20,7 +20,9 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Node, Plan};
 
@@ -63,7 +65,7 @@ impl PlanRef {
     }
 
     fn properties(&self) -> MutexGuard<'_, Vec<Box<dyn Any + Send>>> {
-        self.0.properties.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.properties.lock()
     }
 }
 

@@ -2,8 +2,9 @@
 //! and only the binder can derive the types of the computed columns that such a catalog stores.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connectors::catalog;
@@ -16,7 +17,7 @@ use streamkeeper_sql_planner::catalog::{Backend, CatalogObject, CatalogTable};
 use streamkeeper_types::ConnectorError;
 
 use super::tables::{self, CatalogResolver};
-use super::{Result, Session, StatementResult, lock_lookups, show};
+use super::{Result, Session, StatementResult, show};
 use crate::config;
 
 /// The locations of a new catalog's implementation and files.
@@ -114,7 +115,7 @@ impl Session {
         let view_resolver =
             CatalogResolver { base_database: Some(&database), lookups: &lookups, jars, ..*names };
         let is_valid = Binder::new(&view_resolver, names.ctx).query(&create.query).is_ok();
-        if is_valid && lock_lookups(&lookups).object_paths == lock_lookups(&self.lookups).object_paths {
+        if is_valid && lookups.lock().object_paths == self.lookups.lock().object_paths {
             return Ok(());
         }
 

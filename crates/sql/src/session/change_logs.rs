@@ -1,7 +1,5 @@
 //! The CDC sources of a materialized table's job, and the replication slots that they hold.
 
-use std::sync::PoisonError;
-
 use streamkeeper_connectors::change_logs::{describe_release, release};
 use streamkeeper_sql_parser::parser::{Drop, DropKind};
 use streamkeeper_sql_planner::binder::Binder;
@@ -41,7 +39,7 @@ impl Session {
     /// slot that remains.
     pub fn release_sources(&self) -> Vec<String> {
         let Some(job) = &self.refresh_job else { return Vec::new() };
-        let sources = std::mem::take(&mut *job.planned.lock().unwrap_or_else(PoisonError::into_inner));
+        let sources = std::mem::take(&mut *job.planned.lock());
         sources.iter().filter_map(|options| release(options).err()).collect()
     }
 
@@ -59,7 +57,7 @@ impl Session {
         // Ignore a binding error, so that a table whose sources are gone can still be dropped. The JobManager
         // logs the slots that remain.
         if let Ok(plan) = plan {
-            collect_notes(&plan, &mut super::lock_lookups(&self.lookups).notes);
+            collect_notes(&plan, &mut self.lookups.lock().notes);
         }
     }
 }

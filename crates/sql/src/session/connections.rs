@@ -22,7 +22,7 @@ use streamkeeper_sql_planner::catalog::{
 use streamkeeper_types::ConnectorError;
 
 use super::dependents::format_paths;
-use super::{Result, Session, StatementResult, lock_lookups, show};
+use super::{Result, Session, StatementResult, show};
 
 fn connection_error(path: &ObjectPath, error: &ConnectorError, span: Span) -> SqlError {
     SqlError::validation(format!("connection `{}`: {error}", path.object), span)
@@ -120,7 +120,7 @@ impl Session {
     /// Reports that a change of options does not reach the jobs that are running.
     pub(super) fn note_unchanged_jobs(&self, path: &ObjectPath) {
         if self.catalog.snapshot().is_some() {
-            lock_lookups(&self.lookups).notes.push(format!(
+            self.lookups.lock().notes.push(format!(
                 "`{}` has changed. Existing jobs keep its previous options until they are upgraded or resumed.",
                 path.object
             ));
@@ -232,12 +232,12 @@ impl Session {
         let sink = inserts.first().and_then(|insert| self.catalog.path(&insert.table).ok());
         let given_name = self.config.entries().get("pipeline.name").cloned();
         let name = given_name.or_else(|| sink.map(|path| path.to_string())).unwrap_or_default();
-        lock_lookups(&self.lookups).slot_owner = SlotOwner::Job(name);
+        self.lookups.lock().slot_owner = SlotOwner::Job(name);
     }
 
     /// Gives the current statement the replication slots of a materialized table.
     pub(super) fn use_slots_of_materialized_table(&self) {
-        lock_lookups(&self.lookups).slot_owner = SlotOwner::MaterializedTable;
+        self.lookups.lock().slot_owner = SlotOwner::MaterializedTable;
     }
 
     /// Executes `SHOW CONNECTIONS`.

@@ -142,7 +142,7 @@ impl Session {
 
     /// Whether the statement has used the catalog of a connection.
     fn reads_connection(&self) -> bool {
-        super::lock_lookups(&self.lookups).object_paths.iter().any(|path| self.catalog.is_connection(path))
+        self.lookups.lock().object_paths.iter().any(|path| self.catalog.is_connection(path))
     }
 
     /// Whether the statement has used a catalog that other sessions do not have.
@@ -156,7 +156,7 @@ impl Session {
             !is_shared_catalog || is_session_view && !self.catalog.is_temporary(path)
         };
         self.catalog.current().catalog != DEFAULT_CATALOG
-            || super::lock_lookups(&self.lookups).object_paths.iter().any(is_session_specific)
+            || self.lookups.lock().object_paths.iter().any(is_session_specific)
     }
 
     /// Reports replaced secrets, and warns if IF NOT EXISTS skipped an object with a different definition. That is

@@ -7,8 +7,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
 use streamkeeper_flink_connectors::JarConnectors;
@@ -127,7 +128,7 @@ impl Session {
     /// The statements that recreate all tables and views that the current statement has resolved, in
     /// dependency order. Temporary objects are included. The list ends by selecting the current database.
     pub(super) fn required_definitions(&self) -> Vec<String> {
-        let lookups = super::lock_lookups(&self.lookups);
+        let lookups = self.lookups.lock();
         let object_paths = &lookups.object_paths;
         let mut seen = BTreeSet::new();
         // Reverse the lookups to get a dependency order, because a view's dependencies are always resolved
@@ -308,7 +309,7 @@ impl DefinitionReader {
             Ok(fields) => (Some(fields), None),
             Err(reason) => (None, Some(reason)),
         };
-        let uses = std::mem::take(&mut super::lock_lookups(&lookups).object_paths);
+        let uses = std::mem::take(&mut lookups.lock().object_paths);
         let follows_database = uses.iter().any(|path| catalog.is_connection(path));
         let object = CatalogObject::View(CatalogView {
             follows_database,

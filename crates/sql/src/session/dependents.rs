@@ -5,8 +5,8 @@
 //! a warning, as in earlier releases.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use sqlparser::ast::{ObjectName, Query, Spanned};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::WarningKind;
@@ -75,7 +75,7 @@ pub(super) fn materialized_input(statement: &str) -> Option<TableName> {
 impl Session {
     /// Warns of the stale tables that the current statement reads.
     pub(super) fn warn_of_stale_tables(&mut self) {
-        let lookups = super::lock_lookups(&self.lookups);
+        let lookups = self.lookups.lock();
         let paths = lookups.object_paths.iter().filter(|path| self.catalog.is_materialized(path));
         let tables: BTreeSet<_> = paths
             .map(|path| TableName { database: path.database.clone(), name: path.object.clone() })
@@ -120,7 +120,8 @@ impl Session {
                     .iter()
                     .all(|dependent| dependent.path.database != *database || dependent.path.object != *name)
             });
-            super::lock_lookups(&self.lookups)
+            self.lookups
+                .lock()
                 .notes
                 .push(format!("drop cascades to {}", format_dependents(dependents.iter())));
         }
@@ -291,7 +292,7 @@ impl Session {
     /// Rejects a statement that makes a materialized table read its own rows through others. They would outlast the
     /// rows that they come from.
     pub(super) fn check_for_cycle(&self, path: &ObjectPath) -> Result<()> {
-        let mut unvisited = super::lock_lookups(&self.lookups).object_paths.clone();
+        let mut unvisited = self.lookups.lock().object_paths.clone();
         let mut visited = BTreeSet::new();
         while let Some(input) = unvisited.pop() {
             if input == *path || !self.catalog.is_materialized(&input) || !visited.insert(input.clone()) {
@@ -347,7 +348,7 @@ impl Session {
         let plan = bind(true, reads_changelogs)
             .or_else(|_| bind(true, !reads_changelogs))
             .or_else(|_| bind(false, false));
-        (plan, std::mem::take(&mut *super::lock_lookups(&lookups)))
+        (plan, std::mem::take(&mut *lookups.lock()))
     }
 }
 

@@ -7,7 +7,7 @@ use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Ddl, DropKind, Spanned, Statement};
 use streamkeeper_sql_planner::catalog::{CatalogObject, ObjectPath};
 
-use super::{Session, lock_lookups, tables};
+use super::{Session, tables};
 
 /// What a statement can do to the existing rows of a table, in ascending order of harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,7 +91,7 @@ pub fn error_at(statement: &Spanned<Statement>, error: CodedError) -> SqlError {
 impl Session {
     /// The tables that the last statement uses.
     pub fn used_tables(&self) -> UsedTables {
-        let all = lock_lookups(&self.lookups).object_paths.clone();
+        let all = self.lookups.lock().object_paths.clone();
         UsedTables { row_owners: all.iter().filter(|path| self.owns_rows(path)).cloned().collect(), all }
     }
 

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_formats::infer::{InferredTable, infer_table_with_warnings};
@@ -48,14 +48,14 @@ pub(super) fn find(
         None => {}
     }
 
-    let cached = super::lock_lookups(lookups).files.get(&name).cloned();
+    let cached = lookups.lock().files.get(&name).cloned();
     if let Some((table, cached_hints)) = &cached
         && cached_hints == hints
     {
         return Ok((name, Some(table.clone())));
     }
 
-    let warnings = super::lock_lookups(lookups).warnings.clone();
+    let warnings = lookups.lock().warnings.clone();
     let inferred = infer_table_with_warnings(path, base_dir, hints, &warnings).map_err(|error| {
         let missing = matches!(&error, ConnectorError::Io { reason, .. } if reason.kind() == std::io::ErrorKind::NotFound);
         let message = if missing { file_not_found_message(catalog, &name, path, base_dir) } else { error.to_string() };
@@ -67,7 +67,7 @@ pub(super) fn find(
          OPTIONS for both, or declare a table for one of them"
     );
 
-    let mut lookups = super::lock_lookups(lookups);
+    let mut lookups = lookups.lock();
     if lookups.reported_notes.insert(inferred.summary.clone()) {
         lookups.notes.push(inferred.summary.clone());
     }
@@ -160,7 +160,7 @@ impl Session {
         let (_, table) =
             find(&self.catalog, &self.lookups, None, path, &BTreeMap::new(), &self.base_dir, name.span())?;
         // Drop the note about the inferred schema, because the statement's result already shows it.
-        super::lock_lookups(&self.lookups).notes.clear();
+        self.lookups.lock().notes.clear();
         let mut catalog = self.catalog.clone();
         let table = table.ok_or_else(|| ambiguous_path(path, name.span()))?;
         if catalog.object(&catalog.path(name)?).is_none() {

@@ -69,7 +69,7 @@ impl Session {
             Some(CatalogObject::Connection(_)) => return None,
             Some(CatalogObject::View(_)) => None,
             Some(CatalogObject::Table(table)) => Some(table.option("connector").unwrap_or_default()),
-            None if super::lock_lookups(&self.lookups).files.contains_key(path) => Some("filesystem"),
+            None if self.lookups.lock().files.contains_key(path) => Some("filesystem"),
             // Only the external catalog knows the connector. A job's spec declares such a table itself.
             None => Some(""),
         };

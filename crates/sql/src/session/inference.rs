@@ -45,7 +45,7 @@ impl Session {
             name: path.object,
             options: declared.options.iter().cloned().collect(),
             base_dir: self.base_dir.clone(),
-            warnings: super::lock_lookups(&self.lookups).warnings.clone(),
+            warnings: self.lookups.lock().warnings.clone(),
             ..TableDescriptor::default()
         };
         if self.jar_connectors().reason(&table.options).is_some() {

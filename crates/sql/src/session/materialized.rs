@@ -353,7 +353,7 @@ impl Session {
         let action = if is_new { TableJobAction::Create } else { TableJobAction::Alter };
 
         if !self.has_definition(&path, &table) && !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
-            super::lock_lookups(&self.lookups).notes.push(format!(
+            self.lookups.lock().notes.push(format!(
                 "All inputs of `{}` are bounded, so they are read once: ALTER MATERIALIZED TABLE … \
                  REFRESH reads them again. To monitor a directory, set 'source.monitor-interval'",
                 path.object
@@ -472,7 +472,7 @@ impl Session {
         let names = self.resolver_for_writing(&ctx);
         let plan = Binder::new(&names, &ctx).query(query)?;
 
-        if super::lock_lookups(&self.lookups).object_paths.contains(path) {
+        if self.lookups.lock().object_paths.contains(path) {
             return Err(SqlError::validation(
                 format!("the query of materialized table `{path}` cannot read the table itself"),
                 name.span(),

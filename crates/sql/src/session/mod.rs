@@ -64,9 +64,10 @@ mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use sqlparser::ast::Query;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
@@ -341,13 +342,13 @@ impl Session {
 
     /// Adds a one-line note to the current statement.
     fn note(&self, note: String) {
-        lock_lookups(&self.lookups).notes.push(note);
+        self.lookups.lock().notes.push(note);
     }
 
     /// Returns the warnings raised since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = std::mem::take(&mut self.warnings);
-        warnings.append(&mut lock_lookups(&self.lookups).warnings.take());
+        warnings.append(&mut self.lookups.lock().warnings.take());
         warnings.append(&mut self.planner_warnings.take());
         warnings.extend(self.take_zone_warning());
         warnings
@@ -355,7 +356,7 @@ impl Session {
 
     /// Returns the one-line notes, such as inferred schemas, added since the last call.
     pub fn take_notes(&mut self) -> Vec<String> {
-        std::mem::take(&mut lock_lookups(&self.lookups).notes)
+        std::mem::take(&mut self.lookups.lock().notes)
     }
 
     /// Executes a statement. A write to a table without a connector is complete when this returns.
@@ -370,7 +371,7 @@ impl Session {
     /// Clears the per-statement caches, so that each statement sees the current files and external tables.
     fn reset_statement_state(&self) {
         self.catalog.forget_seen();
-        let mut lookups = lock_lookups(&self.lookups);
+        let mut lookups = self.lookups.lock();
         lookups.object_paths.clear();
         lookups.references.clear();
         lookups.unqualified_references.clear();
@@ -429,7 +430,7 @@ impl Session {
         let java = config::java_settings(&self.config, &self.base_dir);
         let settings = config::jar_connectors(&self.config, &java, self.functions.jars());
 
-        let mut connectors = self.jar_connectors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connectors = self.jar_connectors.lock();
         if *connectors.settings() != settings {
             *connectors = Arc::new(JarConnectors::new(settings));
         }
@@ -443,7 +444,7 @@ impl Session {
         let requirements = config::python_requirements(&self.config, &self.base_dir);
         let java = config::java_settings(&self.config, &self.base_dir);
 
-        let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut languages = self.languages.lock();
         if languages.python.settings != python
             || languages.python.archives() != archives
             || languages.python.requirements() != requirements.as_ref()
@@ -537,9 +538,9 @@ impl Session {
         let ctx = self.context();
         let names = self.resolver_for_writing(&ctx);
         let bind_insert = |insert| {
-            let first_lookup = lock_lookups(&self.lookups).object_paths.len();
+            let first_lookup = self.lookups.lock().object_paths.len();
             let sink = Binder::new(&names, &ctx).insert(insert)?;
-            let object_paths = lock_lookups(&self.lookups).object_paths[first_lookup..].to_vec();
+            let object_paths = self.lookups.lock().object_paths[first_lookup..].to_vec();
             Ok(BoundInsert { sink, object_paths })
         };
         inserts.iter().map(bind_insert).collect()
@@ -550,10 +551,4 @@ impl Session {
         let names = self.resolver(&ctx);
         Binder::new(&names, &ctx).query(query)
     }
-}
-
-/// Locks the lookups. Poisoning is ignored: entries are added one at a time, so a panic leaves them
-/// consistent.
-fn lock_lookups(lookups: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
-    lookups.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,8 +4,8 @@
 //! records. `table.plan.version` can move it to a later one. Any other job gets the newest version.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
@@ -71,7 +71,7 @@ impl PlanChoice {
     }
 
     fn restored(&self) -> MutexGuard<'_, Option<PlanRecord>> {
-        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.restored.lock()
     }
 }
 

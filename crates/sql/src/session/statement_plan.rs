@@ -75,11 +75,7 @@ impl Session {
 
     /// Plans a statement that is a job of its own.
     pub(super) fn plan(&self, bound: Vec<SinkPlan>, purpose: Purpose) -> Result<StatementPlan> {
-        if super::lock_lookups(&self.lookups)
-            .plain_tables
-            .values()
-            .any(|storage| *storage != Storage::Cluster)
-        {
+        if self.lookups.lock().plain_tables.values().any(|storage| *storage != Storage::Cluster) {
             configure_memory(&self.config);
         }
         self.plan_for_graph(bound, &self.empty_graph(), purpose)

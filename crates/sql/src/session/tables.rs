@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::capabilities::Capabilities;
@@ -114,11 +115,11 @@ impl RelationResolver for CatalogResolver<'_> {
     }
 
     fn lookup_count(&self) -> usize {
-        super::lock_lookups(self.lookups).object_paths.len()
+        self.lookups.lock().object_paths.len()
     }
 
     fn repeat_lookups(&self, lookups: Range<usize>) {
-        let paths = &mut super::lock_lookups(self.lookups).object_paths;
+        let paths = &mut self.lookups.lock().object_paths;
         // Repeat only the last lookup of each object, which determines the dependency order. Repeating all
         // lookups would double the list with each level of views.
         let mut seen = BTreeSet::new();
@@ -158,7 +159,7 @@ impl RelationResolver for CatalogResolver<'_> {
             return None;
         }
         let now = || chrono::Utc::now().format("%Y-%m-%d %H:%M:%S%.3f+00").to_string();
-        Some(super::lock_lookups(self.lookups).statement_time.get_or_insert_with(now).clone())
+        Some(self.lookups.lock().statement_time.get_or_insert_with(now).clone())
     }
 
     fn find(
@@ -178,7 +179,7 @@ impl RelationResolver for CatalogResolver<'_> {
             return Err(SqlError::validation(SqlState::InsufficientPrivilege.error(message), span));
         }
         if let Some(connection) = self.catalog.connection_of_catalog(&path.catalog) {
-            super::lock_lookups(self.lookups).object_paths.push(connection);
+            self.lookups.lock().object_paths.push(connection);
             if self.is_confined {
                 return Err(permission_denied(&path.object, span));
             }
@@ -189,11 +190,11 @@ impl RelationResolver for CatalogResolver<'_> {
         }
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
 
-        super::lock_lookups(self.lookups).object_paths.push(path.clone());
+        self.lookups.lock().object_paths.push(path.clone());
         if database.is_none() {
-            super::lock_lookups(self.lookups).references.push((path.clone(), span));
+            self.lookups.lock().references.push((path.clone(), span));
             if name.len() == 1 {
-                super::lock_lookups(self.lookups).unqualified_references.push((path.clone(), span));
+                self.lookups.lock().unqualified_references.push((path.clone(), span));
             }
         }
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
@@ -209,7 +210,7 @@ impl RelationResolver for CatalogResolver<'_> {
                 let hints =
                     scan_hints(&path, hints, self.reads_changelogs).map_err(|error| error.at(span))?;
                 if hints[SCAN_MODE] == SNAPSHOT {
-                    super::lock_lookups(self.lookups).snapshot_tables.insert(path.clone());
+                    self.lookups.lock().snapshot_tables.insert(path.clone());
                 }
                 Ok(ResolvedRelation::Table(Arc::new(resolve(
                     &path,
@@ -221,7 +222,7 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             CatalogObject::Table(_) if self.is_confined => Err(permission_denied(&path.object, span)),
             CatalogObject::Table(table) => {
-                let slot_owner = super::lock_lookups(self.lookups).slot_owner.clone();
+                let slot_owner = self.lookups.lock().slot_owner.clone();
                 let table = connected(self.catalog, table, &slot_owner, span)?;
                 let mut resolved = self.resolve(&path, &table, hints)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
@@ -268,9 +269,9 @@ impl RelationResolver for CatalogResolver<'_> {
 
         match table {
             Some(mut table) => {
-                super::lock_lookups(self.lookups).object_paths.push(name.clone());
+                self.lookups.lock().object_paths.push(name.clone());
                 if !is_in_view {
-                    super::lock_lookups(self.lookups).file_references.insert(path.to_owned());
+                    self.lookups.lock().file_references.insert(path.to_owned());
                 }
                 if let Some(column) = rowtime {
                     files::make_rowtime(&mut table, column);
@@ -348,7 +349,7 @@ impl CatalogResolver<'_> {
         let Some(storage) = self.plain.storage(self.catalog, path, self.catalog.is_temporary(path)) else {
             return Ok(None);
         };
-        super::lock_lookups(self.lookups).plain_tables.insert(path.clone(), storage);
+        self.lookups.lock().plain_tables.insert(path.clone(), storage);
 
         // Read a snapshot if nothing can change the rows, because a changelog would make the job unbounded.
         let can_change = storage == Storage::Cluster || self.plain.follows_local_rows;

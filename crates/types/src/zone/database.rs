@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
+use parking_lot::Mutex;
 
 use super::rules::Rules;
 
@@ -21,7 +22,7 @@ static PREFERS_SYSTEM_DATA: LazyLock<bool> = LazyLock::new(|| {
 
 /// The rules of a zone, whose name is case-insensitive.
 pub(super) fn rules(name: &str) -> Option<&'static Rules> {
-    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = CACHE.lock();
     if let Some(rules) = cache.get(name) {
         return Some(rules);
     }

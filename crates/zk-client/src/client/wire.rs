@@ -3,9 +3,10 @@
 
 use std::io::{self, ErrorKind, Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::ClientConnection;
 use streamkeeper_net::stream::Stream;
 
@@ -37,10 +38,10 @@ pub(super) struct Writer(Arc<Mutex<(TcpStream, Instant)>>, Option<TlsSession>);
 impl Writer {
     /// Sends bytes, encrypted if the connection uses TLS, and resets the idle time.
     pub(super) fn send_bytes(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut locked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = self.0.lock();
         locked.1 = Instant::now();
         let Some(session) = &self.1 else { return locked.0.write_all(bytes) };
-        let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut session = session.lock();
         let mut remaining = bytes;
         while !remaining.is_empty() {
             let taken = session.writer().write(remaining)?;
@@ -59,7 +60,7 @@ impl Writer {
 
     /// Time since anything was sent.
     pub(super) fn idle_time(&self) -> Duration {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.elapsed()
+        self.0.lock().1.elapsed()
     }
 }
 
@@ -181,7 +182,7 @@ impl Wire {
                 match &self.tls {
                     None => self.incoming.extend_from_slice(&bytes[..count]),
                     Some(session) => {
-                        let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+                        let mut session = session.lock();
                         decrypt(&mut session, &bytes[..count], &mut self.incoming, &mut self.stream)?;
                     }
                 }

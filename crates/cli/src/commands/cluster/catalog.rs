@@ -1,8 +1,8 @@
 //! Loads a cluster's catalog into a local session, and stores the session's changes, over the REST API.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
@@ -50,7 +50,7 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
 
     let client = Mutex::new(client.clone());
     delegate_to(move |request| {
-        let client = client.lock().unwrap_or_else(PoisonError::into_inner);
+        let client = client.lock();
         client.post(INSPECT_PATH, request).map_err(|failure| failure.message)
     });
 

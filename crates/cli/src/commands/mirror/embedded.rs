@@ -1,9 +1,10 @@
 //! Submits a pipeline to a cluster in this process, and waits for it. The cluster's leader follows the source.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster::job_files::MAX_SIZE_KEY;
 use streamkeeper_cluster::{JobManagerHandle, Planner};
 use streamkeeper_cluster_common::error::Error as ClusterError;
@@ -96,7 +97,7 @@ pub(super) fn run(
 
 impl LocalMirror {
     fn print(&self, message: &str) {
-        self.printer.lock().unwrap_or_else(PoisonError::into_inner).message(message);
+        self.printer.lock().message(message);
     }
 
     /// Prepares the targets, and returns the job that starts the mirror or resumes it.
@@ -172,7 +173,7 @@ impl LocalMirror {
                     (None, _) => return Err(stopped()),
                 }
 
-                self.printer.lock().unwrap_or_else(PoisonError::into_inner).tables(&report.tables);
+                self.printer.lock().tables(&report.tables);
                 if report.job.history.completed > 0 {
                     earlier_chains.drain(..).for_each(|chain_id| self.directory.remove_chain(&chain_id));
                 }

@@ -7,9 +7,9 @@ use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster::jobmanager::abandoned;
 use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
@@ -105,12 +105,12 @@ impl StateDirectory {
     }
 
     pub(super) fn store(&self, state: &State) -> Result<(), String> {
-        self.write(&mut self.stored.lock().unwrap_or_else(PoisonError::into_inner), state.clone())
+        self.write(&mut self.stored.lock(), state.clone())
     }
 
     /// Records that the version with this `state` has completed a checkpoint, unless a later state is stored.
     pub(super) fn complete_rereads(&self, state: &State) -> Result<(), String> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored.lock();
         if !state.is_rereading() || stored.as_ref() != Some(state) {
             return Ok(());
         }

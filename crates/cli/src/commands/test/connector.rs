@@ -1,10 +1,11 @@
 //! The source, lookup table and sink that replace a table's connector.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::compute::concat;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema};
+use parking_lot::Mutex;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_connector_api::jar::{HostedSink, HostedSinkRequest, HostedTable};
 use streamkeeper_connector_api::lookup::{LookupSource, LookupTable};
@@ -24,11 +25,6 @@ use super::rows::{Changes, Rows};
 /// How long a reader waits without a notification.
 const POLL_INTERVAL_MS: i64 = 3_600_000;
 
-/// Locks data that is shared only because a job graph must be `Sync`. A test runs on one thread.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// An element of a table's input.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
@@ -45,8 +41,8 @@ pub(super) struct Input {
 
 impl Input {
     pub(super) fn push(&self, event: Event) {
-        lock(&self.events).push(event);
-        lock(&self.readers).iter().for_each(|reader| reader.notify());
+        self.events.lock().push(event);
+        self.readers.lock().iter().for_each(|reader| reader.notify());
     }
 }
 
@@ -59,7 +55,7 @@ pub(super) struct Output {
 
 impl RowConsumer for Output {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        lock(&self.rows).apply(&batch, &lock(&self.columns)).map_err(OperatorError::fatal)
+        self.rows.lock().apply(&batch, &self.columns.lock()).map_err(OperatorError::fatal)
     }
 }
 
@@ -160,7 +156,7 @@ struct Scan {
 
 impl Scan {
     fn open(&self, context: &OperatorContext) -> Reader {
-        lock(&self.table.input.readers).push(context.waker.clone());
+        self.table.input.readers.lock().push(context.waker.clone());
         Reader { scan: self.clone(), position: 0, splits: Vec::new() }
     }
 
@@ -236,7 +232,7 @@ struct Reader {
 
 impl Reader {
     fn next_event(&self) -> Option<Event> {
-        lock(&self.scan.table.input.events).get(self.position).cloned()
+        self.scan.table.input.events.lock().get(self.position).cloned()
     }
 }
 
@@ -283,7 +279,7 @@ impl LookupTable for Reader {
     }
 
     fn has_changes(&self) -> bool {
-        self.position < lock(&self.scan.table.input.events).len()
+        self.position < self.scan.table.input.events.lock().len()
     }
 
     fn is_complete(&self) -> bool {

@@ -1,9 +1,10 @@
 //! The tables of one test, and the changes that its steps make to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow::array::Array;
+use parking_lot::Mutex;
 use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_connector_api::table::{ChangelogSupport, TableDescriptor};
 use streamkeeper_connectors::table::{sink_accepts, sink_keys};
@@ -14,7 +15,7 @@ use streamkeeper_sql_planner::plan::Table;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
-use super::connector::{Event, FixtureConnector, Input, Output, lock};
+use super::connector::{Event, FixtureConnector, Input, Output};
 use super::file::Change;
 use super::grid::Cell;
 use super::rows::{Changes, Row, Rows};
@@ -68,12 +69,12 @@ impl std::fmt::Debug for FixtureSet {
 
 impl FixtureSet {
     pub(super) fn get(&self, path: &ObjectPath) -> Option<Arc<Fixture>> {
-        lock(&self.tables).get(path).cloned()
+        self.tables.lock().get(path).cloned()
     }
 
     /// Returns how the statements since the last call have used tables.
     pub(super) fn take_usages(&self) -> BTreeMap<ObjectPath, Usage> {
-        std::mem::take(&mut lock(&self.usages))
+        std::mem::take(&mut self.usages.lock())
     }
 }
 
@@ -109,7 +110,7 @@ impl Fixtures for FixtureSet {
 
     fn record_usage(&self, table: &Table, usage: TableUsage, is_batch: bool) {
         let is_scan = usage == TableUsage::Scan;
-        lock(&self.usages).entry(path_of(table)).or_default().merge(Usage {
+        self.usages.lock().entry(path_of(table)).or_default().merge(Usage {
             is_read: usage != TableUsage::Sink,
             is_written: usage == TableUsage::Sink,
             is_append_only: is_scan && !table.is_changelog(),
@@ -119,7 +120,7 @@ impl Fixtures for FixtureSet {
 
     fn connector(&self, table: &Table, descriptor: &TableDescriptor, is_batch: bool) -> Arc<dyn HostedTable> {
         let (accepted_changes, sink_key) = sink_mode(table, descriptor);
-        let mut tables = lock(&self.tables);
+        let mut tables = self.tables.lock();
         let fixture = tables.entry(path_of(table)).or_insert_with(|| {
             let metadata = table.written_metadata().map(|metadata| &metadata.field);
             let written = table.physical.iter().chain(metadata).cloned().collect();
@@ -184,7 +185,7 @@ impl Fixture {
         cells: &[Cell],
     ) -> Result<(), String> {
         let given = self.parse_row(positions, cells, None)?;
-        let mut rows = lock(&self.rows);
+        let mut rows = self.rows.lock();
         let no_such_row = || "the table has no such row".to_owned();
 
         let changes: Changes = match change {
@@ -230,8 +231,8 @@ impl Fixture {
 
     /// Sends the net changes of a materialized table's job to the table's readers, as a checkpoint does.
     pub(super) fn publish_output(&self) {
-        let current = lock(&self.output.rows).clone();
-        let mut published = lock(&self.rows);
+        let current = self.output.rows.lock().clone();
+        let mut published = self.rows.lock();
         let changes = current.changes_since(&published);
         if !changes.is_empty() {
             *published = current;

@@ -9,7 +9,7 @@ use streamkeeper_sql::session::{MaterializedTableMode, PlannedJob, Session, Stat
 use streamkeeper_sql_parser::parser::{Statement, parse_statement};
 use streamkeeper_sql_planner::catalog::ObjectPath;
 
-use super::connector::{Output, lock};
+use super::connector::Output;
 use super::declarations::Declarations;
 use super::fixtures::{FixtureSet, Usage};
 use crate::Failure;
@@ -205,7 +205,7 @@ impl Planner<'_> {
         let result = query.and_then(|query| self.session.execute(&query.node));
         let result = result.map_err(|error| view.error(error.message))?;
         if let StatementResult::Job(job) = &result {
-            *lock(&output.columns) = job.query.iter().flat_map(|query| query.columns.clone()).collect();
+            *output.columns.lock() = job.query.iter().flat_map(|query| query.columns.clone()).collect();
         }
         self.plan.views.insert(path.clone(), output);
         self.push_job(view, result, None)

@@ -14,7 +14,7 @@ use streamkeeper_sql_expr::expr::clock::freeze_at;
 use streamkeeper_sql_planner::catalog::ObjectPath;
 
 use super::comparison::{Mismatch, format_difference, sort_rows};
-use super::connector::{Event, Output, lock};
+use super::connector::{Event, Output};
 use super::declarations::Declarations;
 use super::file::{Action, Change, Replacement, Step, Test, TestFile};
 use super::fixtures::{Fixture, FixtureSet, Usage, column_positions};
@@ -310,7 +310,7 @@ impl TestRun<'_> {
 
     fn compare(&self, step: &Step, name: &ObjectName) -> Result<Option<Mismatch>, Failure> {
         let output = self.output(step, name)?;
-        let columns = lock(&output.columns);
+        let columns = output.columns.lock();
         let has_header = !step.columns.is_empty();
         let header = if has_header {
             step.columns.clone()
@@ -327,7 +327,7 @@ impl TestRun<'_> {
             expected.push(cells.map_err(|reason| self.file.invalid(step.line_of_row(row), reason))?);
         }
         let mut actual: Vec<Vec<Cell>> = Vec::new();
-        for row in lock(&output.rows).iter() {
+        for row in output.rows.lock().iter() {
             actual.push(positions.iter().map(|column| row.cells[*column].clone()).collect());
         }
         sort_rows(&mut expected);

@@ -13,11 +13,12 @@ mod table;
 pub(crate) mod terminal;
 
 use std::io::{ErrorKind, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use clap::ValueEnum;
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -244,7 +245,7 @@ impl Results {
     }
 
     fn lock_output(&self) -> MutexGuard<'_, Option<QueryOutput>> {
-        self.output.lock().unwrap_or_else(PoisonError::into_inner)
+        self.output.lock()
     }
 
     /// Handles an output error. A broken pipe (`| head`) counts as success.

@@ -1,6 +1,7 @@
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int64Array, StringArray};
+use parking_lot::Mutex;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
@@ -11,7 +12,7 @@ struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -59,7 +60,7 @@ fn render(
     };
     let outcome =
         begin_result.and_then(|()| push_rows().and_then(|()| results.finish()).map_err(|e| e.to_string()));
-    let text = String::from_utf8(out.0.lock().unwrap().clone()).unwrap();
+    let text = String::from_utf8(out.0.lock().clone()).unwrap();
     text + &outcome.err().unwrap_or_default()
 }
 

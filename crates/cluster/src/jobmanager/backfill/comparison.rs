@@ -1,11 +1,11 @@
 //! Compares the result of a backfill with the rows that it would replace. That reads both, so it takes a thread.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::queryable::{ShardError, TableLocation};
@@ -66,14 +66,14 @@ impl Comparer {
                         "the backfill of job {} has compared its sinks in {elapsed_ms} ms",
                         self.job
                     );
-                    *lock(&self.shared.state) = ComparisonState::Complete(evidence);
+                    *self.shared.state.lock() = ComparisonState::Complete(evidence);
                     return;
                 }
                 Err(error) => truncate(&error.to_string()),
             };
             let awaited =
                 format!("the comparison of its rows with the sinks', which is retried after: {error}");
-            *lock(&self.shared.state) = ComparisonState::Running(Some(awaited));
+            *self.shared.state.lock() = ComparisonState::Running(Some(awaited));
             std::thread::sleep(RETRY_DELAY);
         }
     }

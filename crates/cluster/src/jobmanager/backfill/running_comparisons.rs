@@ -1,11 +1,11 @@
 //! The [comparisons](super::comparison) that run on this leader, and their results.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::gate::Evidence;
@@ -34,12 +34,12 @@ pub(crate) struct Comparisons(Mutex<BTreeMap<(JobId, JobId), Arc<SharedCompariso
 
 impl Comparisons {
     pub(super) fn insert(&self, job: JobId, shadow: JobId, comparison: Arc<SharedComparison>) {
-        lock(&self.0).insert((job, shadow), comparison);
+        self.0.lock().insert((job, shadow), comparison);
     }
 
     pub(super) fn state(&self, job: JobId, shadow: JobId) -> Option<ComparisonState> {
-        let comparison = lock(&self.0).get(&(job, shadow)).cloned()?;
-        let state = lock(&comparison.state).clone();
+        let comparison = self.0.lock().get(&(job, shadow)).cloned()?;
+        let state = comparison.state.lock().clone();
         if matches!(state, ComparisonState::Running(None))
             && comparison.started_at.elapsed() > LONG_COMPARISON
         {
@@ -52,7 +52,7 @@ impl Comparisons {
 
     /// Stops and drops the comparisons of all other backfills.
     pub(super) fn retain(&self, is_needed: impl Fn(JobId, JobId) -> bool) {
-        lock(&self.0).retain(|(job, shadow), comparison| {
+        self.0.lock().retain(|(job, shadow), comparison| {
             let is_needed = is_needed(*job, *shadow);
             if !is_needed {
                 comparison.is_abandoned.store(true, Ordering::Relaxed);

@@ -8,7 +8,6 @@
 //! shadow jobs. A concurrent statement therefore supersedes the backfill.
 
 use std::path::PathBuf;
-use std::sync::TryLockError;
 
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_cluster_common::time::now_ms;
@@ -131,11 +130,7 @@ impl JobManagerHandle {
     /// if it was superseded, or must wait.
     pub(super) fn promote_shadow(&self, shadow: JobId) -> Result<bool> {
         // A takeover would invalidate the decisions of a running statement.
-        let statement_guard = match self.statement_lock.try_write() {
-            Ok(guard) => guard,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Ok(false),
-        };
+        let Some(statement_guard) = self.statement_lock.try_write() else { return Ok(false) };
         let catalog = self.catalog()?;
         let graph = TableGraph::of(&catalog);
         let Some(group) = graph.group_of(&shadow.to_string()) else { return Ok(false) };

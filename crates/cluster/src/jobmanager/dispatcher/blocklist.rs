@@ -4,7 +4,6 @@
 //! already avoids it.
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_scheduler::placement::blocklist::Incident;
 use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -33,7 +32,7 @@ impl Dispatcher {
             return;
         }
         let reason = {
-            let mut slots = lock(&self.slots);
+            let mut slots = self.slots.lock();
             let has_all_peers = slots.reserved(id).iter().all(|peer| slots.is_connected(peer))
                 && !slots.has_broken_pair(slots.reserved(id));
             if !has_all_peers || !slots.blocklist.record_failure(id, worker, incident, self.now.ms) {
@@ -59,7 +58,7 @@ impl Dispatcher {
             return;
         }
         let (blocked, timeout) = {
-            let mut slots = lock(&self.slots);
+            let mut slots = self.slots.lock();
             let reserved = slots.reserved(id).to_vec();
             let workers = self.task_managers.len();
             (
@@ -81,7 +80,7 @@ impl Dispatcher {
     /// Discards the recent failures of a lost TaskManager's peers, which are not at fault for their broken
     /// connections.
     pub(super) fn discard_peer_failures(&mut self, worker: &WorkerId) {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         for job in slots.jobs_on(worker) {
             slots.blocklist.excuse(job, self.now.ms.saturating_sub(LOSS_DETECTION_MS));
         }

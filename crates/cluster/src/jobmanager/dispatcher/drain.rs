@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_scheduler::placement::options::resource_id;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_dataflow::base::ids::WorkerId;
@@ -39,7 +38,7 @@ pub(super) struct DrainProgress {
 impl Dispatcher {
     /// Applies the drain requests read from ZooKeeper.
     pub(super) fn on_drains_changed(&mut self, drains: Arc<Drains>) {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         if *slots.drains() != *drains {
             slots.set_drains(drains);
             drop(slots);
@@ -50,7 +49,7 @@ impl Dispatcher {
 
     /// Handles a TaskManager's announcement that it is shutting down, which it repeats on each connection.
     pub(super) fn on_leaving(&mut self, worker: &WorkerId) {
-        lock(&self.slots).set_leaving(worker);
+        self.slots.lock().set_leaving(worker);
         if let Some(progress) =
             self.task_managers.get_mut(worker).and_then(|task_manager| task_manager.drain.as_mut())
         {
@@ -63,7 +62,7 @@ impl Dispatcher {
     /// a new job master restarts them without using a restart attempt. A job without a checkpoint would
     /// repeat all its output, so its restart strategy decides whether it restarts.
     pub(super) fn on_left(&mut self, worker: &WorkerId) {
-        if !lock(&self.slots).is_leaving(worker) {
+        if !self.slots.lock().is_leaving(worker) {
             return;
         }
         let affected = self.jobs.iter().filter(|(_, job)| job.has_tasks_on(worker) && !job.cancelled);
@@ -94,7 +93,7 @@ impl Dispatcher {
             return;
         }
         for worker in self.task_managers.keys().cloned().collect::<Vec<_>>() {
-            let mode = lock(&self.slots).drain_mode(&worker);
+            let mode = self.slots.lock().drain_mode(&worker);
             match mode {
                 Some(mode) => self.advance_drain(&worker, mode),
                 None => self.end_drain(&worker),
@@ -112,7 +111,7 @@ impl Dispatcher {
 
     fn advance_drain(&mut self, worker: &WorkerId, mode: DrainMode) {
         let shared = self.slots.clone();
-        let slots = lock(&shared);
+        let slots = shared.lock();
         let Some(task_manager) = self.task_managers.get_mut(worker) else { return };
         let is_leaving = slots.is_leaving(worker);
         let progress = task_manager.drain.get_or_insert_with(|| {
@@ -160,7 +159,7 @@ impl Dispatcher {
 
     /// The placement state of all TaskManagers.
     pub(super) fn placement_view(&self) -> PlacementView {
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let usage = slots.usage(None);
         let task_managers = self.task_managers.iter().map(|(worker, task_manager)| {
             let used = usage.get(worker).copied().unwrap_or_default();

@@ -3,7 +3,6 @@
 //! Invariant: a job has ended only once its result is stored. If ZooKeeper rejects that write, it is retried.
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobStatus;
@@ -120,7 +119,7 @@ impl Dispatcher {
     pub(super) fn remove_job(&mut self, id: JobId) {
         self.jobs.remove(&id);
         self.effects.push(Effect::DropMaster(id));
-        lock(&self.slots).release(id);
+        self.slots.lock().release(id);
         self.resources_changed();
     }
 

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 
@@ -46,7 +45,7 @@ impl Dispatcher {
 
     /// Records the data exchange addresses that a TaskManager cannot reach.
     pub(super) fn on_unreachable(&mut self, worker: &WorkerId, addresses: BTreeSet<String>) {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         if addresses.is_empty() {
             slots.health.unreachable.remove(worker);
             return;
@@ -121,7 +120,7 @@ impl Dispatcher {
     /// Probes a registered TaskManager's storage, and then offers its slots to the waiting jobs.
     pub(super) fn probe_and_offer(&mut self, worker: &WorkerId) {
         let Some(default) = self.health.default_directory.clone() else { return self.resources_changed() };
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         for directory in slots.health.directories.values().chain([&default]) {
             self.health
                 .directories
@@ -138,7 +137,7 @@ impl Dispatcher {
         if self.health.default_directory.is_none() {
             return;
         }
-        let Some(directory) = lock(&self.slots).health.directories.get(&job).cloned() else { return };
+        let Some(directory) = self.slots.lock().health.directories.get(&job).cloned() else { return };
         self.health
             .directories
             .entry(directory)
@@ -154,7 +153,7 @@ impl Dispatcher {
             if probes.reprobe_at.take_if(|at| *at <= now).is_some() {
                 probes
                     .workers_to_probe
-                    .extend(lock(&self.slots).health.unshared.get(directory).into_iter().flatten().cloned());
+                    .extend(self.slots.lock().health.unshared.get(directory).into_iter().flatten().cloned());
             }
             if probes.workers_to_probe.is_empty() || probes.running_probe.is_some() {
                 continue;
@@ -190,7 +189,7 @@ impl Dispatcher {
     pub(super) fn on_storage_probed(&mut self, directory: &Path, mut results: ProbeResults) {
         results.retain(|worker, _| self.task_managers.contains_key(worker));
         let is_default = self.health.default_directory.as_deref() == Some(directory);
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         let mut unshared = slots.health.unshared.remove(directory).unwrap_or_default();
         for (worker, is_shared) in results {
             if is_shared && unshared.remove(&worker) {

@@ -45,10 +45,10 @@ mod triggers;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::JournalEntry;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::TaskManagers;
@@ -157,7 +157,7 @@ impl Dispatcher {
         members: Arc<TaskManagers>,
         stabilization_ms: u64,
     ) -> Self {
-        lock(&slots).set_zones(&members);
+        slots.lock().set_zones(&members);
         Self {
             jobs: BTreeMap::new(),
             task_managers: BTreeMap::new(),
@@ -196,7 +196,7 @@ impl Dispatcher {
             Event::Jobs(jobs) => self.on_jobs_changed(jobs),
             Event::TaskManagers(members) => self.on_task_managers_changed(members),
             Event::Drains(drains) => self.on_drains_changed(drains),
-            Event::Suspended => lock(&self.slots).suspend(),
+            Event::Suspended => self.slots.lock().suspend(),
             Event::Resumed => self.on_resumed(),
             Event::Message(worker, message) => self.on_message(&worker, message),
             Event::Disconnected(worker) => self.on_disconnected(&worker),
@@ -246,14 +246,14 @@ impl Dispatcher {
             "the id of a job master would be reused"
         );
         debug_assert!(
-            self.task_managers.keys().all(|worker| lock(&self.slots).member(worker).is_some()),
+            self.task_managers.keys().all(|worker| self.slots.lock().member(worker).is_some()),
             "a TaskManager has lost its slots without being declared lost"
         );
     }
 
     /// The time of the next timer.
     pub(crate) fn next_tick(&self) -> Option<u64> {
-        let slot_timer = lock(&self.slots).next_tick();
+        let slot_timer = self.slots.lock().next_tick();
         [slot_timer, self.sweeps.due, self.rebalance_at, self.check_drains_at, self.health.next_tick()]
             .into_iter()
             .flatten()
@@ -277,7 +277,7 @@ impl Dispatcher {
 
     /// The number of reserved slots on a TaskManager.
     pub(crate) fn used_slots(&self, worker: &str) -> usize {
-        lock(&self.slots).used_slots(worker)
+        self.slots.lock().used_slots(worker)
     }
 
     /// Looks up an asynchronous operation by id.
@@ -300,7 +300,7 @@ impl Dispatcher {
                 )
             })
             .collect();
-        format!("{jobs:?}, {:?}, {:?}", self.task_managers, lock(&self.slots))
+        format!("{jobs:?}, {:?}, {:?}", self.task_managers, self.slots.lock())
     }
 
     fn record(&mut self, entry: JournalEntry) {

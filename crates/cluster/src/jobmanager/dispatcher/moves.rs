@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_scheduler::placement::load::SlotSample;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -53,7 +52,7 @@ impl Dispatcher {
             return;
         }
         self.balancer.sampled_at = now;
-        lock(&self.slots).blocklist.expire(now);
+        self.slots.lock().blocklist.expire(now);
         self.sample_load(elapsed.min(2 * SAMPLE_INTERVAL_MS));
         self.drop_failed_moves();
         if now >= self.balancer.next_round_at && self.balancer.pending_moves.is_empty() {
@@ -74,7 +73,7 @@ impl Dispatcher {
         let busy_time = busy_time_index();
         let running = self.jobs.iter().filter(|(_, job)| job.all_tasks_run());
         let samples = running.map(|(id, job)| (*id, sample_slots(job, busy_time, now))).collect();
-        lock(&self.slots).loads.add(processes, &samples, elapsed_ms, self.stabilization_ms);
+        self.slots.lock().loads.add(processes, &samples, elapsed_ms, self.stabilization_ms);
     }
 
     /// Drops the moves whose checkpoint failed, because an optional move is not worth a second checkpoint.
@@ -92,7 +91,7 @@ impl Dispatcher {
 
     fn plan_round(&mut self) {
         let moves = {
-            let slots = lock(&self.slots);
+            let slots = self.slots.lock();
             if !slots.is_settled() {
                 return;
             }
@@ -142,7 +141,7 @@ impl Dispatcher {
         };
         let planned = planned.filter(|planned| planned.slots == target_slots);
 
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         let Some(workers) = slots.workers(&target_slots) else { return };
         // A rebalancing move reserves no slots here, because it may depend on the move of another job. The
         // job master finds room for it later.

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::{DesiredState, JobState};
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -86,7 +85,7 @@ impl Dispatcher {
         if let Some(stored) = stored_upgrade_status(&status) {
             job.upgrade.on_stored_status(&stored);
         }
-        *lock(&job.documents.status) = status;
+        *job.documents.status.lock() = status;
 
         let desired = recovered.documents.desired.as_ref().map(|desired| desired.value.state);
         if desired == Some(DesiredState::Canceled) {
@@ -95,10 +94,10 @@ impl Dispatcher {
 
         job.is_table = recovered.spec.role().is_table() || recovered.spec.role().is_shared_reader();
         if job.is_table || crate::plan_version::generations(&recovered.spec).is_shadow() {
-            lock(&self.slots).mark_table(id);
+            self.slots.lock().mark_table(id);
         }
         if let Some(details) = &recovered.details {
-            lock(&self.slots).reserve(id, details.slots.clone());
+            self.slots.lock().reserve(id, details.slots.clone());
             // A TaskManager without a znode may only have lost its session, so probe its port.
             for worker in details.workers() {
                 if !self.task_managers.contains_key(&worker.id)
@@ -116,7 +115,7 @@ impl Dispatcher {
 
     /// Restarts the timeouts for disconnected TaskManagers once ZooKeeper is reachable again.
     pub(super) fn on_resumed(&mut self) {
-        lock(&self.slots).resume(self.now.ms);
+        self.slots.lock().resume(self.now.ms);
         for job in self.jobs.values_mut() {
             if let Phase::Reconciling(waiting) = &mut job.phase {
                 waiting.since_ms = self.now.ms;
@@ -127,7 +126,7 @@ impl Dispatcher {
     /// Starts the masters of jobs that have finished waiting for inventories.
     pub(super) fn start_reconciled(&mut self) {
         let ready: Vec<JobId> = {
-            let slots = lock(&self.slots);
+            let slots = self.slots.lock();
             // Treat a TaskManager as dead if another one has registered at its address. With a fixed port, a
             // restarted process accepts the probe meant for its dead predecessor.
             let has_successor = |worker: &WorkerId| {

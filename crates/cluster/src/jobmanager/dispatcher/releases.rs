@@ -3,7 +3,6 @@
 //! Invariant: a job neither fails nor uses a restart attempt because a TaskManager plans it differently, or is
 //! too old to plan it or to read its state. The job moves to other TaskManagers, or waits for them.
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -36,7 +35,7 @@ impl Dispatcher {
     /// performs the restart, so it does not count as a failure.
     pub(super) fn exclude(&mut self, worker: &WorkerId, id: JobId, reason: &str) {
         let reason = format!("TaskManager {worker} cannot run this job: {reason}");
-        let is_new = lock(&self.slots).exclude(id, worker.clone(), reason.clone());
+        let is_new = self.slots.lock().exclude(id, worker.clone(), reason.clone());
         // The task's failure report is not forwarded to any job master. Both calls below request new task
         // inventories, from which the next job master learns that the task has exited.
         match self.jobs.get(&id).map(|job| &job.phase) {

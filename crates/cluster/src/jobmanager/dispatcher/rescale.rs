@@ -11,7 +11,6 @@
 //! need is rescaled from its latest checkpoint, because its tasks cannot take a new one.
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
@@ -38,7 +37,7 @@ impl Dispatcher {
                 continue;
             };
             let Phase::Running(master) = &job.phase else { continue };
-            let slots = lock(&self.slots);
+            let slots = self.slots.lock();
             if job.cancelled || job.upgrade.is_busy() {
                 continue;
             }
@@ -58,7 +57,7 @@ impl Dispatcher {
                 // only once they are running.
                 let is_draining = slots.reserved(*id).iter().any(|slot| slots.drain_mode(slot).is_some());
                 if wanted > 0
-                    && (!is_draining || lock(&master.slot_shortage).is_some())
+                    && (!is_draining || master.slot_shortage.lock().is_some())
                     && slots.is_settled()
                     && !slots.has_preferred_room(*id, job.rescale.current_parallelism as usize)
                 {
@@ -68,7 +67,7 @@ impl Dispatcher {
                 continue;
             }
             // Let a pending upgrade go first, because it may set its own parallelism.
-            if job.upgrade.pending_request(&lock(&job.documents.status)).is_some() {
+            if job.upgrade.pending_request(&job.documents.status.lock()).is_some() {
                 continue;
             }
 

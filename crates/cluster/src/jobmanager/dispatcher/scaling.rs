@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_scheduler::scaling::adaptive::{Bounds, JobResources, reactive_shares};
 use streamkeeper_cluster_scheduler::scaling::autoscaler::{Autoscaler, Decision};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -52,7 +51,7 @@ impl Dispatcher {
             self.jobs.values().all(|job| job.rescale.current_parallelism > 0 || job.backoff.is_some());
         let promised_to = |job: &ManagedJob| job.scaling.slots_promised(job.rescale.current_parallelism);
         let mut promised: u32 = self.jobs.values().map(promised_to).sum();
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let is_settled = slots.is_settled();
         for (id, job) in &mut self.jobs {
             let (Some(mut bounds), Some(elasticity)) = (job.scaling.bounds(), &job.scaling.elasticity) else {
@@ -98,14 +97,14 @@ impl Dispatcher {
         let others = self.jobs.iter().filter(|(_, job)| !job.scaling.is_reactive());
         let others: u32 = others.map(|(id, job)| self.slots_wanted(*id, job)).sum();
         let reserved = others + bounds.iter().map(|bounds| bounds.lower).sum::<u32>();
-        let spare = saturating_u32(lock(&self.slots).capacity(*first_id)).saturating_sub(reserved);
+        let spare = saturating_u32(self.slots.lock().capacity(*first_id)).saturating_sub(reserved);
         ids.into_iter().zip(reactive_shares(&bounds, spare)).collect()
     }
 
     /// The slots that a job should have.
     fn slots_wanted(&self, id: JobId, job: &ManagedJob) -> u32 {
         let wanted = parallelism_wanted(job);
-        if lock(&self.slots).is_shared(id, wanted as usize) { 0 } else { wanted }
+        if self.slots.lock().is_shared(id, wanted as usize) { 0 } else { wanted }
     }
 
     /// The scaling state of one job, or of all.

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -40,7 +39,7 @@ impl Dispatcher {
             hosted_jobs.len()
         );
         let (has_reconnected, assigned_jobs) = {
-            let mut manager = lock(&self.slots);
+            let mut manager = self.slots.lock();
             (manager.register(worker, slots), manager.jobs_on(&id))
         };
         let kind = if has_reconnected { Kind::TaskmanagerReturned } else { Kind::TaskmanagerRegistered };
@@ -103,7 +102,7 @@ impl Dispatcher {
 
         let has_outlived_znode =
             self.task_managers.get(worker).is_some_and(|task_manager| task_manager.has_outlived_znode);
-        !has_outlived_znode || lock(&self.slots).is_leaving(worker)
+        !has_outlived_znode || self.slots.lock().is_leaving(worker)
     }
 
     /// Handles a broken connection by checking whether the TaskManager is dead. A live one has a few seconds
@@ -114,7 +113,7 @@ impl Dispatcher {
         self.discard_peer_failures(worker);
         self.on_left(worker);
         let address = {
-            let mut slots = lock(&self.slots);
+            let mut slots = self.slots.lock();
             slots.on_disconnected(worker, self.now.ms);
             slots.member(worker).map(|member| member.worker.exchange_address.clone())
         };
@@ -128,7 +127,7 @@ impl Dispatcher {
     /// Marks a TaskManager's process as dead. It is declared lost only if it is also disconnected.
     pub(super) fn on_dead(&mut self, worker: &WorkerId, why: &str) {
         self.dead_task_managers.insert(worker.clone());
-        let is_lost = lock(&self.slots).remove_dead(worker);
+        let is_lost = self.slots.lock().remove_dead(worker);
         if is_lost {
             self.declare_lost(worker, why);
         }
@@ -140,14 +139,14 @@ impl Dispatcher {
         for (worker, task_manager) in &mut self.task_managers {
             task_manager.has_outlived_znode &= members.get(worker).is_none();
         }
-        lock(&self.slots).set_zones(&members);
+        self.slots.lock().set_zones(&members);
         self.members = members;
         self.read_reachability();
 
         let gone: Vec<_> =
             self.task_managers.keys().filter(|worker| self.has_ended_in_zookeeper(worker)).cloned().collect();
         for worker in gone {
-            let is_lost = lock(&self.slots).remove_dead(&worker);
+            let is_lost = self.slots.lock().remove_dead(&worker);
             if is_lost {
                 self.declare_lost(&worker, "it has no connection, and its znode is gone");
             }
@@ -156,7 +155,7 @@ impl Dispatcher {
 
     /// Declares the TaskManagers lost whose reconnect timeout has expired.
     pub(super) fn expire_task_managers(&mut self) {
-        let expired = lock(&self.slots).remove_expired(self.now.ms);
+        let expired = self.slots.lock().remove_expired(self.now.ms);
         for worker in expired {
             self.declare_lost(
                 &worker,
@@ -175,7 +174,7 @@ impl Dispatcher {
             return;
         }
         let placements = {
-            let slots = lock(&self.slots);
+            let slots = self.slots.lock();
             let has_checkpoint = |job: &ManagedJob| job.graph.checkpoints.latest_completed().is_some();
             // Skip busy jobs that have a checkpoint. The load-based balancer moves those, since it can
             // estimate what a move costs.
@@ -208,13 +207,13 @@ impl Dispatcher {
 
     /// Whether a TaskManager is registered and connected, so that a request can get a response.
     pub(super) fn is_reachable(&self, worker: &WorkerId) -> bool {
-        self.task_managers.contains_key(worker) && lock(&self.slots).is_connected(worker)
+        self.task_managers.contains_key(worker) && self.slots.lock().is_connected(worker)
     }
 
     fn declare_lost(&mut self, worker: &WorkerId, why: &str) {
-        let why = if lock(&self.slots).is_leaving(worker) { "it has shut down" } else { why };
+        let why = if self.slots.lock().is_leaving(worker) { "it has shut down" } else { why };
         self.record(JournalEntry::new(Kind::TaskmanagerLost).subject(worker).reason(why));
-        lock(&self.slots).remove_worker(worker);
+        self.slots.lock().remove_worker(worker);
         self.postpone_balancing();
         self.task_managers.remove(worker);
         self.rebalance_at = self.rebalance_at.map(|_| self.now.ms + self.stabilization_ms);

@@ -265,7 +265,7 @@ fn task_manager_without_a_znode_is_lost_once_it_has_left_died_or_timed_out() {
     assert!(is_lost(&steps));
 
     let mut steps = disconnect_after(FromTaskManager::Heartbeat);
-    steps.1.ms = lock(&steps.0.slots).next_tick().expect("the reconnect timeout should be running");
+    steps.1.ms = steps.0.slots.lock().next_tick().expect("the reconnect timeout should be running");
     steps.step(Event::Tick);
     assert!(is_lost(&steps));
 }
@@ -286,7 +286,7 @@ fn rebalance_uses_added_task_managers_and_uses_replacements_only_under_overload(
     steps.register_slots("a", 4, &[JOB]);
     steps.report_inventory("a", 0);
     steps.report_started(1);
-    lock(&steps.0.slots).reserve(JOB, vec!["a".into(); 4]);
+    steps.0.slots.lock().reserve(JOB, vec!["a".into(); 4]);
 
     steps.register_slots("b", 4, &[]);
     assert!(plans_move(&mut steps, 100), "slots should move to an added TaskManager");

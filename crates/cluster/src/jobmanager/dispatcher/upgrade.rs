@@ -12,7 +12,6 @@
 use std::path::PathBuf;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::savepoint::UPGRADE_SUFFIX;
@@ -58,13 +57,13 @@ impl Dispatcher {
         };
         let can_trigger = matches!(&job.phase, Phase::Running(master) if master.all_tasks_run)
             && !job.rescale.is_busy()
-            && job.upgrade.due_request(&lock(&job.documents.status), self.now.ms).is_some();
+            && job.upgrade.due_request(&job.documents.status.lock(), self.now.ms).is_some();
         if !can_trigger && obstacle.is_none() {
             return;
         }
 
         let slots = request.parallelism as usize;
-        if request.parallelism > job.rescale.current_parallelism && !lock(&self.slots).has_room(id, slots) {
+        if request.parallelism > job.rescale.current_parallelism && !self.slots.lock().has_room(id, slots) {
             job.upgrade.step = UpgradeStep::Idle;
             let reason = format!("the new version needs {slots} slots, which are not available");
             return self.reject_upgrade(id, None, &reason);
@@ -161,7 +160,7 @@ impl Dispatcher {
     pub(super) fn abort_trial(&mut self, id: JobId, upgrade: &str, reason: &str) {
         let Some(job) = self.jobs.get(&id) else { return };
         let is_current =
-            stored_upgrade_status(&lock(&job.documents.status)).is_some_and(|status| status.id == upgrade);
+            stored_upgrade_status(&job.documents.status.lock()).is_some_and(|status| status.id == upgrade);
         let can_roll_back = job.phase.master().is_some() && !job.upgrade.is_busy() && !job.cancelled;
         if is_current && job.upgrade.is_on_trial() && can_roll_back {
             self.roll_back(id, reason);
@@ -203,7 +202,7 @@ impl Dispatcher {
         let outcome = UpgradeStatus::failed(&request.id, UpgradeState::Refused, savepoint, reason);
         {
             // Update the cached status before the write, so that the upgrade is not attempted again.
-            let mut status = lock(&job.documents.status);
+            let mut status = job.documents.status.lock();
             *status = with_upgrade_status(status.clone(), &outcome);
         }
         self.effects.push(Effect::WriteUpgradeStatus(id, job.documents.status.clone(), outcome));
@@ -213,7 +212,7 @@ impl Dispatcher {
 /// Whether a job has an upgrade request that no master has taken up. A master that lacks slots runs the new
 /// version without having stored it, so the request has no status yet.
 fn awaits_switch(job: &ManagedJob) -> bool {
-    let Some(request) = job.upgrade.pending_request(&lock(&job.documents.status)) else { return false };
+    let Some(request) = job.upgrade.pending_request(&job.documents.status.lock()) else { return false };
     let is_taken_up = job.phase.master().is_some()
         && job.upgrade.started_request.as_ref() == Some(&request.id)
         && job.documents.spec.as_ref().is_some_and(|spec| !spec.is_written);

@@ -23,8 +23,9 @@ pub(crate) mod successors;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{
     Assignment, CheckpointPointer, Job, JobResult, JobSpec, JobState, JobStatus, RegionAssignment,

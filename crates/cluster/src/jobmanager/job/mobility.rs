@@ -1,6 +1,5 @@
 //! Tests whether a job can move to other TaskManagers, and where its tasks are. Performs no I/O.
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::ids::WorkerId;
 
@@ -19,8 +18,8 @@ impl ManagedJob {
 
     /// Whether the job's master lacks slots, and has recorded that in the job's status.
     pub(crate) fn waits_for_slots(&self) -> bool {
-        self.phase.master().is_some_and(|master| lock(&master.slot_shortage).is_some())
-            && lock(&self.documents.status).state != JobState::Running
+        self.phase.master().is_some_and(|master| master.slot_shortage.lock().is_some())
+            && self.documents.status.lock().state != JobState::Running
     }
 
     /// Whether the job has a live task on this TaskManager.

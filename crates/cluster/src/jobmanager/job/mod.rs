@@ -37,7 +37,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::jobs::{Job, JobState};
 use streamkeeper_dataflow::base::ids::WorkerId;
@@ -129,7 +128,7 @@ impl ManagedJob {
         if let (DocumentsChange::First, Phase::Recovering(_), Some(status)) =
             (change, &self.phase, &documents.status)
         {
-            lock(&self.documents.status).clone_from(&status.value);
+            self.documents.status.lock().clone_from(&status.value);
         }
         true
     }
@@ -259,14 +258,14 @@ impl ManagedJob {
             RescaleStep::Retry(at) if at > now_ms => Some(at),
             _ => None,
         };
-        let upgrade = self.upgrade.next_due(&lock(&self.documents.status), now_ms);
+        let upgrade = self.upgrade.next_due(&self.documents.status.lock(), now_ms);
         [phase, rescale, upgrade, self.client_deadline()].into_iter().flatten().min()
     }
 
     /// The requested parallelism, or 0 if there is none. An upgrade's parallelism applies once its version is
     /// active.
     pub(crate) fn wanted_parallelism(&self) -> u32 {
-        match self.upgrade.parallelism(&lock(&self.documents.status)) {
+        match self.upgrade.parallelism(&self.documents.status.lock()) {
             0 => self.rescale.requested_parallelism,
             wanted => wanted,
         }
@@ -308,7 +307,7 @@ impl ManagedJob {
     /// The job state stored in ZooKeeper. It is RUNNING from the placement on, even while tasks are restoring
     /// their state or failing to restore it.
     fn stored_state(&self) -> JobState {
-        let stored = lock(&self.documents.status);
+        let stored = self.documents.status.lock();
         let is_down = || {
             self.is_down || !self.graph.executions.values().all(|task| task.state().is_running_or_finished())
         };

@@ -3,7 +3,6 @@
 //! Invariant: a running job without periodic checkpoints never falls back to a checkpoint, because its tasks hold
 //! the only copy of its state.
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_dataflow::job::JobStatus;
 
@@ -28,7 +27,7 @@ impl ManagedJob {
         match &self.phase {
             Phase::Waiting(_) => self.backoff.as_ref().map(|retry| retry.reason.clone()),
             Phase::Running(master) if !master.all_tasks_run => {
-                let slot_shortage = lock(&master.slot_shortage).clone();
+                let slot_shortage = master.slot_shortage.lock().clone();
                 if slot_shortage.is_some() || self.status != JobStatus::Restarting {
                     return slot_shortage;
                 }

@@ -11,8 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;

@@ -1,9 +1,10 @@
 //! The input and the result of starting a job master.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;

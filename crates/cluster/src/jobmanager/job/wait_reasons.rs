@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_cluster_common::lock::lock;
-
 use super::ManagedJob;
 use super::execution::ExecutionState;
 
@@ -25,7 +23,7 @@ impl ManagedJob {
     /// Describes the slots that the job lacks in order to start, unless it waits for a retry.
     pub(crate) fn slot_shortage(&self) -> Option<String> {
         let master = self.phase.master().filter(|_| self.backoff.is_none())?;
-        lock(&master.slot_shortage).clone()
+        master.slot_shortage.lock().clone()
     }
 
     /// Describes the cancelled tasks that have not stopped yet.

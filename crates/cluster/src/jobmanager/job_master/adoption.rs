@@ -29,7 +29,6 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_scheduler::placement;
 use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -103,7 +102,7 @@ pub(super) fn adopt(
     let mut slots = preferred_slot_hosts(context, job, assignment, graph);
     if is_paused {
         // Move only paused tasks off draining TaskManagers, because running tasks would lose progress.
-        let manager = lock(&context.slots);
+        let manager = context.slots.lock();
         for slot in &mut slots {
             // Also vacate the slots of unregistered TaskManagers: a drained one may have exited since it sent
             // its inventory.
@@ -172,7 +171,7 @@ fn preferred_slot_hosts(
         return before.into_iter().map(Some).collect();
     }
 
-    let hosts = lock(&context.slots).eligible_host_count(job);
+    let hosts = context.slots.lock().eligible_host_count(job);
     let best = placement::rescaled(&assignment.slots, slots, graph.max_parallelism, hosts);
     let slots: Vec<Option<Worker>> =
         best.into_iter().map(|slot| slot.map(|slot| before[slot].clone())).collect();

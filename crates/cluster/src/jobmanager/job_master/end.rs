@@ -9,7 +9,6 @@
 use std::path::Path;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 use streamkeeper_coordination::Error as Coordination;
@@ -123,7 +122,7 @@ fn write_result(
 
     let mut spec = final_spec(documents);
     if remaining.pointer.latest().is_none() {
-        start_positions::inherit(&mut spec, &start_positions::of_status(&lock(status)));
+        start_positions::inherit(&mut spec, &start_positions::of_status(&status.lock()));
     }
 
     let ended_ms = u64::try_from(now_ms()).unwrap_or(0);
@@ -134,7 +133,7 @@ fn write_result(
         retained = grace_period_ms > 0;
     }
 
-    let status = lock(status).clone();
+    let status = status.lock().clone();
     let kind = match state {
         JobState::Finished => Kind::JobFinished,
         JobState::Canceled => Kind::JobCanceled,

@@ -23,9 +23,10 @@ mod version;
 mod workers;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry};
 use streamkeeper_dataflow::base::job_id::JobId;
 

@@ -1,7 +1,6 @@
 //! The leader's ZooKeeper reads and writes for a job that do not go through its job master.
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -52,7 +51,7 @@ pub(crate) fn write_upgrade_status(
     upgraded: &UpgradeStatus,
 ) {
     let new = {
-        let mut status = lock(status);
+        let mut status = status.lock();
         *status = with_upgrade_status(status.clone(), upgraded);
         status.clone()
     };

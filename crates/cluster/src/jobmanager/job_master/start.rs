@@ -6,11 +6,11 @@
 //! An unreadable checkpoint is tolerated if all tasks keep running, and the previous master has left its
 //! [snapshot](streamkeeper_dataflow::job::master_snapshot). The next checkpoint then replaces the lost one.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::JobJournal;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::graph::pacing::aligned_timeout;
@@ -108,7 +108,7 @@ fn try_start(
 
     let mut version = version::choose(context, job, &recovered, &status, version);
     if version.unwritten_spec.is_some() {
-        lock(&context.slots).clear_exclusions(job);
+        context.slots.lock().clear_exclusions(job);
         handover.reset_restarts();
     }
 
@@ -154,7 +154,7 @@ fn try_start(
         (None, Some(_)) => ReplanReason::Parallelism,
         (None, None) => ReplanReason::Unchanged,
     };
-    let is_resumed = is_suspended(&lock(&status)) && tasks != ExistingTasks::Running;
+    let is_resumed = is_suspended(&status.lock()) && tasks != ExistingTasks::Running;
     let is_planned_pause =
         unwritten_spec.is_none() && (is_resumed || are_paused(&inventories, recovered.resume_checkpoint()));
     let adopted = adoption::adopt(context, job, &recovered, restored, &graph, inventories, replan);
@@ -173,7 +173,7 @@ fn try_start(
     }
 
     if settings.checkpoint_interval.is_some() {
-        lock(&context.slots).health.directories.insert(job, location.directory.clone());
+        context.slots.lock().health.directories.insert(job, location.directory.clone());
     }
 
     for warning in graph.plan_info().into_iter().flat_map(|info| info.warnings()) {

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::Error as RuntimeError;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -247,7 +246,7 @@ fn prepare_switch(
                 warn!(NoEffect, "job {job} keeps its new version, which has already completed a checkpoint");
                 return None;
             };
-            let stored = stored_upgrade_status(&lock(status));
+            let stored = stored_upgrade_status(&status.lock());
             let (id, savepoint) =
                 stored.map_or_else(Default::default, |stored| (stored.id, stored.savepoint));
             let upgraded = UpgradeStatus::failed(&id, UpgradeState::RolledBack, savepoint, reason);
@@ -284,7 +283,7 @@ fn check_base(
     next: &JobSpec,
     status: &SharedStatus,
 ) -> Result<(), SwitchError> {
-    let last = stored_upgrade_status(&lock(status));
+    let last = stored_upgrade_status(&status.lock());
     if base.is_some_and(|base| *base != SpecDigest::of(&recovered.spec))
         && !survives_rollback(next, &recovered.spec, last.as_ref())
     {

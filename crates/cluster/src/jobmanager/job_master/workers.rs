@@ -3,11 +3,11 @@
 //! Invariant: a slot assignment is stored in ZooKeeper before any of its tasks is deployed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
 use streamkeeper_dataflow::api::source::SourceProgress;
@@ -115,7 +115,7 @@ impl JobWorkers {
         match self.context.store.update(update) {
             Ok(()) => {
                 if let Some(status) = status {
-                    *lock(&self.status) = status;
+                    *self.status.lock() = status;
                 }
                 Ok(true)
             }
@@ -141,22 +141,22 @@ impl JobWorkers {
 
         let current_ids: Vec<_> =
             current.iter().map(|worker| worker.as_ref().map(|worker| worker.id.clone())).collect();
-        let placed = lock(&self.context.slots).place(self.job, &current_ids);
+        let placed = self.context.slots.lock().place(self.job, &current_ids);
         let now = u64::try_from(now_ms()).unwrap_or(0);
-        let old_status = lock(&self.status).clone();
+        let old_status = self.status.lock().clone();
         let update = JobUpdate::new(self.job.to_string());
 
         let Some(slots) = placed else {
-            let free = lock(&self.context.slots).available_slots(self.job);
+            let free = self.context.slots.lock().available_slots(self.job);
             let mut reason = format!("waiting for slots: {needed} needed, {free} available");
-            if let Some(exclusion) = lock(&self.context.slots).exclusion_reason(self.job) {
+            if let Some(exclusion) = self.context.slots.lock().exclusion_reason(self.job) {
                 reason = format!("{reason}; {exclusion}");
             }
-            if let Some(problem) = lock(&self.context.slots).health.storage_problem(self.job) {
+            if let Some(problem) = self.context.slots.lock().health.storage_problem(self.job) {
                 reason = format!("{reason}; {problem}");
             }
 
-            if lock(&self.slot_shortage).replace(reason.clone()).is_none() {
+            if self.slot_shortage.lock().replace(reason.clone()).is_none() {
                 self.context
                     .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
             }
@@ -191,7 +191,7 @@ impl JobWorkers {
             status = with_upgrade_status(status, upgrade_status);
         }
 
-        *lock(&self.slot_shortage) = None;
+        *self.slot_shortage.lock() = None;
         if !self.store_update(update.status(status))? {
             return Ok(None);
         }
@@ -282,7 +282,7 @@ impl Workers for JobWorkers {
     }
 
     fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> OperatorResult<Vec<u8>> {
-        let status = lock(&self.status).clone();
+        let status = self.status.lock().clone();
         if let Some(stored) = start_positions::load(&start_positions::of_status(&status), id) {
             return Ok(stored);
         }
@@ -370,7 +370,7 @@ impl CheckpointStore for PointerInZooKeeper {
             CompletionMarker::new(&self.spec, self.highest_attempt.load(Ordering::Relaxed), &new_pointer);
         match self.store.complete_checkpoint(&job, &new_pointer) {
             Ok(()) => {
-                *lock(&self.unwritten_marker) = Some(marker);
+                *self.unwritten_marker.lock() = Some(marker);
                 Ok(())
             }
             Err(StoreError::Deposed) => {
@@ -383,9 +383,9 @@ impl CheckpointStore for PointerInZooKeeper {
 
     fn confirm(&self) -> Result<(), String> {
         // Release the lock before writing, because the write may hang on a dead mount.
-        let Some(marker) = lock(&self.unwritten_marker).clone() else { return Ok(()) };
+        let Some(marker) = self.unwritten_marker.lock().clone() else { return Ok(()) };
         marker.write(&self.storage)?;
-        lock(&self.unwritten_marker).take_if(|unwritten| unwritten.checkpoint() == marker.checkpoint());
+        self.unwritten_marker.lock().take_if(|unwritten| unwritten.checkpoint() == marker.checkpoint());
         Ok(())
     }
 }

@@ -3,7 +3,6 @@
 //! Rollbacks, outages and failing marker writes are mixed with all other faults. A permanent loss is mixed only with
 //! failovers and reconnects, because a task that fails before the next checkpoint has nothing to restore.
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_files::simulated::WriteFault;
 
 use super::STEPS;
@@ -20,7 +19,7 @@ struct Backup {
 impl Simulation {
     fn back_up(&self) -> Backup {
         self.trace(|| "ZooKeeper is backed up".into());
-        Backup { zookeeper: lock(&self.zookeeper).clone(), upper_bound: self.upper_bound }
+        Backup { zookeeper: self.zookeeper.lock().clone(), upper_bound: self.upper_bound }
     }
 
     /// Kills all processes, restores ZooKeeper from `backup`, and starts new processes. Epochs and attempt
@@ -33,7 +32,7 @@ impl Simulation {
         self.dead_task_managers.extend(self.tms.iter().map(|tm| tm.me.id.clone()));
         self.jms = (0..self.jms.len()).map(|_| self.new_job_manager()).collect();
         self.tms = (0..self.tms.len()).map(|_| self.new_task_manager()).collect();
-        *lock(&self.zookeeper) = backup.zookeeper.clone();
+        *self.zookeeper.lock() = backup.zookeeper.clone();
         self.upper_bound = backup.upper_bound;
     }
 
@@ -48,14 +47,14 @@ impl Simulation {
     }
 
     fn latest_checkpoint_has_marker(&self) -> bool {
-        let zookeeper = lock(&self.zookeeper);
+        let zookeeper = self.zookeeper.lock();
         let storage = self.storages.of(&zookeeper.id.to_string());
         matches!(storage.read_marker(zookeeper.latest_checkpoint()), Ok(Some(_)))
     }
 
     /// Kills the leader, or breaks its connections, so that the job gets a new master.
     fn replace_master(&mut self) {
-        let leader = lock(&self.zookeeper).leader.leader.clone();
+        let leader = self.zookeeper.lock().leader.leader.clone();
         match self.jms.iter().position(|jm| jm.id == leader) {
             Some(jm_index) if self.random.below(2) == 0 => {
                 self.trace(|| format!("{leader} is dead"));
@@ -74,7 +73,7 @@ impl Simulation {
 
     /// Sets a configuration option before the job starts.
     fn configure(&self, key: &str, value: &str) {
-        let mut zookeeper = lock(&self.zookeeper);
+        let mut zookeeper = self.zookeeper.lock();
         let id = zookeeper.id;
         let spec = &mut zookeeper.live_job_mut(id).expect("live").spec.as_mut().expect("submitted").value;
         spec.configuration.insert(key.into(), value.into());
@@ -82,11 +81,11 @@ impl Simulation {
 
     /// Runs without faults until another checkpoint is complete.
     fn complete_checkpoint(&mut self) {
-        let before = lock(&self.zookeeper).latest_checkpoint();
+        let before = self.zookeeper.lock().latest_checkpoint();
         for _ in 0..20 * STEPS {
             self.step(false);
             assert_eq!(self.restart_count(), 0, "healthy tasks are discarded");
-            if lock(&self.zookeeper).latest_checkpoint() > before {
+            if self.zookeeper.lock().latest_checkpoint() > before {
                 return;
             }
         }
@@ -114,7 +113,7 @@ fn simulate_rollbacks_with(mut world: Simulation, marker_fault: Option<WriteFaul
                 backup = world.back_up()
             }
             2 => world.restore(&backup),
-            3..=7 => lock(&world.zookeeper).loses_pointer_response = true,
+            3..=7 => world.zookeeper.lock().loses_pointer_response = true,
             8 | 9 => world.set_storage_down(true),
             10..=25 => world.set_storage_down(false),
             26..=29 => world.set_marker_fault(marker_fault),
@@ -123,7 +122,7 @@ fn simulate_rollbacks_with(mut world: Simulation, marker_fault: Option<WriteFaul
         }
 
         // Roll back more often just after a commit, when a rollback is most dangerous.
-        let before = std::mem::replace(&mut committed, lock(&world.job.ledger).numbers.len());
+        let before = std::mem::replace(&mut committed, world.job.ledger.lock().numbers.len());
         if committed > before && world.random.below(10) == 0 {
             world.restore(&backup);
         }
@@ -207,7 +206,7 @@ fn rollback_duplicates_rows_if_the_checkpoint_pointer_is_not_checked_against_sto
 #[test]
 fn storage_loss_discards_tasks_if_the_restore_point_is_not_checked() {
     assert_some_seed_fails_with("healthy tasks are discarded", |world| {
-        let chain_id = lock(&world.zookeeper).id.to_string();
+        let chain_id = world.zookeeper.lock().id.to_string();
         world.storages.insert(&chain_id, &world.object_store, false);
         simulate_storage_loss(world);
     });

@@ -2,8 +2,6 @@
 //!
 //! Invariant: once the faults stop, the job runs at its upper bound, or on all slots if they are fewer.
 
-use streamkeeper_cluster_common::lock::lock;
-
 use super::worker::SLOTS;
 use super::world::Simulation;
 
@@ -38,7 +36,7 @@ impl Simulation {
                 // Keep the lower bound within one TaskManager's slots, because only one may remain.
                 let lower = 1 + self.random.below(upper.min(SLOTS));
                 self.trace(|| format!("a client requests parallelism {lower} to {upper}"));
-                lock(&self.zookeeper).request_parallelism(lower, upper);
+                self.zookeeper.lock().request_parallelism(lower, upper);
                 self.upper_bound = Some(upper);
             }
             _ => return false,
@@ -53,6 +51,6 @@ impl Simulation {
             Some(("scheduler-mode", _)) => MAX_PARALLELISM,
             Some(_) => self.job.parallelism,
         };
-        lock(&self.zookeeper).parallelism() == self.upper_bound.unwrap_or(default).min(self.tms.len() * SLOTS)
+        self.zookeeper.lock().parallelism() == self.upper_bound.unwrap_or(default).min(self.tms.len() * SLOTS)
     }
 }

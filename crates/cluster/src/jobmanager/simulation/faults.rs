@@ -1,7 +1,5 @@
 //! Fault injection for the simulation.
 
-use streamkeeper_cluster_common::lock::lock;
-
 use super::world::Simulation;
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::event::Event;
@@ -14,7 +12,7 @@ impl Simulation {
         }
         let dead = self.dead_task_managers[self.random.below(self.dead_task_managers.len())].clone();
         if self.random.below(2) == 0 {
-            lock(&self.zookeeper).members.remove(&dead);
+            self.zookeeper.lock().members.remove(&dead);
             return;
         }
         for jm in &self.jms {
@@ -65,7 +63,7 @@ impl Simulation {
             }
             7 => {
                 self.jms[jm_index].has_session = false;
-                let mut zookeeper = lock(&self.zookeeper);
+                let mut zookeeper = self.zookeeper.lock();
                 if zookeeper.leader.leader == self.jms[jm_index].id {
                     // The latch znode expires with the session, so the JobManager must be re-elected in a new
                     // epoch.
@@ -76,13 +74,13 @@ impl Simulation {
                 self.elect(false);
             }
             8 => {
-                let mut ledger = lock(&self.job.ledger);
+                let mut ledger = self.job.ledger.lock();
                 ledger.failing_sink_starts = 2;
                 ledger.trace(|| "the sink is away".into());
             }
             _ if self.random.below(2) == 0 => self.elect(true),
             _ => {
-                lock(&self.zookeeper).members.remove(&self.tms[tm_index].me.id);
+                self.zookeeper.lock().members.remove(&self.tms[tm_index].me.id);
             }
         }
     }

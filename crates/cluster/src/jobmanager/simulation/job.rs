@@ -4,11 +4,11 @@
 //! committed twice.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
@@ -176,7 +176,7 @@ impl Planner for SimulatedJob {
         spec: &JobSpec,
         _: Vec<SourceProgress>,
     ) -> Result<BTreeMap<String, String>, PlanError> {
-        if lock(&self.ledger).unstaged_versions.contains(&version_of(spec)) {
+        if self.ledger.lock().unstaged_versions.contains(&version_of(spec)) {
             return Err("the checkpoint of the shadow job no longer exists".into());
         }
         Ok(BTreeMap::new())
@@ -233,7 +233,7 @@ impl Sink<Numbers> for SimulatedJob {
 
 impl Committer for SimulatedJob {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         if self.version < ledger.first_authorized_version {
             return Err(OperatorError::recoverable("the password is wrong"));
         }
@@ -253,7 +253,7 @@ impl Committer for SimulatedJob {
     }
 
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         if ledger.failing_sink_starts > 0 {
             ledger.failing_sink_starts -= 1;
             return Err(OperatorError::recoverable("the sink is away"));

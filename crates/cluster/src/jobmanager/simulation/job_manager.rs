@@ -3,12 +3,12 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::election::ElectionEvent;
 use streamkeeper_dataflow::Error;
@@ -67,7 +67,7 @@ struct SimulatedServices(Arc<SimulatedRuntime>);
 impl Services for SimulatedServices {
     fn io_executor(&self) -> IoExecutor {
         let (executor, work) = IoExecutor::simulated();
-        lock(&self.0.work).push_back(work);
+        self.0.work.lock().push_back(work);
         executor
     }
 
@@ -101,7 +101,7 @@ impl Services for SimulatedServices {
 
     fn start_master(&self, setup: MasterSetup) -> Result<JobHandle, Error> {
         let (handle, master) = SteppedMaster::start(setup, self.0.clone())?;
-        lock(&self.0.masters).push(master);
+        self.0.masters.lock().push(master);
         Ok(handle)
     }
 }
@@ -179,7 +179,7 @@ impl JobManager {
     /// Lets one job master handle an event or a timer tick, or write a checkpoint. Does nothing while
     /// ZooKeeper is unreachable, because a master may have to write to it.
     pub(super) fn step_masters(&mut self, random: &mut Random) {
-        let mut masters = lock(&self.runtime.masters);
+        let mut masters = self.runtime.masters.lock();
         if !self.reachable || masters.is_empty() {
             return;
         }
@@ -203,9 +203,9 @@ impl JobManager {
         if !self.reachable {
             return;
         }
-        let next = lock(&self.runtime.work).iter().find_map(|work| work.try_recv().ok());
+        let next = self.runtime.work.lock().iter().find_map(|work| work.try_recv().ok());
         let Some(work) = next else { return };
-        let mut masters = std::mem::take(&mut *lock(&self.runtime.masters));
+        let mut masters = std::mem::take(&mut *self.runtime.masters.lock());
         for master in &mut masters {
             while master.step() {}
             if master.is_abandoned() && master.has_chore() {
@@ -213,7 +213,7 @@ impl JobManager {
             }
         }
         masters.retain_mut(|master| !master.is_abandoned() && !self.runtime.end_stopped_job(master));
-        lock(&self.runtime.masters).extend(masters);
+        self.runtime.masters.lock().extend(masters);
         work();
     }
 
@@ -227,7 +227,7 @@ impl JobManager {
         }
 
         let (leader, version, members, jobs, drains) = {
-            let state = lock(zookeeper);
+            let state = zookeeper.lock();
             (state.leader.clone(), state.version, state.task_managers(), state.jobs(), state.drains.clone())
         };
 

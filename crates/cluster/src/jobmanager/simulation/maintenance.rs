@@ -3,7 +3,6 @@
 //! Mixed with faults, these events must preserve the simulation's invariants. Without faults, the tests here
 //! also check that planned maintenance restarts nothing and repeats no row.
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::drains::DrainRequest;
 
 use super::STEPS;
@@ -28,11 +27,11 @@ impl Simulation {
                 let force = self.random.below(2) == 0;
                 self.trace(|| format!("{id} is drained; forced: {force}"));
                 let request = DrainRequest { force, ..DrainRequest::default() };
-                lock(&self.zookeeper).drains.taskmanagers.insert(id, request);
+                self.zookeeper.lock().drains.taskmanagers.insert(id, request);
             }
             1 => {
                 self.trace(|| "all are undrained".into());
-                lock(&self.zookeeper).drains.taskmanagers.clear();
+                self.zookeeper.lock().drains.taskmanagers.clear();
             }
             2 | 3 => {
                 self.trace(|| format!("{id} receives SIGTERM"));
@@ -61,7 +60,7 @@ impl Simulation {
     /// Leaves at most one TaskManager drained or broken, so that the job fits on the others. For an elastic
     /// job it leaves none, because that job must end up using all TaskManagers.
     pub(super) fn end_maintenance(&mut self) {
-        let drains = &mut lock(&self.zookeeper).drains.taskmanagers;
+        let drains = &mut self.zookeeper.lock().drains.taskmanagers;
         let unusable = self.tms.iter().position(|tm| tm.is_broken || drains.contains_key(&tm.me.id));
         let unusable = if self.job.scheduler.is_none() { unusable } else { None };
         for (_, tm) in self.tms.iter_mut().enumerate().filter(|(tm_index, _)| Some(*tm_index) != unusable) {
@@ -72,7 +71,7 @@ impl Simulation {
 
     /// Whether all shutdowns are over, and the job has no slot on a drained TaskManager.
     pub(super) fn is_evacuated(&self) -> bool {
-        let zookeeper = lock(&self.zookeeper);
+        let zookeeper = self.zookeeper.lock();
         let slots = zookeeper.assignment_details().map(|details| details.slots).unwrap_or_default();
         self.tms.iter().all(|tm| !tm.is_leaving)
             && slots.iter().all(|worker| !zookeeper.drains.taskmanagers.contains_key(worker))
@@ -82,7 +81,7 @@ impl Simulation {
     fn run_until(&mut self, what: &str, is_done: impl Fn(&[String]) -> bool) {
         for _ in 0..STEPS {
             (0..10).for_each(|_| self.step(false));
-            if lock(&self.zookeeper).assignment_details().is_some_and(|details| is_done(&details.slots)) {
+            if self.zookeeper.lock().assignment_details().is_some_and(|details| is_done(&details.slots)) {
                 return;
             }
         }
@@ -90,7 +89,7 @@ impl Simulation {
     }
 
     pub(super) fn restart_count(&self) -> u32 {
-        lock(&self.zookeeper).job().status.as_ref().map_or(0, |status| status.value.restarts)
+        self.zookeeper.lock().job().status.as_ref().map_or(0, |status| status.value.restarts)
     }
 }
 
@@ -116,7 +115,7 @@ fn planned_maintenance_causes_no_restarts_or_duplicate_rows() {
             }
         }
         world.settle();
-        assert_eq!((world.restart_count(), lock(&world.job.ledger).emitted_count), (0, TOTAL_NUMBERS));
+        assert_eq!((world.restart_count(), world.job.ledger.lock().emitted_count), (0, TOTAL_NUMBERS));
     });
 }
 
@@ -140,7 +139,7 @@ fn job_moves_off_a_task_manager_that_keeps_failing_its_tasks() {
     for_each_seed(10, 2, |mut world| {
         world.tms.iter_mut().for_each(|tm| tm.is_broken = true);
         world.run_until("the job is placed", |_| true);
-        let first = lock(&world.zookeeper).assignment_details().expect("placed").slots[0].clone();
+        let first = world.zookeeper.lock().assignment_details().expect("placed").slots[0].clone();
         world.tms.iter_mut().for_each(|tm| tm.is_broken = tm.me.id == first);
         world.settle();
         assert!((3..=4).contains(&world.restart_count()), "{} restarts", world.restart_count());

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::simulate;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::base::time::Clock;
@@ -150,7 +149,7 @@ impl Simulation {
     /// Lets a TaskManager discover the leader, connect, or handle a timer tick.
     pub(super) fn step_link(&mut self, tm_index: usize) {
         let now = self.now().unsigned_abs();
-        let leader = lock(&self.zookeeper).leader.clone();
+        let leader = self.zookeeper.lock().leader.clone();
         let action = self.random.below(3);
         if action == 0 && leader.epoch > 0 {
             let epoch = leader.epoch;
@@ -164,7 +163,7 @@ impl Simulation {
                 started_ms: 0,
                 details: serde_json::Value::Null,
             };
-            lock(&self.zookeeper).members.insert(document.id.clone(), document);
+            self.zookeeper.lock().members.insert(document.id.clone(), document);
         } else if action == 1 {
             self.tms[tm_index].step(link::Event::Tick, now);
         } else if let Some((attempt, address)) = self.tms[tm_index].connecting.take() {

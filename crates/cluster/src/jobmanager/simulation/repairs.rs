@@ -6,7 +6,6 @@
 use std::path::PathBuf;
 
 use serde_json::json;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::SAVEPOINT_FALLBACK_TIMEOUT;
 
@@ -19,7 +18,7 @@ use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, Upgrad
 impl Simulation {
     /// Rotates the sink's password, or makes the sink hang, for the versions before `version`.
     fn break_versions_before(&mut self, version: u32) {
-        let mut ledger = lock(&self.job.ledger);
+        let mut ledger = self.job.ledger.lock();
         if self.random.below(2) == 0 {
             ledger.first_authorized_version = version;
             ledger.trace(|| "the password is rotated".into());
@@ -36,7 +35,7 @@ impl Simulation {
         spec.configuration.insert(SAVEPOINT_FALLBACK_TIMEOUT.to_owned(), "1 s".to_owned());
         let id = format!("{version}-{}", self.steps.get());
         let request = UpgradeRequest { id, spec, parallelism, savepoint_directory: PathBuf::new() };
-        lock(&self.zookeeper).request_upgrade(&request);
+        self.zookeeper.lock().request_upgrade(&request);
     }
 
     fn run_random_steps(&mut self, injects_faults: bool) {
@@ -48,7 +47,7 @@ impl Simulation {
     fn await_upgrade(&mut self) -> UpgradeStatus {
         for _ in 0..STEPS {
             (0..30).for_each(|_| self.step(false));
-            if let Some(status) = last_upgrade(lock(&self.zookeeper).job()).filter(UpgradeStatus::has_ended) {
+            if let Some(status) = last_upgrade(self.zookeeper.lock().job()).filter(UpgradeStatus::has_ended) {
                 return status;
             }
         }
@@ -57,7 +56,7 @@ impl Simulation {
     }
 
     fn stored_version(&self) -> Option<u32> {
-        lock(&self.zookeeper).job().spec.as_ref().map(|spec| version_of(&spec.value))
+        self.zookeeper.lock().job().spec.as_ref().map(|spec| version_of(&spec.value))
     }
 }
 
@@ -126,6 +125,6 @@ fn job_that_lacks_slots_is_upgraded_to_a_version_that_fits() {
 
         assert_eq!(world.await_upgrade().state, UpgradeState::Completed);
         world.settle();
-        assert_eq!((world.stored_version(), lock(&world.zookeeper).parallelism()), (Some(2), 2));
+        assert_eq!((world.stored_version(), world.zookeeper.lock().parallelism()), (Some(2), 2));
     });
 }

@@ -1,9 +1,9 @@
 //! The checkpoint storage of each simulated job.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_files::simulated::SimulatedObjectStore;
 
@@ -15,13 +15,13 @@ impl Storages {
     /// Places a checkpoint chain in `store`, through which the caller can inject faults.
     pub(super) fn insert(&self, chain_id: &str, store: &SimulatedObjectStore, is_durable: bool) {
         let storage = CheckpointStorage::simulated(store, chain_id, is_durable).expect("memory");
-        lock(&self.0).insert(chain_id.to_owned(), Arc::new(storage));
+        self.0.lock().insert(chain_id.to_owned(), Arc::new(storage));
     }
 
     pub(super) fn of(&self, chain_id: &str) -> Arc<CheckpointStorage> {
-        if !lock(&self.0).contains_key(chain_id) {
+        if !self.0.lock().contains_key(chain_id) {
             self.insert(chain_id, &SimulatedObjectStore::default(), true);
         }
-        lock(&self.0)[chain_id].clone()
+        self.0.lock()[chain_id].clone()
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::api::sink::Committer;
 use streamkeeper_dataflow::api::source::Assignment;
@@ -326,7 +325,7 @@ impl TaskManager {
     /// Fails the tasks of one slot with an error that no restart recovers from.
     pub(super) fn fail_job(&mut self, position: usize) {
         if let Some((job, slot_index)) = self.running_slot(position) {
-            lock(&self.job.ledger).trace(|| format!("a task of job {job} fails for good"));
+            self.job.ledger.lock().trace(|| format!("a task of job {job} fails for good"));
             self.exit_slot(job, slot_index, Some(OperatorError::fatal("a row is malformed")));
         }
     }
@@ -349,7 +348,7 @@ impl TaskManager {
         let attempt = slot.attempt;
         match action {
             0 if slot.cancelled => self.exit_slot(job, slot_index, None),
-            _ if version < lock(&self.job.ledger).first_responsive_version => {}
+            _ if version < self.job.ledger.lock().first_responsive_version => {}
             0 | 1 => match slot.mailbox.pop_front() {
                 Some(SlotCommand::Trigger(checkpoint, pauses)) => {
                     self.pass_barrier(job, slot_index, checkpoint, pauses)
@@ -371,7 +370,7 @@ impl TaskManager {
             _ => match slot.assigned_ranges.last_mut() {
                 Some((_, range)) => {
                     slot.numbers.push(range.next);
-                    lock(&self.job.ledger).emitted_count += 1;
+                    self.job.ledger.lock().emitted_count += 1;
                     range.next += 1;
                     if range.next == range.end {
                         slot.assigned_ranges.pop();

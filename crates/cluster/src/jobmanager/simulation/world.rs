@@ -1,10 +1,10 @@
 //! The simulation's scheduler: chooses the next step, and the process that takes it.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::time::simulate;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::time::Clock;
@@ -167,7 +167,7 @@ impl Simulation {
 
         // A stepped master cannot report a failed restore, so replace its JobManager. The next leader
         // retries.
-        if lock(&self.jms[jm_index].runtime.masters).iter().any(SteppedMaster::cannot_restore) {
+        if self.jms[jm_index].runtime.masters.lock().iter().any(SteppedMaster::cannot_restore) {
             self.trace(|| {
                 format!("{} cannot read the latest checkpoint, and is replaced", self.jms[jm_index].id)
             });
@@ -177,7 +177,7 @@ impl Simulation {
 
     /// Elects a leader if there is none, or unconditionally if `depose` is set.
     pub(super) fn elect(&mut self, depose: bool) {
-        let mut zookeeper = lock(&self.zookeeper);
+        let mut zookeeper = self.zookeeper.lock();
         let holder = &zookeeper.leader.leader;
         if !depose && self.jms.iter().any(|jm| jm.id == *holder && jm.has_session) {
             return;
@@ -204,7 +204,7 @@ impl Simulation {
         self.partitions.clear();
         // Slow down the clock too: with many subtasks, every checkpoint would otherwise time out.
         self.max_clock_step_ms = self.max_clock_step_ms.min(50);
-        lock(&self.job.ledger).failing_sink_starts = 0;
+        self.job.ledger.lock().failing_sink_starts = 0;
         self.end_maintenance();
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
     }
@@ -214,7 +214,7 @@ impl Simulation {
         self.end_faults();
         for _ in 0..MAX_SETTLE_STEPS {
             self.step(false);
-            if lock(&self.job.ledger).numbers.len() as u64 == TOTAL_NUMBERS
+            if self.job.ledger.lock().numbers.len() as u64 == TOTAL_NUMBERS
                 && self.has_expected_parallelism()
                 && self.is_evacuated()
             {
@@ -222,16 +222,16 @@ impl Simulation {
             }
         }
 
-        let committed = lock(&self.job.ledger).numbers.len();
+        let committed = self.job.ledger.lock().numbers.len();
         for jm in &mut self.jms {
             println!(
                 "{}: {}; {} masters",
                 jm.id,
                 jm.thread.simulated().describe(),
-                lock(&jm.runtime.masters).len()
+                jm.runtime.masters.lock().len()
             );
         }
-        let parallelism = lock(&self.zookeeper).parallelism();
+        let parallelism = self.zookeeper.lock().parallelism();
         panic!(
             "{committed} of {TOTAL_NUMBERS} numbers are committed, at parallelism {parallelism}, and no more: {:?}",
             self.coverage_counts()
@@ -240,7 +240,7 @@ impl Simulation {
 
     /// Returns the number of epochs, the latest checkpoint id, and the numbers of attempts and rescales.
     pub(super) fn coverage_counts(&self) -> [u64; 4] {
-        let zookeeper = lock(&self.zookeeper);
+        let zookeeper = self.zookeeper.lock();
         let attempts = zookeeper.job().assignment.as_ref().map_or(0, |assignment| {
             let regions = assignment.value.regions.iter();
             regions.map(|region| u64::from(region.attempt) + 1).max().unwrap_or(0)

@@ -5,10 +5,10 @@
 //! assigned attempt, attempt numbers never decrease, and a new version replaces the one that its client saw.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_coordination::catalog::CatalogObject;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::LeaderDocument;
@@ -214,7 +214,7 @@ impl SimulatedStore {
     }
 
     fn write<T>(&self, write: impl FnOnce(&mut ZooKeeper) -> Result<T, Error>) -> Result<T, StoreError> {
-        let mut zookeeper = lock(&self.zookeeper);
+        let mut zookeeper = self.zookeeper.lock();
         if self.is_revoked() || zookeeper.version != self.version {
             return Err(StoreError::Deposed);
         }
@@ -226,7 +226,7 @@ impl SimulatedStore {
     /// Records a checkpoint's transactions as durable.
     fn mark_transactions_durable(&self, job: &str, checkpoint: u64, details: Option<&AssignmentDetails>) {
         let assigned_attempt = details.and_then(|details| details.attempts.get(&1)).copied();
-        let mut ledger = lock(&self.job.ledger);
+        let mut ledger = self.job.ledger.lock();
         let mut attempt_by_subtask: BTreeMap<usize, u32> = BTreeMap::new();
         for bytes in
             committables(&self.storages.of(job), checkpoint).expect("a completed checkpoint can be read")
@@ -260,7 +260,7 @@ impl LeaderStore for SimulatedStore {
         if self.is_revoked() {
             return Err(StoreError::Deposed);
         }
-        Ok(Job::clone(&lock(&self.zookeeper).jobs[&job_id(job)]))
+        Ok(Job::clone(&self.zookeeper.lock().jobs[&job_id(job)]))
     }
 
     fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
@@ -275,7 +275,9 @@ impl LeaderStore for SimulatedStore {
                         "the upgrade replaces another version"
                     );
                 }
-                lock(&self.job.ledger)
+                self.job
+                    .ledger
+                    .lock()
                     .trace(|| format!("job {id} switches to version {}", version_of(&spec)));
                 set_document(&mut job.spec, spec);
             }
@@ -289,7 +291,7 @@ impl LeaderStore for SimulatedStore {
             for (vertex, attempt) in &old.attempts {
                 assert!(new.attempts.get(vertex) >= Some(attempt), "an attempt is used again");
             }
-            let ledger = lock(&self.job.ledger);
+            let ledger = self.job.ledger.lock();
             let committed = ledger.committed.iter().map(|transaction| &ledger.durable[transaction]);
             let committed = committed.filter(|found| found.job == id).map(|found| found.attempt).max();
             assert!(
@@ -325,7 +327,7 @@ impl LeaderStore for SimulatedStore {
             }
             Ok(())
         });
-        if written.is_err() || lock(&self.zookeeper).version != self.version {
+        if written.is_err() || self.zookeeper.lock().version != self.version {
             std::panic::resume_unwind(Box::new(DeposedWrite));
         }
         written
@@ -335,7 +337,7 @@ impl LeaderStore for SimulatedStore {
         assert!(self.job.may_end, "the job has ended: {result:?}");
         self.write(|zookeeper| {
             let job = zookeeper.live_job_mut(job_id(id))?;
-            lock(&self.job.ledger).trace(|| format!("job {id} has ended: {}", result.state));
+            self.job.ledger.lock().trace(|| format!("job {id} has ended: {}", result.state));
             *job = Job::default();
             set_document(&mut job.result, result.clone());
             Ok(())

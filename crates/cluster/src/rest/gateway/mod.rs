@@ -24,7 +24,6 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use self::leader::LeaderClient;
@@ -128,7 +127,7 @@ pub(super) fn open(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 /// `GET /sessions/:session`.
 pub(super) fn settings(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
-    let settings = lock(&session.sql).settings();
+    let settings = session.sql.lock().settings();
     Ok(json!({ "properties": settings }).into())
 }
 
@@ -151,7 +150,7 @@ pub(super) fn heartbeat(api: &ApiState, request: &RestRequest) -> Result<Reply, 
 pub(super) fn configure(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
     let (text, settings, _) = statement(request)?;
-    let mut sql = lock(&session.sql);
+    let mut sql = session.sql.lock();
     let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
     if !matches!(outcome, StatementOutcome::Done) {
         return Err(RestError::bad_request(
@@ -167,7 +166,7 @@ pub(super) fn configure(api: &ApiState, request: &RestRequest) -> Result<Reply, 
 pub(super) fn complete(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
     let CompleteStatementRequest { statement, position } = parse_body(request)?;
-    let candidates = lock(&session.sql).complete(&statement, position, &*api.handle.catalog()?);
+    let candidates = session.sql.lock().complete(&statement, position, &*api.handle.catalog()?);
     Ok(json!({ "candidates": candidates }).into())
 }
 
@@ -176,7 +175,7 @@ pub(super) fn execute(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     let session = session(api, request)?;
     let (text, settings, handle) = statement(request)?;
     // Hold the lock, so that the next statement sees this one's changes.
-    let mut sql = lock(&session.sql);
+    let mut sql = session.sql.lock();
     if handle.as_ref().is_some_and(|handle| session.operation(handle).is_ok()) {
         return Ok(json!({ "operationHandle": handle }).into());
     }
@@ -193,7 +192,7 @@ pub(super) fn execute(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
 /// `GET …/operations/:operation/status`.
 pub(super) fn status(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, request)?.operation(request.param("operation"))?;
-    let mut operation = lock(&operation);
+    let mut operation = operation.lock();
     operation.poll_awaited_event(&LeaderClient(api, request));
     Ok(json!({ "status": operation.status() }).into())
 }
@@ -201,7 +200,7 @@ pub(super) fn status(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 /// `POST …/operations/:operation/cancel`.
 pub(super) fn cancel(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, request)?.operation(request.param("operation"))?;
-    let mut operation = lock(&operation);
+    let mut operation = operation.lock();
     operation.cancel(&api.handle)?;
     Ok(json!({ "status": operation.status() }).into())
 }
@@ -209,7 +208,7 @@ pub(super) fn cancel(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 /// `DELETE …/operations/:operation/close`.
 pub(super) fn close_operation(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, request)?.take_operation(request.param("operation"))?;
-    lock(&operation).close(&api.handle);
+    operation.lock().close(&api.handle);
     Ok(json!({ "status": "CLOSED" }).into())
 }
 
@@ -223,7 +222,7 @@ pub(super) fn result(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         Some(other) => return Err(invalid_parameter("query", "rowFormat", other)),
     };
     let address = page::PageAddress { path: &request.path, token: request.parse("token")?, format };
-    lock(&operation).page(&LeaderClient(api, request), &address)
+    operation.lock().page(&LeaderClient(api, request), &address)
 }
 
 /// `POST /sessions/:session/scripts`.

@@ -3,14 +3,14 @@
 //! Invariants: only the user who has submitted a script can access it. A client gets each event once, in order,
 //! even if it repeats a request. A query is paused while [`MAX_UNREAD_EVENTS`] events are unread.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_cluster_access::audit::AuditEntry;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
@@ -122,7 +122,7 @@ pub(in crate::rest) fn poll(api: &ApiState, request: &RestRequest) -> Result<Rep
     // Read the outcome first, so that no event can follow those of a response that reports the end.
     let has_ended = script.poll(Duration::ZERO)?.is_some();
 
-    let mut unread = lock(&script.shared.events);
+    let mut unread = script.shared.events.lock();
     let acknowledged = from.parse::<u64>().ok().and_then(|from| from.checked_sub(unread.first));
     let acknowledged = acknowledged.filter(|count| *count <= unread.events.len() as u64);
     let acknowledged = acknowledged.ok_or_else(|| invalid_parameter("query", "from", from))?;
@@ -176,7 +176,7 @@ impl ScriptHost for Host<'_> {
     }
 
     fn report(&mut self, event: ScriptEvent) {
-        lock(&self.execution.shared.events).events.push_back(event);
+        self.execution.shared.events.lock().events.push_back(event);
     }
 }
 
@@ -272,7 +272,7 @@ impl Host<'_> {
                 return Err(RestError::new(StatusCode::CONFLICT, "The query was cancelled."));
             }
             std::thread::sleep(backoff.next_delay());
-            if lock(&self.execution.shared.events).events.len() >= MAX_UNREAD_EVENTS {
+            if self.execution.shared.events.lock().events.len() >= MAX_UNREAD_EVENTS {
                 continue;
             }
             self.report_problems(job, PROBLEMS_INTERVAL, QUERY_PROBLEM);

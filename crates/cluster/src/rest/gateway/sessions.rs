@@ -4,11 +4,11 @@
 //! never closes anything.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use streamkeeper_cluster_common::lock::lock;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::super::options::GatewayLimits;
@@ -67,7 +67,7 @@ impl Sessions {
         sql: Box<dyn console::Session>,
         now: Instant,
     ) -> Result<String, RestError> {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         if open.len() >= self.limits.sessions {
             let message = format!(
                 "{} sessions are open, which is the limit: close one, wait until one has been idle for sql-gateway.session.idle-timeout, or \
@@ -85,7 +85,7 @@ impl Sessions {
 
     /// Looks up a user's session, and resets its idle timer.
     pub(super) fn get(&self, handle: &str, user: Option<&str>) -> Result<Arc<Session>, RestError> {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         let Some((session, last_access)) =
             open.get_mut(handle).filter(|(session, _)| session.user.as_deref() == user)
         else {
@@ -100,13 +100,13 @@ impl Sessions {
     }
 
     pub(super) fn remove(&self, handle: &str) {
-        lock(&self.open).remove(handle);
+        self.open.lock().remove(handle);
     }
 
     /// Removes and returns the sessions whose idle timeout has expired.
     pub(crate) fn take_idle(&self, now: Instant) -> Vec<Arc<Session>> {
         let mut idle = Vec::new();
-        lock(&self.open).retain(|_, (session, last_access)| {
+        self.open.lock().retain(|_, (session, last_access)| {
             let is_idle = self.is_idle(now.saturating_duration_since(*last_access));
             if is_idle {
                 idle.push(session.clone());
@@ -127,7 +127,7 @@ impl Sessions {
         session: &Session,
     ) -> Result<(), RestError> {
         loop {
-            let mut operations = lock(&session.operations);
+            let mut operations = session.operations.lock();
             let is_full = operations.len() >= MAX_OPERATIONS;
             if !is_full && operations.iter().map(|entry| entry.bytes).sum::<usize>() <= MAX_RESULT_BYTES {
                 return Ok(());
@@ -135,7 +135,7 @@ impl Sessions {
 
             // Treat a locked operation as unfinished, because a request is using it.
             let is_finished = |entry: &OperationEntry| {
-                entry.operation.try_lock().is_ok_and(|operation| operation.is_finished())
+                entry.operation.try_lock().is_some_and(|operation| operation.is_finished())
             };
             let oldest = operations
                 .iter()
@@ -143,7 +143,7 @@ impl Sessions {
             let oldest = oldest.and_then(|at| operations.remove(at));
             drop(operations);
             match oldest {
-                Some(entry) => lock(&entry.operation).close(handle),
+                Some(entry) => entry.operation.lock().close(handle),
                 None if is_full => {
                     let message = format!(
                         "{MAX_OPERATIONS} operations of this session are in progress, which is the \
@@ -163,7 +163,7 @@ impl Session {
         let handle = handle.unwrap_or_else(new_handle);
         let bytes = operation.buffered_bytes();
         let operation = Arc::new(Mutex::new(operation));
-        lock(&self.operations).push_back(OperationEntry {
+        self.operations.lock().push_back(OperationEntry {
             handle: handle.clone(),
             operation,
             bytes,
@@ -174,7 +174,7 @@ impl Session {
 
     /// Looks up an operation by its handle.
     pub(super) fn operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
-        let mut operations = lock(&self.operations);
+        let mut operations = self.operations.lock();
         let Some(entry) = operations.iter_mut().find(|entry| entry.handle == handle) else {
             return Err(RestError::not_found(format!(
                 "Operation '{handle}' does not exist. It was closed, or it had finished and was evicted."
@@ -187,13 +187,13 @@ impl Session {
     /// Removes an operation from the session, and returns it.
     pub(super) fn take_operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
         let operation = self.operation(handle)?;
-        lock(&self.operations).retain(|entry| entry.handle != handle);
+        self.operations.lock().retain(|entry| entry.handle != handle);
         Ok(operation)
     }
 }
 
 /// Closes all operations of a session that is gone.
 pub(crate) fn close_operations(handle: &JobManagerHandle, session: &Session) {
-    let operations = std::mem::take(&mut *lock(&session.operations));
-    operations.iter().for_each(|entry| lock(&entry.operation).close(handle));
+    let operations = std::mem::take(&mut *session.operations.lock());
+    operations.iter().for_each(|entry| entry.operation.lock().close(handle));
 }

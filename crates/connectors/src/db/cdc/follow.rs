@@ -2,12 +2,13 @@
 //! its progress, so a checkpoint contains either both or neither. After a lost connection, reading resumes
 //! from that progress.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_connector_api::connector::OptionMap;
@@ -148,7 +149,7 @@ pub(crate) struct ReaderSignals {
 
 impl ReaderSignals {
     pub(super) fn suspensions(&self) -> MutexGuard<'_, Vec<(usize, String)>> {
-        self.suspensions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.suspensions.lock()
     }
 
     /// Whether the source reader was closed, so the thread should stop.

@@ -1,11 +1,12 @@
 //! The task's side of a CDC source: emits the batches of the background thread, and checkpoints its progress.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::sharing::ReaderObserver;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
@@ -67,7 +68,7 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
 
 impl<L: ChangeLogReader> ReaderSpec<L> {
     fn early_suspensions(&self) -> MutexGuard<'_, BTreeMap<usize, String>> {
-        self.early_suspensions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.early_suspensions.lock()
     }
 }
 

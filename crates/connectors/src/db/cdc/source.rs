@@ -1,10 +1,11 @@
 //! The CDC source of one or more tables. The change log is ordered, so a single subtask reads it; any other
 //! subtasks finish immediately.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 use streamkeeper_connector_api::capabilities::ResolvedConnector;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::create;

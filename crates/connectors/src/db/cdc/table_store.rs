@@ -7,8 +7,9 @@
 //! thread would retry. All keys are in key group 0, which belongs to the subtask that reads.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::byte_state::ByteState;
@@ -39,10 +40,6 @@ pub(crate) struct TableStore {
     staged: Arc<Mutex<VecDeque<Arc<Writes>>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl TableStore {
     pub(super) fn open(context: &OperatorContext) -> OperatorResult<Self> {
         let committed = ByteState::open(context, STATE.0, STATE.1)?;
@@ -56,8 +53,8 @@ impl TableStore {
 
     /// Commits the oldest staged writes.
     pub(super) fn commit(&self) -> OperatorResult<()> {
-        let committed = &mut *lock(&self.committed);
-        let writes = lock(&self.staged).pop_front().expect("an event lists only stores with staged writes");
+        let committed = &mut *self.committed.lock();
+        let writes = self.staged.lock().pop_front().expect("an event lists only stores with staged writes");
         let mut batch = WriteBatch::default();
         for (key, value) in &writes.entries {
             match value {
@@ -70,13 +67,13 @@ impl TableStore {
     }
 
     pub(super) fn snapshot(&self) -> Option<SnapshotFn> {
-        lock(&self.committed).snapshot()
+        self.committed.lock().snapshot()
     }
 
     /// The committed entries, and the staged writes from the oldest.
     fn view(&self) -> (RunReader, VecDeque<Arc<Writes>>) {
-        let committed = lock(&self.committed);
-        (committed.reader(), lock(&self.staged).clone())
+        let committed = self.committed.lock();
+        (committed.reader(), self.staged.lock().clone())
     }
 }
 
@@ -126,7 +123,7 @@ impl StoreWriter {
         if self.open.bytes == 0 {
             return None;
         }
-        lock(&self.store.staged).push_back(Arc::new(std::mem::take(&mut self.open)));
+        self.store.staged.lock().push_back(Arc::new(std::mem::take(&mut self.open)));
         Some(self.store.clone())
     }
 

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_db_client::AbortHandle;
@@ -66,7 +67,7 @@ impl ConnectionPool {
 
     /// Returns a connection that opens on its first use.
     pub(super) fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
-        let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = POOLS.lock();
         pools.retain(|_, pool| {
             pool.retain(|connection| connection.strong_count() > 0);
             !pool.is_empty()
@@ -138,15 +139,14 @@ impl Drop for Lease<'_> {
 
 impl SharedConnection {
     fn state(&self) -> MutexGuard<'_, LeaseState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn lease(&self) -> Result<Lease<'_>, DatabaseError> {
         let mut state = self.state();
         while state.is_leased {
             interrupt::check().map_err(|error| DatabaseError::settings(error.to_string()))?;
-            let waited = self.released.wait_timeout(state, CANCELLATION_POLL_INTERVAL);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.released.wait_for(&mut state, CANCELLATION_POLL_INTERVAL);
         }
         state.is_leased = true;
         Ok(Lease { shared: self, reusable: state.idle.take() })

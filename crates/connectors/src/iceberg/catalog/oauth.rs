@@ -4,9 +4,9 @@
 
 use std::borrow::Cow;
 use std::io::ErrorKind;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -72,7 +72,7 @@ impl OAuthSession {
         rejected: Option<&str>,
         request: impl FnOnce() -> OperatorResult<Value>,
     ) -> OperatorResult<String> {
-        let mut cached = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.token.lock();
         let valid = cached.as_ref().filter(|token| {
             Some(token.value.as_str()) != rejected && token.requested.elapsed() < token.lifetime
         });

@@ -4,8 +4,9 @@
 //! the catalog's options. Vended credentials are shared only between catalogs with identical options.
 
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice;
@@ -122,7 +123,7 @@ impl CredentialVendor for TableCredentials {
     }
 
     fn credentials(&self) -> io::Result<AwsKeys> {
-        let initial = self.initial_keys.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let initial = self.initial_keys.lock().take();
         if let Some(keys) =
             initial.filter(|keys| keys.expires_ms.is_none_or(|time| time > SystemClock.now_ms()))
         {

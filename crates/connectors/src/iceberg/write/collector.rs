@@ -5,7 +5,7 @@
 //! equality deletes forms the next one, because those deletes must apply to the rows of its earlier rounds.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow::array::{AsArray, RecordBatch};
 use streamkeeper_dataflow::api::operator::OperatorContext;
@@ -18,10 +18,9 @@ use super::super::format::manifest::{Content, ContentFile};
 use super::super::random_uuid;
 use super::IcebergWriteTarget;
 use super::commit::{Commit, decode_error, sink_id};
-use super::committer::IcebergCommitter;
+use super::committer::{IcebergCommitter, ResolverLock};
 use super::compaction::BackgroundCompactor;
 use super::contents::replacement_commit;
-use super::resolve::DeleteResolver;
 use super::writer::WriteRound;
 
 /// Stored in the state in place of write rounds, once the table has been overwritten.
@@ -41,7 +40,7 @@ struct RoundCollector {
     /// The first checkpoint after the end of the input.
     final_checkpoint: Option<CheckpointId>,
     compactor: Arc<BackgroundCompactor>,
-    resolver: Arc<Mutex<DeleteResolver>>,
+    resolver: Arc<ResolverLock>,
     /// Whether the overwrite was committed. It is committed only once, with all rows.
     has_overwritten: bool,
     /// Whether the next commit replaces the table's contents.

@@ -6,9 +6,10 @@
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::api::sink::{Committable, Committer};
 use streamkeeper_dataflow::base::notice;
@@ -41,6 +42,9 @@ const MAX_FAILURES: u32 = 4;
 /// cannot have been applied elsewhere, compacted and expired.
 const MAX_RECENT_AGE: Duration = Duration::from_secs(60);
 
+/// This lock has poisoning, because a panic can leave the resolver's key index incomplete.
+pub(super) type ResolverLock = std::sync::Mutex<DeleteResolver>;
+
 pub(super) struct IcebergCommitter {
     pub(super) target: Arc<IcebergWriteTarget>,
     state: Mutex<CommitterState>,
@@ -60,7 +64,7 @@ struct CommitterState {
     last_snapshot: Option<(i64, i64)>,
     warnings: GrowthWarnings,
     compactor: Weak<BackgroundCompactor>,
-    resolver: Weak<Mutex<DeleteResolver>>,
+    resolver: Weak<ResolverLock>,
 }
 
 impl IcebergCommitter {
@@ -80,18 +84,18 @@ impl IcebergCommitter {
     }
 
     /// Creates the resolver of a sink task. The committer uses it until the task drops it.
-    pub(super) fn start_resolver(&self, memory: Arc<StateMemory>) -> Arc<Mutex<DeleteResolver>> {
-        let resolver = Arc::new(Mutex::new(DeleteResolver::new(memory)));
+    pub(super) fn start_resolver(&self, memory: Arc<StateMemory>) -> Arc<ResolverLock> {
+        let resolver = Arc::new(ResolverLock::new(DeleteResolver::new(memory)));
         self.state().resolver = Arc::downgrade(&resolver);
         resolver
     }
 
     fn initial_load(&self) -> MutexGuard<'_, InitialLoad> {
-        self.initial_load.lock().unwrap_or_else(PoisonError::into_inner)
+        self.initial_load.lock()
     }
 
     fn state(&self) -> MutexGuard<'_, CommitterState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.prepared_at.retain(|_, prepared| prepared.elapsed() < MAX_RECENT_AGE);
         state
     }
@@ -122,7 +126,7 @@ impl IcebergCommitter {
         let table_ref = self.target.table_ref.sibling(&commit.table_name.0, &commit.table_name.1);
         let is_recent = self.state().prepared_at.contains_key(&commit.id);
         let is_serializable = commit.overwrites && self.target.is_serializable();
-        let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.commit_lock.lock();
         let table =
             load_table_for_commit(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
         let status = commit.status(&table, is_recent)?;
@@ -415,8 +419,10 @@ impl Committer for IcebergCommitter {
         // Recovery and TRUNCATE run without a sink task.
         let task_resolver = self.state().resolver.upgrade().filter(|resolver| !resolver.is_poisoned());
         let resolver = task_resolver
-            .unwrap_or_else(|| Arc::new(Mutex::new(DeleteResolver::new(StateMemory::of_process()))));
-        let mut resolver = resolver.lock().unwrap_or_else(PoisonError::into_inner);
+            .unwrap_or_else(|| Arc::new(ResolverLock::new(DeleteResolver::new(StateMemory::of_process()))));
+        let mut resolver = resolver
+            .lock()
+            .map_err(|_| OperatorError::recoverable("a concurrent commit to the Iceberg table has panicked"))?;
 
         for committable in committables {
             let commit = Commit::decode(committable)?;

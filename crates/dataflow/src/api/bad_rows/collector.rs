@@ -6,7 +6,6 @@ use super::letter::DeadLetter;
 use super::monitor::ErrorMonitor;
 use super::{BadRowPolicy, BadRows, Disposal, Stage};
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 
 /// A dead letter that a task has yet to [forward](BadRows::forward).
 #[derive(Debug)]
@@ -39,7 +38,7 @@ impl ErrorMonitor {
 impl BadRows {
     /// Takes the letters of a context that collects its bad rows.
     pub fn take_collected(&self) -> Vec<CollectedLetter> {
-        let letters = self.errors.iter().flat_map(|errors| lock(&errors.state).ledger.take_letters());
+        let letters = self.errors.iter().flat_map(|errors| errors.state.lock().ledger.take_letters());
         letters.map(CollectedLetter).collect()
     }
 

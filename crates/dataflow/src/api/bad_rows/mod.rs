@@ -40,7 +40,6 @@ use self::position::{Position, PositionedBatch};
 pub use self::queue::{DeadLetterQueue, TableDeadLetters};
 pub use self::recent_batches::CopiedSource;
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 
 /// The configuration key that names the dead-letter table.
 pub const DEAD_LETTER_TABLE: &str = "table.exec.dead-letter-table";
@@ -133,7 +132,7 @@ impl BadRows {
     }
 
     pub fn is_pending(&self, id: u64) -> bool {
-        self.errors.as_ref().is_some_and(|errors| lock(&errors.state).ledger.is_pending(id))
+        self.errors.as_ref().is_some_and(|errors| errors.state.lock().ledger.is_pending(id))
     }
 
     /// Adds the remedy to the error of a bad row that fails the job. Other errors are unchanged.
@@ -194,7 +193,7 @@ impl BadRows {
     /// Cancels the errors of keys that have changed.
     pub fn clear_keys(&self, ids: impl IntoIterator<Item = u64>) {
         let Some(errors) = &self.errors else { return };
-        let mut state = lock(&errors.state);
+        let mut state = errors.state.lock();
         ids.into_iter().for_each(|id| state.ledger.clear(id));
     }
 

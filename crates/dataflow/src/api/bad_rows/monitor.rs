@@ -1,11 +1,12 @@
 //! Drives the [ledgers](super::ledger) of a task's operators, and collects their dead letters.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::ledger::Ledger;
@@ -16,7 +17,6 @@ use super::recent_batches::{self, RecentBatches};
 use super::{BadRowPolicy, BadRows, CopiedSource, DEAD_LETTER_TABLE, Disposal};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice;
-use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::monitoring::idle_time::IdleTimeMeter;
 
@@ -67,7 +67,7 @@ impl OperatorErrors {
     }
 
     pub(super) fn has_pending(&self) -> bool {
-        self.is_active() && !lock(&self.state).ledger.is_empty()
+        self.is_active() && !self.state.lock().ledger.is_empty()
     }
 
     pub(super) fn locate(&self, values: &[ArrayRef]) -> Position {
@@ -84,7 +84,7 @@ impl OperatorErrors {
         &self,
         change: impl FnOnce(&mut Ledger) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.is_active.store(true, Ordering::Relaxed);
         change(&mut state.ledger).map_err(|error| self.with_remedy(error))
     }
@@ -107,7 +107,7 @@ impl OperatorErrors {
     }
 
     fn check(&self, now_ms: Timestamp, is_replaying: bool) -> OperatorResult<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(checked_at) = state.checked_at.filter(|at| *at <= now_ms) else {
             state.checked_at = Some(now_ms);
             state.idle_time.sample();
@@ -217,7 +217,7 @@ impl ErrorMonitor {
 
     /// Milliseconds until [`Self::check`] must be called.
     pub(crate) fn remaining_ms(&self, clock: &dyn Clock) -> Option<i64> {
-        let checked_at = self.active().map(|errors| lock(&errors.state).checked_at).min()?;
+        let checked_at = self.active().map(|errors| errors.state.lock().checked_at).min()?;
         Some(checked_at.map_or(0, |at| (at + CHECK_INTERVAL_MS - clock.now_ms()).min(CHECK_INTERVAL_MS)))
     }
 
@@ -239,7 +239,7 @@ impl ErrorMonitor {
     }
 
     pub(crate) fn on_checkpoint_complete(&self) {
-        self.active().for_each(|errors| lock(&errors.state).ledger.on_checkpoint_complete());
+        self.active().for_each(|errors| errors.state.lock().ledger.on_checkpoint_complete());
     }
 
     /// Finalizes all errors, because no correction can follow.
@@ -258,7 +258,7 @@ impl ErrorMonitor {
         let mut batches = Vec::new();
         for errors in self.active() {
             let OperatorErrors { uid, name, policy, state, .. } = &**errors;
-            let mut state = lock(state);
+            let mut state = state.lock();
             let letters = state.ledger.take_letters();
             errors.letter_count.fetch_add(letters.len() as u64, Ordering::Relaxed);
             if !letters.is_empty() && !std::mem::replace(&mut state.has_warned, true) {

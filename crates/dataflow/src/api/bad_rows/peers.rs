@@ -7,18 +7,18 @@
 //! never fails the job.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use arrow::buffer::Buffer;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::warn;
 
 use super::recent_batches::{Candidate, CopiedSource, RecentBatches};
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 use crate::data::arrow_codec::ArrowCodec;
 use crate::data::batch::BatchCodec;
 use crate::transport::channel::Signal;
@@ -160,7 +160,7 @@ impl PeerBatches {
     fn search(&self, source: &CopiedSource, copy: &RecordBatch) -> OperatorResult<Vec<Candidate>> {
         let request = Request::new(source, copy)?;
         let parallelism = self.source_parallelisms.get(&source.uid).copied().unwrap_or(0);
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         let mut peers = Vec::from_iter(connections.iter_mut().filter(|peer| peer.slot < parallelism));
 
         // Discard the late responses to a search that has failed.

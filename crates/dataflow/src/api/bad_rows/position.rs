@@ -4,13 +4,12 @@
 //! An operator of the same task isolates a bad row by slicing, so the address of a value yields the row's index.
 
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::DataType;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::base::sync::lock;
 
 /// Describes the positions of a source's batch.
 pub trait SourcePosition: Send {
@@ -99,11 +98,11 @@ impl PositionedBatch {
     }
 
     pub(super) fn position_of(&self, row: usize) -> Option<String> {
-        lock(&self.position).of_row(row)
+        self.position.lock().of_row(row)
     }
 
     pub(super) fn end(&self) -> Position {
-        Position::UpTo(lock(&self.position).end())
+        Position::UpTo(self.position.lock().end())
     }
 }
 
@@ -113,19 +112,19 @@ pub(super) struct SourceBatch(Arc<Mutex<Option<Arc<PositionedBatch>>>>);
 
 impl SourceBatch {
     pub(super) fn set(&self, batch: Arc<PositionedBatch>) {
-        *lock(&self.0) = Some(batch);
+        *self.0.lock() = Some(batch);
     }
 
     /// The position of the row whose columns are `values`, if they were sliced from the batch.
     pub(super) fn locate(&self, values: &[ArrayRef]) -> Option<Position> {
-        let batch = lock(&self.0).clone()?;
+        let batch = self.0.lock().clone()?;
         let index_of = |value| batch.rows.columns().iter().find_map(|column| slice_offset(column, value));
         let row = values.iter().find_map(index_of)?;
         Some(batch.position_of(row).map_or_else(|| batch.end(), Position::Exact))
     }
 
     pub(super) fn end(&self) -> Position {
-        lock(&self.0).as_ref().map_or(Position::Unknown, |batch| batch.end())
+        self.0.lock().as_ref().map_or(Position::Unknown, |batch| batch.end())
     }
 }
 

@@ -3,15 +3,15 @@
 //! The source retains its latest batches. A row has no match if it is older.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, RecordBatch, make_comparator};
 use arrow::compute::SortOptions;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::position::{Position, PositionedBatch};
-use crate::base::sync::lock;
 
 /// Maximum size of the retained batches of a source, apart from the latest one.
 const MAX_BYTES: usize = 16 << 20;
@@ -74,7 +74,7 @@ struct RetainedBatch {
 
 impl RecentBatches {
     pub(super) fn shared(chain_id: &str, source_uid: &str) -> Arc<Self> {
-        let mut histories = lock(&HISTORIES);
+        let mut histories = HISTORIES.lock();
         histories.retain(|_, history| history.strong_count() > 0);
 
         let entry = histories.entry((chain_id.to_owned(), source_uid.to_owned())).or_default();
@@ -87,7 +87,7 @@ impl RecentBatches {
         let min_bytes = MIN_BATCH_BYTES.max(batch.rows.num_rows() * MIN_ROW_BYTES);
         let bytes = batch.rows.get_array_memory_size().max(min_bytes);
 
-        let mut retained = lock(&self.0);
+        let mut retained = self.0.lock();
         while retained.num_bytes > MAX_BYTES
             && let Some(evicted) = retained.batches.pop_front()
         {
@@ -100,7 +100,7 @@ impl RecentBatches {
     /// The latest source rows that have the values of `copy`. It stops at two, which make the position ambiguous.
     pub(super) fn candidates(&self, copy: &RecordBatch, is_identifying: bool) -> Vec<Candidate> {
         let now = Instant::now();
-        let retained = lock(&self.0);
+        let retained = self.0.lock();
         let matches = retained.batches.iter().rev().flat_map(|RetainedBatch { batch, read_at, .. }| {
             equal_rows(&batch.rows, copy).into_iter().flatten().map(move |row| Candidate {
                 position: batch.position_of(row).map_or_else(|| batch.end(), Position::OfEqualRow),

@@ -27,10 +27,11 @@ mod uploads;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
 
 use self::registry::{Extent, FileRegistry, PackedFile};
 use self::uploads::BackgroundUploads;
@@ -40,7 +41,6 @@ use super::stored_file::MIN_LARGE_FILE_BYTES;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::shared_file::{SharedFile, Uploader};
-use crate::base::sync::lock;
 use crate::snapshot::acknowledgement::WrittenState;
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::state::SnapshotFn;
@@ -101,7 +101,7 @@ impl SharedFiles {
         }
 
         let checkpoint = restored.manifest.checkpoint;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.has_baseline = false;
         state.registry.advance_past(checkpoint);
         for segment in restored.segments.iter() {
@@ -135,7 +135,7 @@ impl SharedFiles {
             return storage.write_state(checkpoint, &self.writer, operators).map(WrittenState::from);
         };
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.registry.advance_past(checkpoint.saturating_sub(1));
         state.uploads.is_enabled = storage.durable;
         let transfers_all = !state.has_baseline || base == 0;
@@ -158,10 +158,10 @@ impl SharedFiles {
                     Ok(extent)
                 })?;
 
-                let inherited = lock(&self.state).registry.inherit_packed(base, &files);
+                let inherited = self.state.lock().registry.inherit_packed(base, &files);
                 for (file, packed) in small.iter().zip(pack_all(storage, object, &small, inherited)?) {
                     extents.insert(file.id(), packed.extent.clone());
-                    lock(&self.state).registry.add_packed(checkpoint, file, packed);
+                    self.state.lock().registry.add_packed(checkpoint, file, packed);
                 }
                 Ok(file_entries(object, &extents))
             })?;
@@ -176,7 +176,7 @@ impl SharedFiles {
         entries: Vec<StateEntry>,
     ) -> WrittenState {
         let listed = entries.iter().map(|entry| entry.object.as_str()).collect();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let dropped = state.registry.remove_dropped();
         let reserved_objects = state.registry.seal(checkpoint, &listed);
         state.has_baseline = true;
@@ -193,9 +193,9 @@ impl SharedFiles {
     /// Marks the files whose objects are missing or truncated.
     fn find_lost_files(&self, storage: &CheckpointStorage, files: &[SharedFile]) -> Result<(), Error> {
         let check = |file: &SharedFile| {
-            let Some(extent) = lock(&self.state).registry.extent_of(file) else { return Ok(()) };
+            let Some(extent) = self.state.lock().registry.extent_of(file) else { return Ok(()) };
             if storage.object_size(&extent.object)? != Some(file.size()) {
-                lock(&self.state).registry.mark_lost(file);
+                self.state.lock().registry.mark_lost(file);
             }
             Ok(())
         };
@@ -220,7 +220,7 @@ impl SharedFiles {
                 let (large, small): (Vec<_>, Vec<_>) =
                     object.distinct_files().into_iter().partition(|file| has_own_object(savepoint, file));
                 let mut extents = transfer_all(savepoint, &large, |file| {
-                    let mut source = lock(&self.state).registry.extent_of(file);
+                    let mut source = self.state.lock().registry.extent_of(file);
                     if let Some(source) = &mut source {
                         source.object = storage.full_path(&source.object);
                     }
@@ -239,11 +239,11 @@ impl SharedFiles {
     pub(crate) fn close(&self, storage: &CheckpointStorage) {
         self.unregister_all(storage);
         let is_uploading = |state: &mut State| state.uploads.thread_count > 0;
-        drop(self.upload_ended.wait_timeout_while(lock(&self.state), CLOSE_TIMEOUT, is_uploading));
+        self.upload_ended.wait_while_for(&mut self.state.lock(), is_uploading, CLOSE_TIMEOUT);
     }
 
     fn unregister_all(&self, storage: &CheckpointStorage) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.uploads.is_enabled = false;
         state.has_baseline = false;
         let unlisted = state.registry.clear();

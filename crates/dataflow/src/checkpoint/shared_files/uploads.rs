@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::explain;
@@ -12,7 +12,6 @@ use streamkeeper_files::explain;
 use super::SharedFiles;
 use super::registry::{Extent, UploadStep};
 use crate::base::shared_file::{SharedFile, UploadQueue, WeakFile};
-use crate::base::sync::lock;
 use crate::checkpoint::chunked_upload::ChunkedUpload;
 use crate::checkpoint::local_copy::page_checksums;
 use crate::checkpoint::storage::{CheckpointStorage, new_shared_file_name};
@@ -36,7 +35,7 @@ pub(super) struct BackgroundUploads {
 
 impl UploadQueue for Arc<SharedFiles> {
     fn push(&self, file: &SharedFile) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let uploads = &mut state.uploads;
         if !uploads.is_enabled || file.size() < MIN_LARGE_FILE_BYTES {
             return;
@@ -64,7 +63,7 @@ impl UploadQueue for Arc<SharedFiles> {
 
 impl SharedFiles {
     fn drain_queue(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while let Some(file) = state.uploads.queue.pop_front() {
             let is_enabled = state.uploads.is_enabled;
             drop(state);
@@ -76,7 +75,7 @@ impl SharedFiles {
                 file.set_upload_pending(false);
             }
 
-            state = lock(&self.state);
+            state = self.state.lock();
         }
         state.uploads.thread_count -= 1;
         self.upload_ended.notify_all();
@@ -88,7 +87,7 @@ impl SharedFiles {
             Some(storage) => storage.with_own_runtime().map_err(|error| error.to_string())?,
             None => return Ok(()),
         };
-        let dropped = lock(&self.state).registry.remove_dropped();
+        let dropped = self.state.lock().registry.remove_dropped();
         storage.delete_unlisted(&dropped);
         self.store(&storage, file, false).map(drop)
     }
@@ -103,7 +102,7 @@ impl SharedFiles {
     ) -> Result<Option<Extent>, String> {
         let reader = self.reader(storage)?;
         let file_name = new_shared_file_name(&self.writer);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (object, source) = loop {
             if !is_listed && !state.uploads.is_enabled {
                 return Ok(None);
@@ -111,15 +110,13 @@ impl SharedFiles {
             match state.registry.begin_upload(file, &file_name, is_listed) {
                 UploadStep::Done(extent) => return Ok(Some(extent)),
                 UploadStep::Write { object, source } => break (object, source),
-                UploadStep::Wait => {
-                    state = self.upload_ended.wait(state).unwrap_or_else(PoisonError::into_inner)
-                }
+                UploadStep::Wait => self.upload_ended.wait(&mut state),
             }
         };
         drop(state);
 
         let written = storage.write_file(file, source.as_ref(), &object);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_registered = state.registry.finish_upload(file, &object, written.clone().ok());
         if is_registered && written.is_ok() {
             // A savepoint that has served the reads may be deleted after the next checkpoint.
@@ -137,7 +134,7 @@ impl SharedFiles {
 
     /// The handle through which uploaded files are read.
     fn reader(&self, storage: &CheckpointStorage) -> Result<Arc<CheckpointStorage>, String> {
-        match &mut lock(&self.state).reader {
+        match &mut self.state.lock().reader {
             Some(reader) => Ok(reader.clone()),
             none => Ok(none
                 .insert(Arc::new(storage.with_own_runtime().map_err(|error| error.to_string())?))

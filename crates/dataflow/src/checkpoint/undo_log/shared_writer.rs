@@ -5,14 +5,13 @@
 //! Invariant: the records of each subtask keep their order, and a segment has records of one barrier only.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use arrow::array::RecordBatch;
+use parking_lot::Mutex;
 
 use super::segment::{KeyGroups, SegmentName, Writer, encode_record};
 use crate::base::error::OperatorResult;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::batch::Batch;
 use crate::snapshot::undo_log::LogPosition;
@@ -79,13 +78,13 @@ impl SharedWriter {
     }
 
     pub(super) fn stage(&self, record: StagedRecord) -> LogPosition {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.staged.push(record);
         queue.durable + queue.staged.len() as LogPosition
     }
 
     pub(super) fn pause_left_ms(&self, clock: &dyn Clock) -> Timestamp {
-        lock(&self.queue).pause_ends_ms.map_or(0, |ends_ms| ends_ms - clock.steady_ms())
+        self.queue.lock().pause_ends_ms.map_or(0, |ends_ms| ends_ms - clock.steady_ms())
     }
 
     /// Blocks until the record at `position` is durable, and returns the position of the last durable one.
@@ -95,11 +94,11 @@ impl SharedWriter {
         clock: &dyn Clock,
         put: impl Fn(NewSegment) -> OperatorResult<()>,
     ) -> OperatorResult<LogPosition> {
-        let if_durable = || Some(lock(&self.queue).durable).filter(|durable| *durable >= position);
+        let if_durable = || Some(self.queue.lock().durable).filter(|durable| *durable >= position);
         if let Some(durable) = if_durable() {
             return Ok(durable);
         }
-        let mut output = lock(&self.output);
+        let mut output = self.output.lock();
         // Another subtask may have written the record meanwhile.
         if let Some(durable) = if_durable() {
             return Ok(durable);
@@ -118,7 +117,7 @@ impl SharedWriter {
         }
         output.last_duration_ms = clock.steady_ms() - started_ms;
 
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.staged.drain(..count);
         queue.durable += count as LogPosition;
         Ok(queue.durable)
@@ -126,7 +125,7 @@ impl SharedWriter {
 
     /// Returns the staged records. The pause starts at once, so that later records wait for the next append.
     fn begin_append(&self, now_ms: Timestamp, expected_duration_ms: Timestamp) -> Vec<StagedRecord> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let is_busy = queue.staged.iter().map(|record| record.waiting_rows).sum::<usize>() >= BUSY_ROWS;
         let pause_ms = if is_busy { BUSY_PAUSE_FACTOR * expected_duration_ms } else { 0 };
         let interval_ms = expected_duration_ms + pause_ms.max(MIN_PAUSE_MS);
@@ -152,6 +151,6 @@ impl SharedWriter {
 
     /// Waits for a running append, so that no initial segment is written after this call.
     pub(super) fn on_checkpoint_complete(&self) {
-        lock(&self.output).has_completed_checkpoint = true;
+        self.output.lock().has_completed_checkpoint = true;
     }
 }

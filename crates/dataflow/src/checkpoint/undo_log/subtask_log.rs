@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::path::Path as FilePath;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use arrow::array::RecordBatch;
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_files::{disk, explain};
 
@@ -22,7 +23,6 @@ use crate::base::error::{Error, OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::notice;
 use crate::base::random::random;
-use crate::base::sync::lock;
 use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::checkpoint::inherit::state_mapping;
 use crate::checkpoint::storage::CheckpointStorage;
@@ -94,7 +94,7 @@ impl StoredUndoLogs {
     }
 
     fn of_current_task(&self) -> Result<Arc<TaskLogs>, Error> {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         let entry = tasks.entry(std::thread::current().id()).or_default();
         if let Some(task) = entry.upgrade() {
             return Ok(task);
@@ -138,7 +138,7 @@ impl UndoLogStore for StoredUndoLogs {
             max_parallelism: scope.max_parallelism.into(),
             target: Some(name_hash(&scope.target)),
         };
-        let mut writers = lock(&self.writers);
+        let mut writers = self.writers.lock();
         let shared =
             Arc::clone(writers.entry(scope.uid).or_insert_with(|| Arc::new(SharedWriter::new(writer))));
         drop(writers);
@@ -203,7 +203,7 @@ impl SubtaskLog {
                 .collect());
         }
 
-        let mut listing = lock(&self.task.listing);
+        let mut listing = self.task.listing.lock();
         if listing.is_none() {
             *listing = Some(self.task.storage.list_segments(&self.directory)?);
         }
@@ -289,7 +289,7 @@ impl UndoLog for SubtaskLog {
     }
 
     fn stage(&mut self, inverses: RecordBatch, waiting_rows: usize) -> LogPosition {
-        *lock(&self.task.listing) = None;
+        *self.task.listing.lock() = None;
         let Self { barrier, key_groups, .. } = *self;
         self.shared.stage(StagedRecord { barrier, key_groups, inverses, waiting_rows })
     }

@@ -22,8 +22,8 @@ mod tests;
 
 use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,7 +34,6 @@ pub use self::error::CodecError;
 pub use self::shape::Shape;
 pub use self::survey::shape_of;
 use self::tag::Tag;
-use crate::base::sync::lock;
 
 /// The prefix of a value in the tagged format. If a value's positional encoding would start with these bytes,
 /// the value is written in the tagged format instead.
@@ -65,14 +64,14 @@ impl Codec {
     /// The codec of `T`. Takes a lock: call it once per batch, not per value.
     pub fn of<T: Serialize + DeserializeOwned + 'static>() -> &'static Self {
         static CODECS: Mutex<BTreeMap<TypeId, &'static Codec>> = Mutex::new(BTreeMap::new());
-        if let Some(codec) = lock(&CODECS).get(&TypeId::of::<T>()).copied() {
+        if let Some(codec) = CODECS.lock().get(&TypeId::of::<T>()).copied() {
             return codec;
         }
         // Inspect the type without holding the lock, because that runs the user's serde code.
         let survey::TypeSurvey { strategy, arities, shape } = survey::survey::<T>();
         let codec =
             Self { type_name: type_name::<T>(), strategy, arities, shape, round_trips: round_trips::<T> };
-        lock(&CODECS).entry(TypeId::of::<T>()).or_insert_with(|| Box::leak(Box::new(codec)))
+        CODECS.lock().entry(TypeId::of::<T>()).or_insert_with(|| Box::leak(Box::new(codec)))
     }
 
     /// The positional layout of the type, with aliases resolved; `None` if it could not be determined.

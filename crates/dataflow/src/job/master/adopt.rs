@@ -12,7 +12,6 @@ use super::{Master, StopReason, Task};
 use crate::api::source::{Assignment, SplitEnumerator};
 use crate::base::error::Error;
 use crate::base::ids::{VertexId, WorkerId};
-use crate::base::sync::lock;
 use crate::checkpoint::coordinator::Event;
 use crate::executor::order::{Order, TaskInventory, TaskState};
 use crate::job::JobStatus;
@@ -171,7 +170,7 @@ impl Master {
         let graph = self.graph.clone();
         let vertex = &graph.vertices[v];
         let reported = reports_of(adoption, v);
-        lock(&self.observed).vertices[v].finished =
+        self.observed.lock().vertices[v].finished =
             reported.iter().filter(|(_, task)| task.state == TaskState::Finished).count();
         if let Some(alignment) = &vertex.alignment {
             for s in 0..vertex.parallelism {

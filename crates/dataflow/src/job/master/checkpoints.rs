@@ -15,7 +15,6 @@ use streamkeeper_diagnostics::{WarningKind, warn};
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, RestoredConfig, StopReason};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, TaskId, WorkerId};
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::plan::manifest_entry;
@@ -248,7 +247,7 @@ impl Master {
         let write = move || {
             if let Some(recorder) = log_archive
                 && let Err(error) =
-                    lock(&recorder).on_checkpoint(&mut manifest, latest, savepoint.as_deref().map(Path::new))
+                    recorder.lock().on_checkpoint(&mut manifest, latest, savepoint.as_deref().map(Path::new))
             {
                 warn!(Speed, "cannot retain the undo log that follows the job's savepoints: {error}");
             }

@@ -8,9 +8,10 @@
 //!
 //! Invariant: a job neither commits a checkpoint nor deletes its predecessor before it is confirmed.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::checkpoints::WriteOutcome;
@@ -19,7 +20,6 @@ use super::{Master, StopReason};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::base::notice::Notices;
-use crate::base::sync::lock;
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::storage::{CheckpointStore, Pointer};
@@ -73,7 +73,7 @@ impl Completion {
     fn confirm_last(&self) -> Result<(), String> {
         loop {
             match self.pointer.confirm() {
-                Err(reason) if !lock(&self.observed).is_stopping => {
+                Err(reason) if !self.observed.lock().is_stopping => {
                     self.notices.warn(
                         WarningKind::Retry,
                         format_args!("the job waits to commit its last checkpoint: {reason}"),

@@ -19,7 +19,6 @@ use crate::api::source::{Assignment, Split, SplitEnumerator};
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
-use crate::base::sync::lock;
 use crate::checkpoint::backfill::grafted_operators;
 use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::data::live_config::ConfigSnapshot;
@@ -136,7 +135,7 @@ impl Master {
             }
         }
         if let Some(recorder) = &self.log_archive {
-            lock(recorder).on_restore(latest.as_ref().map(|latest| &latest.manifest))?;
+            recorder.lock().on_restore(latest.as_ref().map(|latest| &latest.manifest))?;
         }
         let splits = self.prepare_all(vertices, latest.as_ref())?;
         self.abort_stale_output(vertices)?;
@@ -178,7 +177,7 @@ impl Master {
 
         for (v, attempt) in starting {
             self.deployed_vertices.insert(v);
-            lock(&self.observed).vertices[v].finished = 0;
+            self.observed.lock().vertices[v].finished = 0;
             for (s, slot) in slots.iter().enumerate().take(self.graph.vertices[v].parallelism) {
                 let task = Task { attempt, worker: slot.id.clone(), finished: false, exited: false };
                 self.tasks.insert((v, s), task);

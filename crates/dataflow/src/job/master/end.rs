@@ -16,7 +16,6 @@ use super::{Master, MasterEvent, StopReason};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::base::notice;
-use crate::base::sync::lock;
 use crate::checkpoint::savepoint;
 use crate::executor::order::{Order, Report};
 use crate::job::JobStatus;
@@ -61,7 +60,7 @@ impl Master {
         };
         if let Some(writing) = self.checkpoint_write.take() {
             // Make the writer thread stop retrying the checkpoint's confirmation.
-            lock(&self.observed).is_stopping = true;
+            self.observed.lock().is_stopping = true;
             writing.join();
         }
 

@@ -9,7 +9,6 @@ use super::Master;
 use crate::api::source::{ReplayFn, SplitEnumerator};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice::Notices;
-use crate::base::sync::lock;
 use crate::graph::EnumeratorFactory;
 
 /// How often the master checks whether the job was cancelled.
@@ -19,7 +18,7 @@ impl Master {
     /// Whether the job was cancelled or leadership was lost. The corresponding event may still be in the
     /// inbox.
     pub(super) fn is_stopping(&self) -> bool {
-        lock(&self.observed).is_stopping
+        self.observed.lock().is_stopping
     }
 
     /// Commits or aborts a sink's output. Fails if the job is cancelled first.

@@ -24,10 +24,11 @@ mod standby;
 pub mod stepped;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::warn;
 
@@ -47,7 +48,6 @@ use crate::api::source::SplitEnumerator;
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId, WorkerId};
 use crate::base::notice::Notices;
-use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event};
@@ -512,7 +512,7 @@ impl Master {
         if std::mem::replace(&mut entry.finished, true) {
             return None;
         }
-        lock(&self.observed).vertices[task.vertex].finished += 1;
+        self.observed.lock().vertices[task.vertex].finished += 1;
         let limits = self.alignment.report((task.vertex, task.subtask), None);
         self.send_watermark_limits(limits);
         self.check_all_finished()
@@ -671,7 +671,7 @@ impl Master {
     }
 
     fn set_status(&mut self, status: JobStatus) {
-        let before = std::mem::replace(&mut lock(&self.observed).status, status);
+        let before = std::mem::replace(&mut self.observed.lock().status, status);
         if before != status {
             (self.on_status)(status);
         }

@@ -1,14 +1,15 @@
 //! A job master without threads or a clock of its own, for cluster simulations. The caller decides when it
 //! handles its next event, when time advances, and when a checkpoint is written.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
+
+use parking_lot::Mutex;
 
 use super::{Master, MasterEnvironment, MasterEvent, StopReason, WriteHandle, WriteJob};
 use crate::api::sink::COMMITTABLES;
 use crate::api::source::Split;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
-use crate::base::sync::lock;
 use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::executor::order::Order;
@@ -77,7 +78,7 @@ impl SteppedMaster {
         let begin = setup.begin.clone();
         let queue = pending_writes.clone();
         let spawn = Box::new(move |write_job| {
-            lock(&queue).push(write_job);
+            queue.lock().push(write_job);
             Ok(WriteHandle(None))
         });
         let environment = MasterEnvironment { clock, spawn, has_threads: false };
@@ -111,12 +112,12 @@ impl SteppedMaster {
 
     /// Whether a checkpoint write is pending.
     pub fn has_chore(&self) -> bool {
-        !lock(&self.pending_writes).is_empty()
+        !self.pending_writes.lock().is_empty()
     }
 
     /// Runs the pending checkpoint write. Omitting the call simulates a crash before the write.
     pub fn do_chore(&self) {
-        let write_job = lock(&self.pending_writes).pop();
+        let write_job = self.pending_writes.lock().pop();
         if let Some(write_job) = write_job {
             write_job();
         }

@@ -4,7 +4,9 @@
 //! result. So neither a read nor a checkpoint depends on a background thread being free. Every thread visits
 //! the batches from the oldest, so they are encoded in that order.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use super::batch::{WriteBatch, for_each_sorted};
 use super::key::{KeyRange, WRITE_LABEL};
@@ -13,7 +15,6 @@ use super::resources::{MemoryCharge, Resources};
 use super::run::Run;
 use super::writer::{Destination, FileWriter};
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::spill::reservation::Reservation;
 
@@ -48,7 +49,7 @@ impl LazyBatch {
 
     /// The unsorted writes, or `None` if a run has replaced them.
     fn encoded(&self) -> OperatorResult<Option<Arc<WriteBatch>>> {
-        let mut stage = lock(&self.stage);
+        let mut stage = self.stage.lock();
         let after_panic = Stage::Encoded(Err(OperatorError::recoverable("encoding the state panicked")));
         *stage = match std::mem::replace(&mut *stage, after_panic) {
             Stage::Deferred(encode) => Stage::Encoded(encode().map(Arc::new)),
@@ -69,7 +70,7 @@ impl LazyBatch {
             for_each_sorted(&[&batch], |entry| writer.push(&entry))?;
             let run = Run::from_iter(writer.finish(&KeyRange::all())?);
 
-            *lock(&self.stage) = Stage::Sorted;
+            *self.stage.lock() = Stage::Sorted;
             self.charge.set(0);
             Ok(run)
         };
@@ -103,7 +104,7 @@ impl SealedBuffer {
 
     /// The content as runs, from the oldest. It does not wait for a flush.
     pub(super) fn runs(&self, resources: &Arc<Resources>) -> OperatorResult<Vec<Run>> {
-        let batches = lock(&self.batches).clone();
+        let batches = self.batches.lock().clone();
         match self.flushed.get() {
             Some(flushed) => Ok(vec![flushed.clone()?]),
             None => batches.iter().map(|batch| batch.sorted(resources)).collect(),
@@ -112,14 +113,14 @@ impl SealedBuffer {
 
     pub(super) fn flush(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
         let flushed = self.flushed.get_or_init(|| self.write(resources));
-        lock(&self.batches).clear();
+        self.batches.lock().clear();
         flushed.clone()
     }
 
     fn write(&self, resources: &Arc<Resources>) -> OperatorResult<Run> {
         // A read often follows the flush of a small buffer at once, and then shares its sorted batches.
         if self.bytes as u64 > resources.min_file_bytes || resources.is_fully_cached() {
-            let batches = lock(&self.batches).clone();
+            let batches = self.batches.lock().clone();
             let encoded: OperatorResult<Option<Vec<_>>> =
                 batches.iter().map(|batch| batch.encoded()).collect();
             if let Some(encoded) = encoded? {

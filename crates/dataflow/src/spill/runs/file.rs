@@ -4,16 +4,16 @@
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::block::Block;
 use super::index::{BlockIndex, REQUEST_COST_BYTES};
 use super::resources::{MemoryCharge, Resources, SMALL_FILE_BYTES};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::shared_file::{FileContent, SharedFile};
-use crate::base::sync::lock;
 use crate::spill::directory::{RunFile, SLOT_BYTES};
 use crate::spill::filter::BloomFilter;
 use crate::spill::staged::StagedFile;
@@ -66,7 +66,7 @@ impl Trailer {
 
     /// Halves the filter in memory. The file retains the whole filter.
     pub(super) fn fold_filter(&self) {
-        let mut filter = lock(&self.filter);
+        let mut filter = self.filter.lock();
         filter.fold();
         self.charge.set(self.index.memory_bytes() + filter.memory_bytes());
     }

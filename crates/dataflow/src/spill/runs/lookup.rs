@@ -9,7 +9,6 @@ use super::file::resize_buffer;
 use super::key::{Entry, Key};
 use super::run::{Run, Slice, prefetch_trailers};
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 use crate::spill::pool::fetch_all;
 
 /// Two blocks share a read if at most this many bytes lie between them.
@@ -203,7 +202,7 @@ fn add_probes(slice: &Slice, targets: &Targets<'_>, probes: &mut Vec<Probe>) -> 
     }
 
     let trailer = slice.file.lookup_index()?;
-    let matches = lock(&trailer.filter).matching_indexes(&targets.positions[candidates.clone()]);
+    let matches = trailer.filter.lock().matching_indexes(&targets.positions[candidates.clone()]);
     for target in matches.into_iter().map(|index| candidates.start + index) {
         let key = targets.key(target);
         let blocks = if targets.suffixes.is_some() {

@@ -4,10 +4,11 @@
 //! output of a merge replaces its input only after its upload, so that no checkpoint waits for a rewrite.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_diagnostics::WarningKind;
 
 use super::buffer::SealedBuffer;
@@ -21,7 +22,6 @@ use super::writer::Destination;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice::Notices;
 use crate::base::shared_file::Uploader;
-use crate::base::sync::lock;
 use crate::spill::failure::RETRY_INTERVAL;
 
 /// How often a merge checks whether its output is uploaded.
@@ -95,7 +95,7 @@ impl State {
 
 impl SharedStore {
     pub(super) fn new(resources: Resources, uploader: Uploader, uses_pools: bool) -> Self {
-        *lock(&resources.staging_directory) = uploader.staging_directory();
+        *resources.staging_directory.lock() = uploader.staging_directory();
         let state = State {
             tree: Tree::new(),
             uploader,
@@ -116,7 +116,7 @@ impl SharedStore {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Updates the sizes that depend on the runs, after they have changed.

@@ -9,7 +9,6 @@ use super::key::OwnedKey;
 use super::lookup;
 use super::run::{Run, Slice, total_bytes};
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::data::key_group::hash_i64;
 
@@ -125,7 +124,7 @@ pub(super) fn fit_filters(runs: &[Run], budget: usize) {
         for run in runs {
             for slice in run.slices() {
                 let Some(trailer) = slice.file.loaded_trailer() else { continue };
-                let filter = lock(&trailer.filter);
+                let filter = trailer.filter.lock();
                 if filter.memory_bytes() == 0 {
                     continue;
                 }

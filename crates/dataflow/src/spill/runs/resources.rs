@@ -2,12 +2,13 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use parking_lot::Mutex;
+
 use crate::base::error::{OperatorError, OperatorResult};
-use crate::base::sync::lock;
 use crate::spill::directory::RunFile;
 use crate::spill::failure::{RETRY_INTERVAL, spill_failure};
 use crate::spill::memory::StateMemory;
@@ -114,7 +115,7 @@ impl Resources {
         if !self.is_fully_cached() || self.memory.disk_quota().is_some() {
             return None;
         }
-        let directory = lock(&self.staging_directory).clone()?;
+        let directory = self.staging_directory.lock().clone()?;
         StagedFile::create(&directory)
     }
 
@@ -127,18 +128,18 @@ impl Resources {
     /// Suspends writes to the disk for [`RETRY_INTERVAL`], and returns the error to report.
     pub(super) fn record_disk_failure(&self, error: &io::Error) -> OperatorError {
         let error = spill_failure(self.memory.directory(), error);
-        *lock(&self.disk_failure) = Some((Instant::now(), error.clone()));
+        *self.disk_failure.lock() = Some((Instant::now(), error.clone()));
         error
     }
 
     /// Whether `error` is the latest failure of the disk, rather than one of the data or of checkpoint storage.
     pub(super) fn has_disk_failed_with(&self, error: &OperatorError) -> bool {
-        lock(&self.disk_failure).as_ref().is_some_and(|(_, latest)| latest == error)
+        self.disk_failure.lock().as_ref().is_some_and(|(_, latest)| latest == error)
     }
 
     /// Fails if a write to the disk has failed recently, or has ever exceeded the job's limit.
     pub(super) fn check_disk(&self) -> OperatorResult<()> {
-        match &*lock(&self.disk_failure) {
+        match &*self.disk_failure.lock() {
             Some((at, error)) if at.elapsed() < RETRY_INTERVAL || !error.is_recoverable() => {
                 Err(error.clone())
             }

@@ -5,7 +5,6 @@ use std::ops::Range;
 use super::key::{Entry, Key, KeyRange};
 use super::run::{Run, Slice, prefetch_trailers, total_bytes};
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 use crate::spill::pool::fetch_all;
 
 /// The blocks that one run contributes to a page.
@@ -69,7 +68,7 @@ pub(super) fn read_page(
         let trailer = slice.file.trailer()?;
         let blocks = trailer.index.blocks_in(&range);
         let is_filtered_out = range.start.position == range.last_position()
-            && lock(&trailer.filter).matching_indexes(&[range.start.position]).is_empty();
+            && trailer.filter.lock().matching_indexes(&[range.start.position]).is_empty();
         if !blocks.is_empty() && !is_filtered_out {
             parts.push(PagePart { slice, range, blocks });
         }

@@ -21,7 +21,6 @@ use super::tree::Merge;
 use crate::base::error::OperatorResult;
 use crate::base::notice;
 use crate::base::shared_file::{ListedFile, Uploader};
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::spill::memory::StateMemory;
 
@@ -83,7 +82,7 @@ impl RunStore {
 
     /// Replaces the uploader of new files.
     pub fn set_uploader(&mut self, uploader: Uploader) {
-        *lock(&self.shared.resources.staging_directory) = uploader.staging_directory();
+        *self.shared.resources.staging_directory.lock() = uploader.staging_directory();
         self.shared.lock().uploader = uploader;
     }
 
@@ -164,14 +163,14 @@ impl RunStore {
         let mut state = loop {
             self.shared.schedule(Activity::Flush);
             check_interrupt()?;
-            let state = self.shared.lock();
+            let mut state = self.shared.lock();
             if let Some(error) = &state.failure {
                 return Err(error.clone());
             }
             if state.tree.sealed.is_empty() {
                 break state;
             }
-            drop(self.shared.has_progressed.wait_timeout(state, INTERRUPT_CHECK_INTERVAL));
+            self.shared.has_progressed.wait_for(&mut state, INTERRUPT_CHECK_INTERVAL);
         };
 
         // Without a usable disk, the merged run would fill the memory.
@@ -203,12 +202,13 @@ impl RunStore {
         let mut waiting_since = None;
         loop {
             self.shared.resources.check_disk_limit()?;
-            let state = self.shared.lock();
+            let mut state = self.shared.lock();
             if let Some(error) = &state.failure {
                 return Err(error.clone());
             }
             let Some(cause) = self.describe_backpressure(&state) else { return Ok(()) };
-            drop(self.shared.has_progressed.wait_timeout(state, INTERRUPT_CHECK_INTERVAL));
+            self.shared.has_progressed.wait_for(&mut state, INTERRUPT_CHECK_INTERVAL);
+            drop(state);
 
             self.shared.schedule(Activity::Flush);
             self.shared.schedule(Activity::Merge);

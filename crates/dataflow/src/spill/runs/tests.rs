@@ -3,15 +3,15 @@
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::shared_file::{FileContent, ListedFile, SharedFile, UploadQueue, Uploader};
-use crate::base::sync::lock;
 use crate::base::time::Timestamp;
 use crate::data::key_group::{hash_i64, range_of};
 use crate::spill::limits::{DISK_LIMIT_KEY, StateLimits};
@@ -129,7 +129,7 @@ struct SlowUploads(Mutex<Vec<SharedFile>>);
 impl UploadQueue for SlowUploads {
     fn push(&self, file: &SharedFile) {
         file.set_upload_pending(true);
-        lock(&self.0).push(file.clone());
+        self.0.lock().push(file.clone());
     }
 }
 
@@ -400,7 +400,7 @@ fn slow_uploads_backpressure_the_task_but_no_checkpoint_lists_a_merge_in_flight(
     assert!(store.backpressure_cause().unwrap().contains("execution.checkpointing.dir"));
 
     store.set_uploader(Uploader::default());
-    lock(&uploads.0).drain(..).for_each(|file| file.set_upload_pending(false));
+    uploads.0.lock().drain(..).for_each(|file| file.set_upload_pending(false));
     store.wait_for_room(|| Ok(())).unwrap();
     assert_eq!(count_found(&store, 0..count, VALUE), Ok(count as usize));
 }

@@ -3,7 +3,7 @@
 //! Invariant: a key continues its stored series only if the hash of each entry belongs to its stored chunk.
 //! Otherwise, as after a change of the columns that identify a row, it starts a series that is written whole.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 use super::chunks::{ChunkPiece, encode_header};
 use super::{HASH_BITS, SpilledEntries, WideKeyBudget, WideKeyStore, check_ids, hash_of, place};

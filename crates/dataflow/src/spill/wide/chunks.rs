@@ -14,14 +14,14 @@
 //! Invariant: each entry starts with a header that identifies its chunk, so merging runs changes no chunk.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use hashbrown::HashSet;
+use parking_lot::Mutex;
 
 use super::{HASH_BITS, MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, WideKeyStore, hash_of, places};
 use crate::base::error::OperatorResult;
-use crate::base::sync::lock;
 use crate::spill::{RowBytes, Snapshot};
 
 /// The average size of a chunk. After an entry is reloaded, the next checkpoint rewrites its whole chunk.
@@ -108,12 +108,12 @@ impl SeriesVersion {
 
     /// The memory usage in bytes.
     pub fn bytes(&self) -> usize {
-        size_of::<Self>() + lock(&self.shrunk_chunks).allocation_size()
+        size_of::<Self>() + self.shrunk_chunks.lock().allocation_size()
     }
 
     pub(super) fn record_removal(&self, chunk: Chunk) {
         if chunk.id.generation < self.next_generation {
-            lock(&self.shrunk_chunks).insert(chunk);
+            self.shrunk_chunks.lock().insert(chunk);
         }
     }
 }
@@ -170,7 +170,7 @@ impl WideKeyStore {
             let version =
                 Arc::new(SeriesVersion { series, next_generation, shrunk_chunks: Mutex::default() });
 
-            let mut versions = lock(&entries.versions);
+            let mut versions = entries.versions.lock();
             versions.retain(|version| version.strong_count() > 0);
             versions.push(Arc::downgrade(&version));
 
@@ -180,7 +180,7 @@ impl WideKeyStore {
                 version,
                 number: entries.number,
                 first_new_generation: base.map_or(0, |base| base.next_generation),
-                shrunk_chunks: base.map(|base| lock(&base.shrunk_chunks).clone()).unwrap_or_default(),
+                shrunk_chunks: base.map(|base| base.shrunk_chunks.lock().clone()).unwrap_or_default(),
             });
         }
         if deltas.is_empty() {

@@ -2,8 +2,9 @@
 //! unknown transactions, and rolls back uncommitted ones on recovery.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -27,7 +28,7 @@ pub(super) struct Ledger(Arc<Mutex<Store>>);
 
 impl Ledger {
     fn store(&self) -> MutexGuard<'_, Store> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The committed rows by key, in the order of their commits.

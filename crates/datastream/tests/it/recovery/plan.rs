@@ -4,8 +4,8 @@
 //! checkpoint.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_datastream::Result;
 
@@ -56,7 +56,7 @@ pub(super) struct Plan(Mutex<State>);
 
 impl Plan {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets the failures for the job's next run.

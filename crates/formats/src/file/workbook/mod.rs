@@ -14,8 +14,10 @@ mod grid;
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
+
+use parking_lot::Mutex;
 
 #[cfg(feature = "xlsx")]
 use self::cells::read;
@@ -78,7 +80,7 @@ pub fn is_workbook(path: &Path) -> bool {
 pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     let (mut file, about) = streamkeeper_files::object::open(path)?;
     let key = (path.to_owned(), name, about.length, about.modified);
-    let cache = || SHEET_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || SHEET_CACHE.lock();
     if let Some((_, sheet)) = cache().iter().find(|(cached, _)| *cached == key) {
         return Ok(sheet.clone());
     }

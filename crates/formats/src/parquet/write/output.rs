@@ -5,7 +5,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 const BLOCK_BYTES: usize = 512 << 10;
 
@@ -15,7 +17,7 @@ pub(in crate::parquet) struct OutputBlocks(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
 impl OutputBlocks {
     fn blocks(&self) -> MutexGuard<'_, VecDeque<Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Moves the first block to the end of `out`. Returns false if the queue is empty.

@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use parquet::basic::{BoundaryOrder, Compression, Encoding, EncodingMask, PageType, Type as PhysicalType};
 use parquet::column::page::{CompressedPage, Page, PageWriter};
 use parquet::column::writer::ColumnCloseResult;
@@ -298,7 +298,7 @@ impl ChunkReader for PageSource {
 
     fn get_read(&self, start: u64) -> Result<PageReader> {
         debug_assert_eq!(start, 0);
-        Ok(PageReader(std::mem::take(&mut *self.pages.lock().unwrap_or_else(PoisonError::into_inner))))
+        Ok(PageReader(std::mem::take(&mut *self.pages.lock())))
     }
 
     fn get_bytes(&self, _start: u64, _length: usize) -> Result<Bytes> {

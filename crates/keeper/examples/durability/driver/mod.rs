@@ -18,10 +18,10 @@ pub(crate) mod writer;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, PoisonError};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use process::{Process, Start};
 use racer::Record;
 use register::{OpResult, check_register};
@@ -72,7 +72,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
             let summary = &summary;
             workers.start_worker(move |world| {
                 let written = writer::run(world, number)?;
-                lock(summary).add_writer_counts(written);
+                summary.lock().add_writer_counts(written);
                 Ok(())
             });
         }
@@ -82,7 +82,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
                 let summary = &summary;
                 workers.start_worker(move |world| {
                     let counts = work(world)?;
-                    lock(summary).add_session_counts(counts);
+                    summary.lock().add_session_counts(counts);
                     Ok(())
                 });
             }
@@ -93,7 +93,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
             let operations = &operations;
             workers.start_worker(move |world| {
                 let mut racer_records = racer::run(world, number, operations)?;
-                lock(records).append(&mut racer_records);
+                records.lock().append(&mut racer_records);
                 Ok(())
             });
         }
@@ -103,13 +103,13 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
         killed.map_err(|error| format!("kills are over: {error}"))
     })?;
 
-    if let Some(what) = failed.into_inner().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(what) = failed.into_inner() {
         return Err(what);
     }
 
-    let mut summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut summary = summary.into_inner();
     summary.seconds = started_at.elapsed().as_secs_f64();
-    check_histories(records.into_inner().unwrap_or_else(PoisonError::into_inner), &mut summary)?;
+    check_histories(records.into_inner(), &mut summary)?;
     Ok(summary)
 }
 
@@ -159,7 +159,7 @@ fn kill_and_restart_repeatedly(
         process.kill()?;
         world.record_kill();
         *process = Process::start(start)?;
-        let mut summary = lock(summary);
+        let mut summary = summary.lock();
         summary.kills += 1;
         summary.kills_at_start += u64::from(at_start.is_some());
     }
@@ -225,7 +225,7 @@ impl<'scope, 'env> Workers<'scope, 'env> {
         let failed = self.failure;
         self.scope.spawn(move || {
             if let Err(stop) = work(world) {
-                lock(failed).get_or_insert(describe(stop));
+                failed.lock().get_or_insert(describe(stop));
                 world.signal_stop();
             }
         });
@@ -237,8 +237,4 @@ fn describe(stop: Stop) -> String {
         Stop::ConnectionLost => "a connection was lost where none may be".to_owned(),
         Stop::Violation(what) => what,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,9 @@
 //! The state that all threads share: the server's address, its kill times, and the observed zxids.
 
 use std::collections::HashSet;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_zk_client::client::{Client, Error, Options, Session};
 
 /// Why a thread's work is interrupted.
@@ -60,7 +60,7 @@ impl World {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records a kill. Must be called before the next server starts.
@@ -98,7 +98,7 @@ impl World {
             if remaining.is_zero() {
                 return;
             }
-            state = self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, remaining);
         }
     }
 

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_diagnostics::warn;
 
 use super::stream::Stream;
@@ -67,15 +68,15 @@ struct NextNotification {
 
 impl NextNotification {
     fn put(&self, bytes: Option<Vec<u8>>) {
-        *self.bytes.lock().unwrap_or_else(PoisonError::into_inner) = bytes;
+        *self.bytes.lock() = bytes;
         self.changed.notify_one();
     }
 
     /// Waits for the next notification. Returns `None` once the connection is closed.
     fn take(&self) -> Option<Vec<u8>> {
-        let bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = self.bytes.lock();
         let is_idle = |bytes: &mut Option<Vec<u8>>| bytes.as_ref().is_some_and(Vec::is_empty);
-        let mut bytes = self.changed.wait_while(bytes, is_idle).unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while(&mut bytes, is_idle);
         bytes.as_mut().map(std::mem::take)
     }
 }
@@ -95,7 +96,7 @@ impl ElectionConnections {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Updates the servers' addresses.

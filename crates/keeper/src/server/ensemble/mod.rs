@@ -138,7 +138,7 @@ pub(super) struct Network {
 /// The open links to other servers, shared with the threads that establish them.
 struct Links {
     next_link_id: AtomicU64,
-    open: std::sync::Mutex<HashMap<LinkId, Link>>,
+    open: parking_lot::Mutex<HashMap<LinkId, Link>>,
     events: EventSender,
     log: Option<LogFiles>,
     security: Security,
@@ -344,8 +344,8 @@ impl Drop for Network {
 }
 
 impl Links {
-    fn lock_open_links(&self) -> std::sync::MutexGuard<'_, HashMap<LinkId, Link>> {
-        self.open.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock_open_links(&self) -> parking_lot::MutexGuard<'_, HashMap<LinkId, Link>> {
+        self.open.lock()
     }
 
     fn send(&self, link: LinkId, outgoing: Outgoing) {

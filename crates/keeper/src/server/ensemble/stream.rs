@@ -2,9 +2,10 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::Connection;
 
 use crate::tls::peers::PeerTls;
@@ -28,10 +29,6 @@ pub(super) struct Stream {
     consumed: usize,
     /// Encrypted bytes for the socket.
     outgoing: Vec<u8>,
-}
-
-fn lock(tls: &Mutex<Connection>) -> MutexGuard<'_, Connection> {
-    tls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Stream {
@@ -68,7 +65,7 @@ impl Stream {
         let session = tls.server_session().map_err(io::Error::other)?;
         let stream = Stream::handshake(socket, Some(session.into()), timeout)?;
         if let Some(session) = &stream.tls {
-            let session = lock(session);
+            let session = session.lock();
             let certificate = session.peer_certificates().and_then(|certificates| certificates.first());
             if let Err(problem) = tls.verify_client_host(certificate, peer_ip) {
                 stream.shut_down();
@@ -138,7 +135,7 @@ impl Stream {
     /// Closes the connection gracefully, and waits until the peer has received everything.
     pub(super) fn close_gracefully(&mut self) {
         if let Some(tls) = &self.tls {
-            let mut session = lock(tls);
+            let mut session = tls.lock();
             session.send_close_notify();
             let _ = session.write_tls(&mut &*self.socket);
         }
@@ -198,7 +195,7 @@ impl Read for Stream {
         }
         let Some(tls) = &self.tls else { return (&*self.socket).read(bytes) };
         loop {
-            match lock(tls).reader().read(bytes) {
+            match tls.lock().reader().read(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return result,
             }
@@ -213,7 +210,7 @@ impl Read for Stream {
                 }
             }
             // Feed one chunk at a time, because rustls limits the plaintext that it buffers.
-            let mut session = lock(tls);
+            let mut session = tls.lock();
             self.consumed += session.read_tls(&mut &self.incoming[self.consumed..])?;
             session.process_new_packets().map_err(io::Error::other)?;
         }
@@ -226,7 +223,7 @@ impl Write for Stream {
         self.outgoing.clear();
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
         {
-            let mut session = lock(tls);
+            let mut session = tls.lock();
             session.writer().write_all(chunk)?;
             while session.wants_write() {
                 session.write_tls(&mut self.outgoing)?;

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use streamkeeper_cluster::PlanError;
 use streamkeeper_cluster::job_files::{extract, files_of, store_of};
 use streamkeeper_coordination::jobs::{FileKind, JobFile, JobSpec};
@@ -39,7 +40,7 @@ struct LocalCopy {
 
 impl LocalCopy {
     fn get_or_extract(file: JobFile, store: &Path) -> io::Result<Arc<Self>> {
-        let copies = || COPIES.lock().unwrap_or_else(PoisonError::into_inner);
+        let copies = || COPIES.lock();
         if let Some(copy) = copies().get(&file).and_then(Weak::upgrade) {
             return Ok(copy);
         }

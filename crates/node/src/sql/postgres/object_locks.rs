@@ -5,8 +5,9 @@
 //! concurrent changes.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_coordination::catalog::ObjectName;
 
 /// The locked objects of all sessions.
@@ -30,7 +31,7 @@ impl ObjectLocks {
         table: &LockTable,
         names: &BTreeSet<ObjectName>,
     ) -> Result<(), ObjectName> {
-        let mut locked = table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = table.lock();
         if let Some(taken) = names.difference(&self.held).find(|name| locked.contains(name)) {
             return Err(taken.clone());
         }
@@ -44,6 +45,6 @@ impl ObjectLocks {
 
 impl Drop for ObjectLocks {
     fn drop(&mut self) {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner).retain(|name| !self.held.contains(name));
+        self.table.lock().retain(|name| !self.held.contains(name));
     }
 }

@@ -4,8 +4,9 @@
 //! and cached plans are valid only for one snapshot, so a `REVOKE` or a demotion invalidates them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_postgres::{RelationCache, Tables};
@@ -34,7 +35,7 @@ impl TableCache {
 
     /// The tables of a committed catalog: all of them, or those on which `grantee` has a grant.
     pub(super) fn get(&self, catalog: Arc<Catalog>, grantee: Option<&str>) -> Arc<Tables> {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         if !Arc::ptr_eq(&latest.catalog, &catalog) {
             *latest = Snapshots { catalog: catalog.clone(), ..Snapshots::default() };
         }

@@ -15,20 +15,19 @@ use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::ArrayRef;
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_jvm::wire;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use self::class_path::JarSearchPaths;
-use super::worker::{
-    Failure, Language, RequestPurpose, Worker, WorkerPool, length_prefix, lock_ignoring_poison,
-};
+use super::worker::{Failure, Language, RequestPurpose, Worker, WorkerPool, length_prefix};
 use super::{
     Accumulate, AccumulatorInput, Evaluate, Finish, Signature, UdfKind, UserFunction, task, type_of,
 };
@@ -121,7 +120,7 @@ impl JavaRuntime {
 
     /// Whether a statement has loaded this class.
     pub(super) fn has_loaded(&self, class: &str) -> bool {
-        lock_ignoring_poison(&self.loaded_classes).contains(class)
+        self.loaded_classes.lock().contains(class)
     }
 
     /// Loads a UDF class from these jars, under the SQL name `name`. Its types are inferred later, from the
@@ -151,7 +150,7 @@ impl JavaRuntime {
             _ => usize::MAX,
         };
 
-        lock_ignoring_poison(&self.loaded_classes).insert(class.to_owned());
+        self.loaded_classes.lock().insert(class.to_owned());
         Ok(UserFunction {
             name: name.to_owned(),
             identity: format!("java:{class}"),

@@ -4,10 +4,10 @@
 //! supports their formats.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::udf::ScratchDirectory;
-use crate::udf::worker::lock_ignoring_poison;
 
 /// An entry of `python.archives`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl WorkingDirectory {
             return Ok(None);
         }
 
-        let mut directory = lock_ignoring_poison(&self.directory);
+        let mut directory = self.directory.lock();
         let directory = match &mut *directory {
             Some(directory) => directory,
             absent => absent.insert(create_directory(&self.parent)?),

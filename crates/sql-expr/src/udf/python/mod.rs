@@ -7,12 +7,13 @@ mod requirements;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
 use arrow::buffer::Buffer;
 use arrow::datatypes::{DataType as ArrowType, Field, Schema};
+use parking_lot::Mutex;
 use streamkeeper_dataflow::data::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::data::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
@@ -23,7 +24,7 @@ pub use self::archives::Archive;
 use self::archives::WorkingDirectory;
 use self::requirements::Installation;
 pub use self::requirements::Requirements;
-use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length_prefix, lock_ignoring_poison};
+use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length_prefix};
 use super::{Accumulate, Evaluate, Signature, UdfKind, UserFunction, task, type_of};
 use crate::expr::EvalError;
 
@@ -102,12 +103,12 @@ impl PythonRuntime {
 
     /// Whether a statement has loaded this function.
     pub(super) fn has_loaded(&self, target: &str) -> bool {
-        lock_ignoring_poison(&self.loaded_functions).contains_key(target)
+        self.loaded_functions.lock().contains_key(target)
     }
 
     /// Loads the function `target`, written as `module.function`, under the SQL name `name`.
     pub(super) fn function(self: &Arc<Self>, name: &str, target: &str) -> Result<UserFunction, String> {
-        let cached = lock_ignoring_poison(&self.loaded_functions).get(target).cloned();
+        let cached = self.loaded_functions.lock().get(target).cloned();
         let description = match cached {
             Some(description) => description,
             None => {
@@ -117,7 +118,7 @@ impl PythonRuntime {
                     .map_err(|error| error.0.message)?;
                 let text = String::from_utf8_lossy(&response).into_owned();
                 let description = parse_metadata(&text)?;
-                lock_ignoring_poison(&self.loaded_functions).insert(target.to_owned(), description.clone());
+                self.loaded_functions.lock().insert(target.to_owned(), description.clone());
                 description
             }
         };

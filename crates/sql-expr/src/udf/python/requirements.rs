@@ -9,15 +9,14 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use streamkeeper_dataflow::processing::interrupt;
 
 use crate::udf::ScratchDirectory;
 use crate::udf::scratch::remove_abandoned;
-use crate::udf::worker::lock_ignoring_poison;
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -104,7 +103,7 @@ impl Installation {
 
     /// The directory with the packages. A failed installation is not repeated until [`RETRY_DELAY`] has passed.
     pub(super) fn directory(&self, executable: &str) -> Result<PathBuf, String> {
-        let mut state = lock_ignoring_poison(&self.state);
+        let mut state = self.state.lock();
         match &*state {
             State::Installed(packages) => return Ok(packages.path.clone()),
             State::Failed { at, message } if at.elapsed() < RETRY_DELAY => return Err(message.clone()),

@@ -8,11 +8,12 @@
 //! barriers that preceded them in their join, so each checkpoint that lacks a dropped row holds the same keys.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -69,7 +70,7 @@ pub struct KeyChannel {
 
 impl KeyChannel {
     fn parts(&self) -> MutexGuard<'_, BTreeMap<usize, Weak<BuildKeys>>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parts.lock()
     }
 
     /// Publishes a subtask's keys. They stay available until the caller drops the returned `Arc`.

@@ -4,8 +4,9 @@
 //!
 //! Invariant: the store encodes its writes in order, so each finds a key's pages as the previous one left them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::reservation::{Reservation, try_grow};
@@ -15,13 +16,9 @@ use crate::keyed::runs::{
     BodyEncoder, EncodedKeys, Header, KeyRows, LARGE_KEY_LABEL, PORTION_BYTES, Removals, StoredPages,
 };
 
-/// The pages of a key. Only the encoding of its writes accesses them.
+/// The pages of a key. Only the encoding of its writes accesses them. A panic while encoding fails the store, so no
+/// later write that sees half-updated pages is stored.
 pub(super) type SharedPages = Arc<Mutex<StoredPages>>;
-
-/// A panic while encoding fails the store, so no later write that sees the poisoned pages is stored.
-pub(super) fn lock(pages: &SharedPages) -> MutexGuard<'_, StoredPages> {
-    pages.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The approximate memory of an exported key, apart from its rows.
 const EXPORTED_KEY_BYTES: usize = 64;
@@ -95,13 +92,13 @@ impl ExportedKeys {
                 None => None,
                 Some(PageWrite::Whole { pages, expires_at }) => {
                     bodies.write(index, &mut body);
-                    lock(pages).replace(key, &body, *expires_at, batch)?;
-                    Some(lock(pages))
+                    pages.lock().replace(key, &body, *expires_at, batch)?;
+                    Some(pages.lock())
                 }
                 Some(PageWrite::Patch { pages, garbage_bytes }) => {
                     bodies.write_patch(index, &self.removals, &mut body);
-                    lock(pages).append_patch(key, &body, *garbage_bytes, batch)?;
-                    Some(lock(pages))
+                    pages.lock().append_patch(key, &body, *garbage_bytes, batch)?;
+                    Some(pages.lock())
                 }
             };
 

@@ -1,10 +1,11 @@
 //! Loads stored keys into memory: when a row arrives for them, when their timer is due, and after a restore.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow::array::{ArrayRef, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::time::Timestamp;
 

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, OwnedKey, WriteBatch};
 use streamkeeper_diagnostics::WarningKind;
 
-use super::exported::{ExportedKeys, PageWrite, PlannedRecord, lock};
+use super::exported::{ExportedKeys, PageWrite, PlannedRecord};
 use super::state::{ColdState, KeyParts, LargeKeys, PagedKey};
 use super::transfer::{keys_per_chunk, wide_keys};
 use crate::keyed::changes::KeyChanges;
@@ -158,7 +158,7 @@ impl ColdState {
         self.records.write_deferred(bytes, move || {
             let mut batch = WriteBatch::default();
             for (key, paged) in keys {
-                lock(&paged.pages).delete(key.as_key(), &mut batch);
+                paged.pages.lock().delete(key.as_key(), &mut batch);
             }
             Ok(batch)
         });

@@ -6,12 +6,13 @@
 //! they [add](Uncommitted::additions).
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use arrow::datatypes::{Int64Type, SchemaRef};
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::queryable::writes::StagedRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
@@ -297,10 +298,6 @@ impl TableChanges {
 
 pub(super) type SharedChanges = Arc<Mutex<TableChanges>>;
 
-pub(super) fn lock(changes: &SharedChanges) -> MutexGuard<'_, TableChanges> {
-    changes.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A transaction's changes as one of its queries sees them.
 #[derive(Clone)]
 pub struct Uncommitted {
@@ -316,12 +313,12 @@ impl fmt::Debug for Uncommitted {
 
 impl Uncommitted {
     pub(super) fn from_changes(changes: &SharedChanges) -> Self {
-        Self { changes: changes.clone(), revision: lock(changes).revision }
+        Self { changes: changes.clone(), revision: changes.lock().revision }
     }
 
     /// Locks the changes and indexes their appended rows. Fails if they were modified since the query began.
     fn lock_indexed(&self) -> OperatorResult<MutexGuard<'_, TableChanges>> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         if changes.revision != self.revision {
             let message = "a cursor cannot continue after its transaction has changed the table again";
             return Err(OperatorError::from(SqlState::FeatureNotSupported.error(message)));

@@ -1,7 +1,7 @@
 //! Serves the requests of a shard's clients: lookups, scans, subscriptions and writes.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{BooleanArray, RecordBatch};
@@ -60,7 +60,7 @@ impl queryable::Shard for ShardHandle {
     }
 
     fn on_progress(&self, progress: JobProgress) {
-        let mut latest = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.progress.lock();
         *latest = (progress, if latest.0.is_idle { Some(Instant::now()) } else { latest.1 });
     }
 
@@ -87,7 +87,7 @@ impl queryable::Shard for ShardHandle {
         }
 
         if matches!(request.question, ShardQuery::Keys(_) | ShardQuery::Index(_)) {
-            *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *shard.last_lookup.lock() = Some(Instant::now());
         }
 
         let response = shard.with_state(|state| {

@@ -129,7 +129,7 @@ impl Session {
 
     /// The tables and views that the last statement names itself, rather than through views.
     pub fn named_relations(&self) -> Vec<ObjectPath> {
-        crate::session::lock_lookups(&self.lookups).references.iter().map(|(path, _)| path.clone()).collect()
+        self.lookups.lock().references.iter().map(|(path, _)| path.clone()).collect()
     }
 }
 

@@ -29,7 +29,7 @@ use super::keys::Keys;
 use super::query::{Access, DirectQuery, Source, TableRead};
 use super::reuse::{are_reusable, expressions_of};
 use crate::local_tables::LocalTables;
-use crate::session::{Session, lock_lookups};
+use crate::session::Session;
 
 /// How long the expressions of a read may take. It bounds the delay of a cancellation.
 const EVALUATION_TIMEOUT: Duration = Duration::from_millis(250);
@@ -61,8 +61,7 @@ impl Session {
 
         // A query with warnings is planned for each execution, which reports them.
         let has_warnings = !self.take_warnings().is_empty();
-        let has_literal_time =
-            parameters.has_read_clock() || lock_lookups(&self.lookups).statement_time.is_some();
+        let has_literal_time = parameters.has_read_clock() || self.lookups.lock().statement_time.is_some();
         if has_warnings || has_literal_time { None } else { prepared.ok()? }
     }
 

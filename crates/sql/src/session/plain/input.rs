@@ -1,10 +1,11 @@
 //! Computes the rows over which the expressions of a write are evaluated.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use parking_lot::Mutex;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -60,7 +61,7 @@ impl Query {
         let report_end = move |job: JobHandle| drop(sender.send(QueryEvent::End(job.wait())));
         let waiter = std::thread::Builder::new().name("table-write".into()).spawn(move || report_end(job));
 
-        let batches = self.batches.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let batches = self.batches.into_inner();
         let rows = match waiter {
             Ok(_) => collect(&batches, self.limit.unwrap_or(u64::MAX), transaction, host),
             Err(error) => Err(OperatorError::io("a thread for the statement's query", &error)),

@@ -17,10 +17,10 @@ use super::binding::bind_write;
 use super::change::Change;
 use super::input::Rows;
 use super::write::PlannedWrite;
+use crate::session::Session;
 use crate::session::direct::arguments::Arguments;
 use crate::session::direct::query::{DirectQuery, Source};
 use crate::session::direct::reuse::{are_reusable, expressions_of, reads_argument};
-use crate::session::{Session, lock_lookups};
 
 /// The plan of a write for arguments of certain types.
 pub struct PreparedWrite {
@@ -83,7 +83,7 @@ impl Session {
 
         // A statement with warnings is planned for each execution, which reports them.
         let has_warnings = !self.take_warnings().is_empty();
-        let has_literal_time = lock_lookups(&self.lookups).statement_time.is_some();
+        let has_literal_time = self.lookups.lock().statement_time.is_some();
         if has_warnings || has_literal_time { None } else { prepared.ok()? }
     }
 }

@@ -2,8 +2,9 @@
 //! restores the session's own tables on a rollback.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
@@ -14,7 +15,7 @@ use streamkeeper_sql_planner::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, pe
 use super::{Transaction, key_of, table_name};
 use crate::config::max_plain_table_bytes;
 use crate::local_tables::{StagedNames, TableSet};
-use crate::session::{Session, lock_lookups};
+use crate::session::Session;
 
 /// How the caller applies the catalog changes of the next statement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +48,7 @@ impl TableLock {
     }
 
     fn holder(&self) -> MutexGuard<'_, TableTransaction> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -126,7 +127,7 @@ impl Session {
     pub fn used_cluster_objects(&self) -> Vec<(String, String)> {
         let is_in_cluster =
             |path: &&ObjectPath| path.catalog == DEFAULT_CATALOG && !self.catalog.is_temporary(path);
-        let lookups = lock_lookups(&self.lookups);
+        let lookups = self.lookups.lock();
         let paths = lookups.object_paths.iter().filter(is_in_cluster);
         paths.map(|path| (path.database.clone(), path.object.clone())).collect()
     }

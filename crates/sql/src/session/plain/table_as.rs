@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{CreatedTable, object_path, to_validation_error};
 use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
-use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
+use crate::session::{Result, Session, StatementResult, tables};
 
 /// Widens the column types so that later rows fit, because a query's literals are NOT NULL and of fixed
 /// length.
@@ -82,7 +82,7 @@ impl Session {
             }
             return self.plan_populating_insert(Insert { overwrite: true, ..insert }, false);
         }
-        if lock_lookups(&self.lookups).object_paths.contains(&path) {
+        if self.lookups.lock().object_paths.contains(&path) {
             return reject(
                 SqlState::FeatureNotSupported,
                 format!("the query cannot read `{path}`, which it replaces"),

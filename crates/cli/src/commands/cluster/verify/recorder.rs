@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use arrow::row::{RowConverter, Rows, SortField};
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql::session::TableCopy;
@@ -73,7 +74,7 @@ impl Recorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.recording.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recording.lock()
     }
 
     pub(super) fn enter(&self, stage: Stage) {

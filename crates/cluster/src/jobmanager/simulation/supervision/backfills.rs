@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use serde_json::json;
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{Job, JobSpec};
@@ -219,7 +218,7 @@ impl Session {
         self.read(|zookeeper| oracle.borrow().check_staged(zookeeper, record.shadow, staged.as_ref()))
             .await?;
         let is_deleted =
-            lock(&self.environment.ledger).unstaged_versions.contains(&version_of(&record.request.spec));
+            self.environment.ledger.lock().unstaged_versions.contains(&version_of(&record.request.spec));
         staged
             .filter(|_| !is_deleted)
             .ok_or_else(|| invalid(record, "the checkpoint of its backfill no longer exists"))
@@ -247,7 +246,7 @@ impl Session {
                 .report_retained(record.old_slots.iter().chain(&record.new_slots));
         }
 
-        lock(&self.environment.ledger).unstaged_versions.insert(version_of(&record.request.spec));
+        self.environment.ledger.lock().unstaged_versions.insert(version_of(&record.request.spec));
 
         if starts_repair(record, outcome) {
             match self.start_repair(record, job).await {

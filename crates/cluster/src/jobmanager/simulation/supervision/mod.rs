@@ -22,7 +22,6 @@ use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Poll, Waker};
 
 use streamkeeper_cluster_common::error::Result;
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::simulate;
 use streamkeeper_dataflow::base::time::Clock;
 
@@ -102,7 +101,7 @@ impl Supervision {
         self.environment.has_faults.set(false);
         self.world.end_faults();
         self.world.tms.iter_mut().for_each(|tm| tm.is_broken = false);
-        lock(&self.world.zookeeper).drains.taskmanagers.clear();
+        self.world.zookeeper.lock().drains.taskmanagers.clear();
 
         let mut unfinished = None;
         for _ in 0..MAX_SETTLE_STEPS / 200 {
@@ -111,7 +110,7 @@ impl Supervision {
                 continue;
             }
 
-            unfinished = self.environment.oracle.borrow().unfinished_work(&lock(&self.world.zookeeper));
+            unfinished = self.environment.oracle.borrow().unfinished_work(&self.world.zookeeper.lock());
             if unfinished.is_none() {
                 return;
             }
@@ -151,7 +150,7 @@ impl Supervision {
 
     /// Returns whether ZooKeeper has changed since the last call.
     fn check_invariants(&self) -> bool {
-        self.environment.oracle.borrow_mut().observe(&lock(&self.world.zookeeper))
+        self.environment.oracle.borrow_mut().observe(&self.world.zookeeper.lock())
     }
 
     fn disturb(&mut self) {

@@ -5,15 +5,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Desired, Job, JobSpec, JobsView};
 use streamkeeper_coordination::{Error as CoordinationError, Versioned};
@@ -51,7 +51,7 @@ pub(super) struct Environment {
 impl Environment {
     /// Starts without jobs.
     pub(super) fn new(world: &mut Simulation) -> Self {
-        lock(&world.zookeeper).jobs.clear();
+        world.zookeeper.lock().jobs.clear();
         let mut template = world.job.spec();
         let settings = [
             (CHECKPOINT_INTERVAL, "1 s"),
@@ -74,7 +74,7 @@ impl Environment {
     }
 
     pub(super) fn submit_first_job(&self) {
-        let mut zookeeper = lock(&self.zookeeper);
+        let mut zookeeper = self.zookeeper.lock();
         let id = zookeeper.id;
         zookeeper.submit(id, as_stored(&rereading_version(&self.template, 0, None)));
         zookeeper.writes += 1;
@@ -156,14 +156,14 @@ impl Session {
     pub(super) async fn read<T>(&self, read: impl FnOnce(&ZooKeeper) -> T) -> Result<T> {
         yield_now().await;
         self.lose_connection(200)?;
-        Ok(read(&lock(&self.environment.zookeeper)))
+        Ok(read(&self.environment.zookeeper.lock()))
     }
 
     /// The connection may be lost before or after the write.
     pub(super) async fn write<T>(&self, write: impl FnOnce(&mut ZooKeeper) -> Result<T>) -> Result<T> {
         yield_now().await;
         self.lose_connection(30)?;
-        let mut zookeeper = lock(&self.environment.zookeeper);
+        let mut zookeeper = self.environment.zookeeper.lock();
         zookeeper.writes += 1;
         let result = write(&mut zookeeper)?;
         self.lose_connection(15)?;

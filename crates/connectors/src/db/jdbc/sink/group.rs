@@ -2,9 +2,10 @@
 //! tables that foreign keys link with it. The thread that has locked a group writes for all its members.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::MutexGuard;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cycles::{Resolver, TableChanges, release_values, write_atomically};

@@ -1,9 +1,10 @@
 //! Tracks the subtasks that write to one database for one job in this process, and finds the related ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -14,10 +15,6 @@ use super::table_writer::TableWriter;
 
 /// The registries by checkpoint chain and connection settings.
 static REGISTRIES: Mutex<BTreeMap<[String; 2], Weak<Registry>>> = Mutex::new(BTreeMap::new());
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A position in the input at which the subtasks settle their waiting changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +98,7 @@ impl Member {
 
     /// A thread that locks several members must do so in the order of [`Registry::related`].
     pub(super) fn lock(&self) -> MutexGuard<'_, MemberState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     pub(super) fn shares_task_with(&self, other: &Self) -> bool {
@@ -125,7 +122,7 @@ struct Tables {
 
 impl Registry {
     pub(super) fn of_job(chain_id: &str, connection_settings: &str) -> Arc<Self> {
-        let mut registries = lock(&REGISTRIES);
+        let mut registries = REGISTRIES.lock();
         registries.retain(|_, registry| registry.strong_count() > 0);
 
         let entry = registries.entry([chain_id.to_owned(), connection_settings.to_owned()]).or_default();
@@ -140,7 +137,7 @@ impl Registry {
         list: &TableList,
         query: impl FnOnce() -> OperatorResult<TableGraph>,
     ) -> OperatorResult<Arc<TableGraph>> {
-        let mut graphs = lock(&self.graphs);
+        let mut graphs = self.graphs.lock();
         if !graphs.contains_key(list) {
             graphs.insert(list.clone(), Arc::new(query()?));
         }
@@ -151,7 +148,7 @@ impl Registry {
         let mut linked = Vec::from_iter(member.foreign_keys.iter().map(|key| key.parent.clone()));
         linked.extend(member.lock().writer.relations.neighbors.keys().cloned());
 
-        let mut tables = lock(&self.tables);
+        let mut tables = self.tables.lock();
         tables.members.entry(member.table.clone()).or_default().push(Arc::clone(member));
         for other in linked {
             tables.links.entry(member.table.clone()).or_default().insert(other.clone());
@@ -160,14 +157,14 @@ impl Registry {
     }
 
     pub(super) fn remove(&self, member: &Arc<Member>) {
-        if let Some(members) = lock(&self.tables).members.get_mut(&member.table) {
+        if let Some(members) = self.tables.lock().members.get_mut(&member.table) {
             members.retain(|other| !Arc::ptr_eq(other, member));
         }
     }
 
     /// The members that write `table`, or a table that the foreign keys between the job's tables link with it.
     pub(super) fn related(&self, table: &str) -> Vec<Arc<Member>> {
-        let tables = lock(&self.tables);
+        let tables = self.tables.lock();
         let mut related = BTreeMap::new();
         let mut unvisited = vec![table];
         while let Some(table) = unvisited.pop() {

@@ -3,7 +3,9 @@
 //! They come from the plan and the server's catalog, so they do not depend on which subtasks run in this process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::super::dialect::Session;
 use super::super::target::{ForeignKey, LinkedTable, TargetDialect, query_rows};
@@ -32,7 +34,7 @@ impl TableList {
     pub(super) fn new(text: &str) -> Self {
         static LATEST: Mutex<Weak<String>> = Mutex::new(Weak::new());
 
-        let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = LATEST.lock();
         let shared = match latest.upgrade() {
             Some(shared) if *shared == text => shared,
             _ => Arc::new(text.to_owned()),

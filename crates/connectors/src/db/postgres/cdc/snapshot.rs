@@ -4,9 +4,10 @@
 //! reader's thread updates the progress, so a checkpoint has each range's position together with its rows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
@@ -351,7 +352,7 @@ fn scan_ranges<'a>(
     events: &SyncSender<ScanEvent>,
 ) {
     loop {
-        let Some(scan) = queue.lock().unwrap_or_else(PoisonError::into_inner).next() else { return };
+        let Some(scan) = queue.lock().next() else { return };
         let member = scan.member;
         match scan.run(&mut connection, begin, |rows| events.send((member, Ok(rows))).is_ok()) {
             Ok(true) => {}

@@ -6,9 +6,9 @@
 //! Invariant: another process's lock is removed only when the metastore itself could have expired it.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -42,7 +42,7 @@ const MAX_ABANDONED_AGENTS: usize = 4_096;
 /// The agents of the locks that this process no longer uses, but could not release.
 fn abandoned_agents() -> MutexGuard<'static, VecDeque<String>> {
     static AGENTS: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-    AGENTS.lock().unwrap_or_else(PoisonError::into_inner)
+    AGENTS.lock()
 }
 
 fn abandon(agent: String) {

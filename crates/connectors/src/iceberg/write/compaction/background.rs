@@ -3,11 +3,12 @@
 //! Invariant: a failed pass is only a warning. Between passes, the thread waits as long as the last pass
 //! took, or longer.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::processing::interrupt;
@@ -34,16 +35,13 @@ struct PassPermit;
 impl PassPermit {
     /// Waits for a permit. Returns `None` if the compactor is cancelled first.
     fn acquire(is_cancelled: &AtomicBool) -> Option<Self> {
-        let mut running = RUNNING_PASSES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = RUNNING_PASSES.lock();
         while !is_cancelled.load(Ordering::Relaxed) {
             if *running < MAX_RUNNING_PASSES {
                 *running += 1;
                 return Some(Self);
             }
-            running = PASS_ENDED
-                .wait_timeout(running, CANCELLATION_POLL_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            PASS_ENDED.wait_for(&mut running, CANCELLATION_POLL_INTERVAL);
         }
         None
     }
@@ -51,7 +49,7 @@ impl PassPermit {
 
 impl Drop for PassPermit {
     fn drop(&mut self) {
-        *RUNNING_PASSES.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        *RUNNING_PASSES.lock() -= 1;
         PASS_ENDED.notify_one();
     }
 }
@@ -158,7 +156,7 @@ impl Drop for BackgroundCompactor {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn run(&self, mut compaction: Compaction) {
@@ -220,7 +218,7 @@ impl Shared {
                 state.backlog = Backlog::default();
                 return state.options.clone();
             }
-            state = self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, remaining);
         }
         None
     }

@@ -12,7 +12,6 @@
 //! These rules need only the current snapshot, so they hold even if older snapshots have expired.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::PoisonError;
 
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::OperatorResult;
@@ -54,8 +53,7 @@ impl Compaction {
         let mut failures = 0;
         for attempt in 0..MAX_ATTEMPTS {
             check_cancelled(&self.is_cancelled)?;
-            let guard = (attempt >= OPTIMISTIC_ATTEMPTS && failures == 0)
-                .then(|| lock.lock().unwrap_or_else(PoisonError::into_inner));
+            let guard = (attempt >= OPTIMISTIC_ATTEMPTS && failures == 0).then(|| lock.lock());
             match self.try_commit(base, sequence, rewrites, is_atomic, &mut undecided, &mut manifests) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}

@@ -20,9 +20,10 @@ mod policy;
 mod rewrite;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::fault;
 use streamkeeper_dataflow::processing::interrupt;

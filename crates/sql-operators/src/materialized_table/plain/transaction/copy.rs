@@ -2,8 +2,9 @@
 //! writes that were meant for the previous table.
 
 use std::cell::RefCell;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::queryable::writes::{TableHost, WriteId};
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
@@ -51,7 +52,7 @@ impl TableJob {
 
     /// Returns `None` if the table has no job, or the job does not respond.
     pub(super) fn at(location: &Arc<TableLocation>) -> Option<Self> {
-        let chain_ids = || CHAIN_IDS.lock().unwrap_or_else(PoisonError::into_inner);
+        let chain_ids = || CHAIN_IDS.lock();
         let key = Arc::downgrade(location);
         if let Some((_, chain_id)) = chain_ids().iter().find(|(known, _)| known.ptr_eq(&key)) {
             return Some(Self { location: location.clone(), chain_id: chain_id.clone() });

@@ -3,17 +3,16 @@
 //! A lookup by other columns than the primary key reads an index. Once these reads would cost more than a scan, the
 //! transaction scans the locked table instead, counts the values of the columns, and keeps the counts current.
 
-use std::sync::{Mutex, PoisonError};
-
 use arrow::array::{Array, ArrayRef, RecordBatch, UInt32Array};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::{concat_batches, filter_record_batch, take_record_batch};
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::TableTransaction;
 use crate::keys::key_columns;
 use crate::materialized_table::IndexRead;
-use crate::materialized_table::plain::changes::{duplicate_key_error, lock};
+use crate::materialized_table::plain::changes::duplicate_key_error;
 use crate::materialized_table::plain::key_set::{KeyCounts, KeySet, complete_keys};
 
 /// The cost of finding one key in an index, in scanned rows.
@@ -110,7 +109,7 @@ impl TableTransaction {
 
     /// The cost of an index read in scanned rows. It also returns each row that the transaction has written.
     fn index_read_cost(&self, keys: &[ArrayRef]) -> u64 {
-        INDEX_LOOKUP_COST * keys[0].len() as u64 + lock(&self.changes).len() as u64
+        INDEX_LOOKUP_COST * keys[0].len() as u64 + self.changes.lock().len() as u64
     }
 
     /// A superset of the rows that have one of these values in `columns`. Returns `None` if no index is ready, or
@@ -189,7 +188,7 @@ impl TableTransaction {
             outcome.is_ok()
         });
 
-        reader.scan(&|| true, &|rows| (*consumer.lock().unwrap_or_else(PoisonError::into_inner))(rows))?;
+        reader.scan(&|| true, &|rows| (*consumer.lock())(rows))?;
         outcome
     }
 
@@ -251,7 +250,7 @@ impl TableTransaction {
     pub fn check_keys_are_new(&self, rows: &RecordBatch) -> OperatorResult<()> {
         let Some(key) = self.shape.key.first() else { return Ok(()) };
         let keys = key_columns(rows, &self.shape.key)?;
-        let has_changed_any = lock(&self.changes).has_changed_any(&keys, rows.num_rows())?;
+        let has_changed_any = self.changes.lock().has_changed_any(&keys, rows.num_rows())?;
         if !has_changed_any && self.reader.look_up(keys, &|| true)?.is_empty() {
             return Ok(());
         }

@@ -15,7 +15,6 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::{Interruption, RenewingHost, TableTransaction};
-use crate::materialized_table::plain::changes::lock;
 
 impl TableTransaction {
     /// Takes the lock, sends the changes, and checks that the table accepts them. No further change may follow.
@@ -46,7 +45,7 @@ impl TableTransaction {
     /// As [`Self::commit`].
     pub fn commit_together(tables: Vec<Self>, host: &dyn TableHost) -> OperatorResult<()> {
         let (mut locked, mut changed): (Vec<_>, Vec<_>) =
-            tables.into_iter().partition(|table| lock(&table.changes).is_empty());
+            tables.into_iter().partition(|table| table.changes.lock().is_empty());
         let Some(mut deciding) = changed.pop() else { return Ok(()) };
         let decided_by = DecidingWrite {
             table: deciding.reader.name().clone(),
@@ -79,7 +78,7 @@ impl TableTransaction {
 
     /// Stores the staged changes durably, without applying them.
     fn prepare(&mut self, decided_by: DecidingWrite, host: &dyn TableHost) -> OperatorResult<()> {
-        let truncates = lock(&self.changes).truncates;
+        let truncates = self.changes.lock().truncates;
         let response = self.send_request(WriteRequest::Prepare { truncates, decided_by }, None);
         match response.and_then(|response| self.await_outcome(response, host)) {
             Ok(outcome) => outcome.map_err(|reason| self.write_error(reason)),
