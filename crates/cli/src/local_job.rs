@@ -6,13 +6,14 @@ use std::path::Path;
 use streamkeeper_dataflow::base::error::Error;
 use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_dataflow::config::{Config, state_memory};
-use streamkeeper_dataflow::job::{JobHandle, launch_with_reset, max_parallelism};
+use streamkeeper_dataflow::job::{JobHandle, max_parallelism};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_node::live_config::LiveConfig;
 use streamkeeper_sql::session::PlannedJob;
+use streamkeeper_start::launch::launch_with_reset;
 
 use crate::Failure;
 use crate::output::screen::print_message;

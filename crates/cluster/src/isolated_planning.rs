@@ -20,10 +20,10 @@ use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_options::OptionList;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
 use crate::pipeline::PipelineController;

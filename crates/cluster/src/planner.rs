@@ -12,10 +12,10 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_options::OptionList;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;

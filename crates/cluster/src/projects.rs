@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 /// The query parameter that marks a request as a step of an apply. Its value is `PROJECT:VERSION`.
 pub const FENCE_PARAMETER: &str = "apply";

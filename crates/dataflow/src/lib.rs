@@ -1,5 +1,6 @@
 //! The runtime of one process. It executes a [`graph::JobGraph`] of tasks that exchange batches, watermarks
-//! and checkpoint barriers, and is independent of SQL, ZooKeeper, HTTP and clusters.
+//! and checkpoint barriers, and is independent of ZooKeeper, HTTP and clusters. It stores the SQL planner's records in
+//! each checkpoint, but the crate `start` decides from them whether a job may start.
 //!
 //! The modules form layers, each of which imports only from those before it.
 //!
@@ -7,7 +8,7 @@
 //! 2. [`data`]: a batch of rows, the other elements on a channel, key groups and live configuration
 //! 3. [`spill`]: the memory budget, and spilling state to disk
 //! 4. [`transport`]: an exchange partitions rows among channels, also over the network
-//! 5. [`monitoring`]: metrics, hot keys and deadlock detection; [`queryable`]: state that clients read while the job runs
+//! 5. [`monitoring`]: metrics, hot keys and deadlock detection
 //! 6. [`snapshot`]: the state and the manifest that a checkpoint holds
 //! 7. [`api`]: the interfaces that operators, sources and sinks implement
 //! 8. [`backend`]: keyed state stores
@@ -30,7 +31,6 @@ pub mod graph;
 pub mod job;
 pub mod monitoring;
 pub mod processing;
-pub mod queryable;
 pub mod restart;
 pub mod snapshot;
 pub mod spill;

@@ -13,11 +13,12 @@ use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, file, state_memory};
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch_with_reset, max_parallelism};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, max_parallelism};
 use streamkeeper_dataflow::processing::pacing::PacedOperator;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::relay_warning;
+use streamkeeper_start::launch::launch_with_reset;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Data;

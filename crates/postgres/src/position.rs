@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::data::key_group::{KeySelector, hash_bytes, hash_row};
-use streamkeeper_dataflow::queryable::Version;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_pg_catalog::Error;
+use streamkeeper_queryable::Version;
+use streamkeeper_queryable::versions::TableVersion;
 use streamkeeper_sql_operators::keys::HashKeys;
 
 use crate::error::{Result, error, of_coded};

@@ -116,7 +116,7 @@ impl QueryLimiter {
 
         queue.waiting.retain(|other| !Arc::ptr_eq(other, &wakeup));
         // Wake the next waiting query, which may now be able to run.
-        queue.waiting.front().into_iter().for_each(|next| next.notify_one());
+        queue.waiting.front().into_iter().for_each(|next| _ = next.notify_one());
         admission.map(|()| QueryPermit(self.clone()))
     }
 }
@@ -125,6 +125,6 @@ impl Drop for QueryPermit {
     fn drop(&mut self) {
         let mut queue = self.0.queue.lock();
         queue.running -= 1;
-        queue.waiting.front().into_iter().for_each(|next| next.notify_one());
+        queue.waiting.front().into_iter().for_each(|next| _ = next.notify_one());
     }
 }

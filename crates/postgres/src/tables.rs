@@ -6,9 +6,9 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_pg_catalog::{Catalog, Column, QueryInputs, Relation, user_tables};
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::Session;
 use streamkeeper_sql_parser::parser::postgres::rules::{Constraint, TableRules};
 use streamkeeper_sql_parser::parser::postgres_source;

@@ -1,6 +1,6 @@
 //! The schema of a materialized table, shared by its catalog entry, its writer and its readers.
 
-use streamkeeper_dataflow::queryable::ExpectedSchema;
+use streamkeeper_queryable::ExpectedSchema;
 use streamkeeper_types::schema::Field;
 
 /// The columns and the key of a materialized table.

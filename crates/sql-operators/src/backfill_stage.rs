@@ -8,17 +8,16 @@
 
 mod shard;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arrow::array::RecordBatch;
-use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::queryable::{ShardHeader, ShardRegistration, Version, serve};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::{ShardHeader, ShardRegistration, Version, serve};
 use streamkeeper_sql_expr::shape::Shape;
 
 use self::shard::StageShard;
@@ -29,6 +28,7 @@ use super::normalize::Normalize;
 /// Stores the rows of a keyed sink, or emits the stored rows.
 pub struct BackfillStage {
     /// `None` once the rows have been emitted. A reader of the shard holds the lock only to take a snapshot.
+    /// The lock has poisoning, because a reader that panics can leave the rows incomplete.
     rows: Option<Arc<Mutex<Normalize>>>,
     /// A part of the memory account that the rows charge, if they can spill.
     memory: Option<MemoryShare>,

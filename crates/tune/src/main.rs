@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use streamkeeper_dataflow::config::{Config, state_memory};
-use streamkeeper_dataflow::job::{launch, max_parallelism};
+use streamkeeper_dataflow::job::max_parallelism;
 use streamkeeper_dataflow::monitoring::resource_usage::Usage;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::parser::parse_script;
+use streamkeeper_start::launch::launch;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -157,10 +157,11 @@ fn epoch_ms(text: &str) -> Option<i64> {
 mod tests {
     use std::sync::Arc;
 
-    use streamkeeper_dataflow::job::{JobStatus, launch};
+    use streamkeeper_dataflow::job::JobStatus;
     use streamkeeper_sql::config;
     use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
     use streamkeeper_sql_parser::parser::parse_script;
+    use streamkeeper_start::launch::launch;
 
     use super::*;
     use crate::cluster::sink::committed_files;

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::catalog::Catalog;
-use streamkeeper_dataflow::queryable::versions::{InputVersions, TableVersion};
-use streamkeeper_dataflow::queryable::{Directory, ExpectedSchema, ShardError, ShardQuery, TableName};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::versions::{InputVersions, TableVersion};
+use streamkeeper_queryable::{Directory, ExpectedSchema, ShardError, ShardQuery, TableName};
 
 use super::handle::JobManagerHandle;
 use crate::tables::{TableDetails, plain, stale_tables, table_graph};

@@ -394,7 +394,7 @@ impl JobManagerHandle {
         Ok(results.filter_map(|result| stop_savepoint::load(&result.value)).map(|stop| stop.path).collect())
     }
 
-    pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_dataflow::queryable::TableName> {
+    pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_queryable::TableName> {
         self.planner.input_tables(spec)
     }
 

@@ -17,8 +17,8 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::snapshot::start::Choice;
 use streamkeeper_diagnostics::warn;
 
 use super::documents::desired::{

@@ -10,10 +10,10 @@ use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;

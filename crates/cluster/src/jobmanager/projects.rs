@@ -14,7 +14,7 @@ use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{DesiredState, Job, JobSpec, JobState, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::backfill::phases::Phase;

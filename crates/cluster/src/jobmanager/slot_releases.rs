@@ -14,8 +14,8 @@ use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::TableName;
 
 pub(super) use self::steps::{ReleaseCondition, replaced_slots};
 use self::steps::{SlotRelease, Step, check_condition, check_readers};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::TableName;
 
 use super::handle::JobManagerHandle;
 use crate::tables::TableDetails;

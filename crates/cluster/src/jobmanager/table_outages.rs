@@ -15,7 +15,7 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobRole, JobState, JobsView};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::documents::current_spec;
 use super::handle::JobManagerHandle;

@@ -9,8 +9,8 @@ use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::retained_spec;

@@ -13,11 +13,11 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, REREAD};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
-use streamkeeper_dataflow::snapshot::start::Choice;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::TableName;
+use streamkeeper_start::sink_change::SinkAction;
 
 use super::documents::current_spec;
 use super::documents::desired::UpgradeRequest;

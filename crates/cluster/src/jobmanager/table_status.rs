@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
-use streamkeeper_dataflow::queryable::{self, Directory, ShardError, ShardHeader, ShardQuery, TableName};
+use streamkeeper_queryable::{self as queryable, Directory, ShardError, ShardHeader, ShardQuery, TableName};
 
 use super::handle::JobManagerHandle;
 use super::view::JobView;

@@ -19,7 +19,7 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::{Job, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use self::steps::{Step, frozen_details, next_step, replaced_jobs, table_change};
 pub(super) use self::steps::{TableEntry, describe_ending};

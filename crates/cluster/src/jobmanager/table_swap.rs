@@ -13,9 +13,9 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, Change};
 use streamkeeper_dataflow::base::fault;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, ShardError, TableLocation, TableName};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::writes::TableHost;
+use streamkeeper_queryable::{Directory, ShardError, TableLocation, TableName};
 
 use super::handle::JobManagerHandle;
 use super::table_starts::TableStart;

@@ -22,8 +22,8 @@ use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState, JobStore}
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState, UpgradeStatus};

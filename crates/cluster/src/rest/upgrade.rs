@@ -10,9 +10,9 @@ use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
-use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
-use streamkeeper_dataflow::snapshot::start::Choice;
+use streamkeeper_start::sink_change::SinkAction;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints, scripts};

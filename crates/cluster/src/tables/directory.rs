@@ -15,13 +15,13 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::executor::order::Worker;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
-use streamkeeper_dataflow::queryable::{
-    self, ExpectedSchema, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
-};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::versions::TableVersion;
+use streamkeeper_queryable::writes::{WriteId, WriteSession};
+use streamkeeper_queryable::{
+    self as queryable, ExpectedSchema, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
+};
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::reader_registry::{REGISTRY_NAME, ReaderRegistry};

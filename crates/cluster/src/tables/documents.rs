@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::CatalogObject;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec, TablePath};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 /// The key of a materialized table's state, or of a refresh request, in a catalog object's details.
 pub(super) const MATERIALIZED_KEY: &str = "materialized";

@@ -9,9 +9,9 @@ use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 use streamkeeper_coordination::jobs::{Job, JobDetails, JobKind, JobRole, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::writes::TableHost;
+use streamkeeper_queryable::{Directory, TableName};
 
 use super::documents::MATERIALIZED_KEY;
 use super::{TableDetails, is_materialized, job_of, table_name, table_path};

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::catalog::Catalog;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::{Replacement, TableDetails};
 

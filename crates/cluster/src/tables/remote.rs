@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use rustls::{ClientConnection, StreamOwned};
 use streamkeeper_cluster_network::table_socket::{Stream, TableSocket};
 use streamkeeper_cluster_network::tls::{InternalTls, server_name};
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
-use streamkeeper_dataflow::queryable::{
+use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
+use streamkeeper_queryable::{
     ExpectedSchema, Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
 use streamkeeper_zookeeper::block_on;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_cluster_network::table_socket::TableSocket;
-use streamkeeper_dataflow::queryable::versions::{Provenance, TableVersion};
-use streamkeeper_dataflow::queryable::writes::{WriteRequest, WriteSession};
-use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, served};
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::versions::{Provenance, TableVersion};
+use streamkeeper_queryable::writes::{WriteRequest, WriteSession};
+use streamkeeper_queryable::{Request, ShardChunk, ShardError, ShardQuery, served};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::Semaphore;
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::{TableDetails, plain};
 

@@ -16,10 +16,10 @@ use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_network::table_socket::{MAGIC, Stream, TableSocket};
 use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_dataflow::queryable::index::IndexQuery;
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
+use streamkeeper_queryable::index::IndexQuery;
+use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::writes::{WriteId, WriteRequest, WriteResponse};
+use streamkeeper_queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 
 pub(super) const VERSION: u16 = 2;
 

@@ -8,8 +8,8 @@ use streamkeeper_connector_api::table::{ScanRequest, SinkRequest, TableDescripto
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source};
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
-use streamkeeper_dataflow::snapshot::sink_audit::StoredRows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::sink_audit::StoredRows;
 
 use super::{capabilities, connector_name, open_contents};
 use crate::{registry, table};

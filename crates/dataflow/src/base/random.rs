@@ -8,7 +8,7 @@ pub fn new_chain_id() -> String {
 }
 
 /// A random number that differs between processes.
-pub(crate) fn random() -> u64 {
+pub fn random() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     let mut hasher = RandomState::new().build_hasher();
     hasher.write_i64(SystemClock.now_ms());

@@ -123,7 +123,7 @@ pub(crate) fn fresh_operators(graph: &JobGraph, manifest: &Manifest) -> BTreeSet
 }
 
 /// The sinks whose tables request another snapshot than at this checkpoint.
-pub(crate) fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
+pub fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
     let mut sinks = Vec::from_iter(sinks.iter().filter(|sink| sink.snapshot_id.is_some()));
     if !sinks.is_empty()
         && let Some(stored) = StoredPlan::from_manifest(manifest)
@@ -250,10 +250,7 @@ pub fn unneeded_operators(
 }
 
 /// The checkpoints of 0.2.0 and earlier do not describe their sinks, so only the uids show a change.
-pub(crate) fn sinks_with_new_operators<'a>(
-    sinks: &'a [SinkResult],
-    manifest: &Manifest,
-) -> Vec<&'a SinkResult> {
+pub fn sinks_with_new_operators<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
     let stored = BTreeSet::from_iter(manifest.operators.iter().cloned());
     sinks.iter().filter(|sink| !sink.is_append_only && !sink.operators.is_subset(&stored)).collect()
 }

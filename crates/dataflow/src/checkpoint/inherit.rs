@@ -21,7 +21,7 @@ use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::manifest::{Manifest, StoredPlan};
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
-pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
+pub fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
     let operators = || graph.vertices.iter().flat_map(|vertex| &vertex.operators);
     let graph_uids: BTreeSet<&String> = operators().collect();
     let manifest_uids: BTreeSet<&String> = manifest.operators.iter().collect();

@@ -45,7 +45,7 @@ pub(super) fn checkpoint_read_error(path: &std::path::Path, error: &std::io::Err
 }
 
 /// Whether a directory holds a checkpoint pointer file (`_latest`), which only runs without a cluster write.
-pub(crate) fn has_pointer(directory: &std::path::Path) -> Result<bool, Error> {
+pub fn has_pointer(directory: &std::path::Path) -> Result<bool, Error> {
     disk::try_is_file(&directory.join(POINTER_FILE)).map_err(|error| checkpoint_read_error(directory, &error))
 }
 

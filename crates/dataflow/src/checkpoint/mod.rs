@@ -38,7 +38,7 @@ mod pointer;
 mod preparation;
 pub(crate) mod references;
 pub mod requests;
-pub(crate) mod resume;
+pub mod resume;
 pub mod savepoint;
 pub(crate) mod shared_files;
 mod state_object;

@@ -30,18 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else {
 
 /// The checkpoint that a run is to resume from.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ResumePoint {
+pub enum ResumePoint {
+    /// The latest complete checkpoint.
     Latest,
     /// A checkpoint that the user specified. If `keep` is set, the checkpoint is never deleted.
-    Named {
-        checkpoint: CheckpointId,
-        keep: bool,
-    },
+    Named { checkpoint: CheckpointId, keep: bool },
 }
 
 /// The result of [`CheckpointStorage::claim`].
 #[derive(Debug)]
-pub(crate) enum ResumeOutcome {
+pub enum ResumeOutcome {
     /// The storage now owns the chain. Holds the manifest of the verified checkpoint to resume from.
     Owned(Box<Manifest>),
     /// The chain is unchanged, and the run has to fork for this reason.
@@ -54,7 +52,7 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing or corrupt, or the pointer cannot be read or replaced.
-    pub(crate) fn claim(&self, resume: ResumePoint) -> Result<ResumeOutcome, Error> {
+    pub fn claim(&self, resume: ResumePoint) -> Result<ResumeOutcome, Error> {
         let failed = |reason: String| self.read_error(POINTER_FILE, reason);
         let named = match resume {
             ResumePoint::Latest => None,

@@ -208,7 +208,7 @@ impl CheckpointStorage {
     }
 
     /// Whether checkpoints outlive the process.
-    pub(crate) fn is_durable(&self) -> bool {
+    pub fn is_durable(&self) -> bool {
         self.durable
     }
 

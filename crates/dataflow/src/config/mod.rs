@@ -37,8 +37,6 @@ use crate::graph::latency::LatencyBudget;
 use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 use crate::snapshot::event_time::EventTimeReset;
-pub use crate::snapshot::sink_change::{FROM_NOW, REREAD};
-use crate::snapshot::start::Choice;
 
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";
@@ -73,6 +71,12 @@ pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 
 /// Key of the checkpoint or savepoint from which a job starts.
 pub const RECOVERY_PATH: &str = "execution.state-recovery.path";
+
+/// Key of the choice to keep the rows of the sinks.
+pub const FROM_NOW: &str = "execution.state-recovery.from-now";
+
+/// Key of the choice to backfill all keyed sinks.
+pub const REREAD: &str = "execution.state-recovery.reread";
 
 /// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
@@ -416,6 +420,19 @@ pub enum Retention {
     DeleteOnCancellation,
     /// Checkpoints are retained if the job fails or is cancelled.
     RetainOnCancellation,
+}
+
+/// What the user has chosen for the sinks that would not hold their query's result.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Choice {
+    /// They are backfilled if that loses no row. Otherwise the start is refused.
+    #[default]
+    Automatic,
+    /// They keep their rows.
+    FromNow,
+    /// These sinks are backfilled in any case; without a name, all keyed sinks. A name may omit its catalog and
+    /// database.
+    Reread(Vec<String>),
 }
 
 /// The typed execution settings of a job.

@@ -5,7 +5,7 @@
 
 use super::ExecutorLoop;
 use crate::base::ids::CheckpointId;
-use crate::queryable::versions::{JobProgress, report_progress};
+use crate::graph::serving::JobProgress;
 
 /// Receives the checkpoint since which the local tasks are idle, or `None` when they are active again.
 pub(super) type IdleListener = Box<dyn FnMut(Option<CheckpointId>) + Send>;
@@ -51,7 +51,9 @@ impl ExecutorLoop {
     fn set_idle(&mut self, since: Option<CheckpointId>) {
         let Activity { listener, progress, .. } = &mut self.activity;
         let was_idle = std::mem::replace(&mut progress.is_idle, since.is_some());
-        report_progress(&self.setup.chain_id, *progress);
+        if let Some(on_progress) = self.setup.graph.on_progress {
+            on_progress(&self.setup.chain_id, *progress);
+        }
         if (was_idle || since.is_some())
             && let Some(listener) = listener.as_mut()
         {

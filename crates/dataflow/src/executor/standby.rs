@@ -1,4 +1,4 @@
-//! Restores the [standby shards](crate::queryable::standby) that the master orders, each on its own thread.
+//! Restores the [standby shards](crate::graph::serving::StandbySlot) that the master orders, each on its own thread.
 //!
 //! Invariant: a standby shard only reads its checkpoint. It uploads nothing, and no checkpoint lists its files.
 
@@ -16,10 +16,8 @@ use crate::base::ids::CheckpointId;
 use crate::base::time::Clock;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::data::key_group::range_of;
-use crate::graph::{JobGraph, ServedTable};
-use crate::queryable::Shard;
-use crate::queryable::standby::{self, StandbyRegistration, StandbyShard};
-use crate::queryable::versions::JobProgress;
+use crate::graph::JobGraph;
+use crate::graph::serving::{JobProgress, RestoreStandby, ServedTable};
 use crate::snapshot::entry::StateKind;
 use crate::spill::limits::DiskQuota;
 use crate::spill::memory::StateMemory;
@@ -30,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A standby shard of this process. Dropping it ends its thread, which frees the rows.
 pub(super) struct Standby {
     checkpoint: CheckpointId,
-    _registration: StandbyRegistration,
+    _registration: Box<dyn Send>,
     _stop: mpsc::Sender<()>,
 }
 
@@ -73,15 +71,14 @@ impl ExecutorLoop {
                 memory: self.memory.clone(),
             };
 
-            let registration =
-                standby::register(&self.setup.chain_id, subtask, order.checkpoint, order.attempt);
-            let shard = registration.0.clone();
+            let slot =
+                (table.register_standby)(&self.setup.chain_id, subtask, order.checkpoint, order.attempt);
             let (stop, stopped) = mpsc::channel();
             let thread = std::thread::Builder::new().name("table-standby".into());
-            match thread.spawn(move || restore.run(&shard, &stopped)) {
+            match thread.spawn(move || restore.run(&slot.restore, &stopped)) {
                 Ok(_) => self.standbys.push(Standby {
                     checkpoint: order.checkpoint,
-                    _registration: registration,
+                    _registration: slot.registration,
                     _stop: stop,
                 }),
                 Err(error) => warn!(Retry, "cannot serve the table until its job has restarted: {error}"),
@@ -96,28 +93,23 @@ impl ExecutorLoop {
 }
 
 impl StandbyRestore {
-    fn run(self, shard: &StandbyShard, stopped: &Receiver<()>) {
+    fn run(self, restore: &RestoreStandby, stopped: &Receiver<()>) {
         DiskQuota::set_current(self.memory.disk_quota());
-        let rows = loop {
-            let error = match self.restore() {
-                Ok(rows) => break rows,
-                Err(error) => error,
-            };
+        let progress = JobProgress { is_suspended: self.graph.is_suspended, ..JobProgress::default() };
+        while let Err(error) = self.context().and_then(|context| restore(&context, progress)) {
             // The checkpoint of a dropped standby may have been deleted.
             if stopped.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             warn!(Retry, "cannot serve checkpoint {} of a restarting table: {error}", self.checkpoint);
-        };
+        }
 
-        rows.on_progress(JobProgress { is_suspended: self.graph.is_suspended, ..JobProgress::default() });
-        shard.rows.get_or_init(|| rows);
         // Wait, so that this thread frees the rows, and not the executor's.
         stopped.iter().for_each(drop);
     }
 
-    fn restore(&self) -> OperatorResult<Arc<dyn Shard>> {
-        let ServedTable { vertex, uid, open_standby } = &self.table;
+    fn context(&self) -> OperatorResult<OperatorContext> {
+        let ServedTable { vertex, uid, .. } = &self.table;
         let vertex = &self.graph.vertices[*vertex];
         let groups = range_of(self.subtask, vertex.parallelism, self.graph.max_parallelism);
         let restored = self.storage.open_for_graph(&self.graph, self.checkpoint, |entry| {
@@ -136,6 +128,6 @@ impl StandbyRestore {
             segments: restored.segments,
             ..OperatorContext::detached(uid, self.subtask, vertex.parallelism)
         };
-        open_standby(&context.part(uid, &vertex.name)?)
+        context.part(uid, &vertex.name)
     }
 }

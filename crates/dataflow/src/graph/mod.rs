@@ -10,6 +10,7 @@ pub(crate) mod input_order;
 pub mod latency;
 pub mod pacing;
 mod scaling;
+pub mod serving;
 pub mod shared_source;
 
 use std::collections::BTreeMap;
@@ -18,11 +19,11 @@ use std::sync::Arc;
 
 use self::latency::LatencyBudget;
 pub use self::scaling::Scaling;
+use self::serving::{ProgressListener, ServedTable};
 use crate::api::bad_rows::BadRowPolicy;
 use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
 use crate::api::node::{OperatorNode, SourceNode};
-use crate::api::operator::OperatorContext;
 use crate::api::results::Results;
 use crate::api::source::{ReplayFn, Source, SplitEnumerator, WatermarkAlignment, WatermarkStrategy};
 use crate::base::error::{Error, OperatorError, OperatorResult};
@@ -33,7 +34,6 @@ use crate::processing::output::{MakeSidePort, side_port};
 use crate::processing::pacing::PacingPlan;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
-use crate::queryable::Shard;
 use crate::snapshot::entry::{StateEntry, StateSemantics};
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
 use crate::snapshot::table_identity::KnownSinks;
@@ -322,20 +322,6 @@ impl Vertex {
     }
 }
 
-/// Restores one subtask's rows of a materialized table from its context, as a read-only shard.
-pub type OpenStandby = Arc<dyn Fn(&OperatorContext) -> OperatorResult<Arc<dyn Shard>> + Send + Sync>;
-
-/// The operator that holds the rows of a job's materialized table.
-#[derive(Clone)]
-pub struct ServedTable {
-    /// The operator's vertex.
-    pub vertex: VertexId,
-    /// The operator's uid.
-    pub uid: String,
-    /// Opens the shards that serve the last checkpoint while the job restarts.
-    pub open_standby: OpenStandby,
-}
-
 /// The graph of a job. Clones share its factories.
 #[derive(Clone)]
 pub struct JobGraph {
@@ -350,8 +336,10 @@ pub struct JobGraph {
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
     pub results: Option<Results>,
-    /// Whether the job keeps running after its input ends, to serve [queryable state](crate::queryable).
+    /// Whether the job keeps running after its input ends, to serve its state.
     pub stays: bool,
+    /// Receives the progress of a job that `stays`.
+    pub on_progress: Option<ProgressListener>,
     /// Whether the job's sources are paused.
     pub is_suspended: bool,
     /// The materialized table that the job refreshes.
@@ -368,6 +356,7 @@ impl JobGraph {
             descriptions: BTreeMap::new(),
             results: None,
             stays: false,
+            on_progress: None,
             is_suspended: false,
             served_table: None,
         }

@@ -8,13 +8,10 @@
 //! restore.
 
 mod alignment;
-pub mod findings;
 mod flink_import;
 pub mod handover;
 pub mod hooks;
-mod launch;
 mod local;
-mod local_decision;
 pub mod master;
 pub mod master_snapshot;
 pub mod max_parallelism;
@@ -31,8 +28,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use self::launch::launch_with_reset;
-pub use self::launch::{job_config, launch};
 pub use self::local::start;
 use streamkeeper_diagnostics::warn;
 
@@ -51,6 +46,7 @@ use crate::checkpoint::location::{RestoreSource, find};
 use crate::checkpoint::plan::{self, EmptyOperators};
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
+use crate::config::JobSettings;
 use crate::data::element::BarrierKind;
 use crate::data::live_config::ConfigSnapshot;
 use crate::executor::GraphMetrics;
@@ -63,6 +59,9 @@ use crate::restart::RestartStrategy;
 use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
+
+/// Capacity of a channel between two subtasks.
+const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
 
 /// The execution settings of a job.
 #[derive(Debug, Clone)]
@@ -90,6 +89,35 @@ pub struct JobConfig {
     pub config: Arc<ConfigSnapshot>,
     /// Whether to drop the state of operators that this job does not have, instead of failing the restore.
     pub allow_non_restored_state: bool,
+}
+
+/// Builds a job's execution configuration from its settings.
+pub fn job_config(
+    name: &str,
+    chain_id: String,
+    settings: &JobSettings,
+    config: Arc<ConfigSnapshot>,
+) -> JobConfig {
+    let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    JobConfig {
+        name: name.to_owned(),
+        chain_id,
+        checkpointing: CoordinatorConfig {
+            interval_ms: settings.checkpoint_interval.map(ms),
+            early_interval_ms: settings.early_checkpoint_interval.map(ms),
+            timeout_ms: ms(settings.checkpoint_timeout),
+            min_pause_ms: ms(settings.min_pause),
+            tolerable_failures: settings.tolerable_failures,
+        },
+        num_retained: settings.num_retained,
+        incremental: settings.incremental,
+        restart: settings.restart.clone(),
+        channel_capacity_bytes: CHANNEL_CAPACITY_BYTES,
+        buffer_timeout: settings.buffer_timeout,
+        cancellation: settings.cancellation,
+        config,
+        allow_non_restored_state: settings.allow_non_restored_state,
+    }
 }
 
 /// The status of a job. The names are Flink's job states.
@@ -151,6 +179,12 @@ impl JobHandle {
     /// Holds a resource of the job until the handle is dropped or [`JobHandle::wait`] returns.
     pub fn keep(&mut self, guard: Box<dyn Send + Sync>) {
         self.resource_guards.push(guard);
+    }
+
+    /// Records how a job without a cluster has started: see [`Self::checkpoints`] and [`Self::start_notices`].
+    pub fn describe_start(&mut self, checkpoints: Option<PathBuf>, notices: Vec<String>) {
+        self.checkpoints = checkpoints;
+        self.start_notices = notices;
     }
 
     /// Describes each sink that changes from now on, if the job runs without a cluster.

@@ -167,24 +167,25 @@ pub(crate) const SKIPPED_ROWS_KEY: &str = "$skipped-rows";
 
 /// The part of a [`PlanInfo`](crate::snapshot::plan::PlanInfo) that a manifest stores.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct StoredPlan {
+pub struct StoredPlan {
     pub(crate) record: PlanRecord,
     #[serde(default)]
     pub(crate) sinks: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sink_state: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) results: Vec<SinkResult>,
+    pub results: Vec<SinkResult>,
     #[serde(default, skip_serializing_if = "TableNames::is_empty")]
     pub(crate) tables: TableNames,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) known_sinks: KnownSinks,
+    pub known_sinks: KnownSinks,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) canonical_states: BTreeMap<String, CanonicalState>,
 }
 
 impl StoredPlan {
-    pub(crate) fn from_manifest(manifest: &Manifest) -> Option<Self> {
+    /// The plan that `manifest` records, if it has one.
+    pub fn from_manifest(manifest: &Manifest) -> Option<Self> {
         serde_json::from_str(manifest.names.get(PLAN_KEY)?).ok()
     }
 }

@@ -8,9 +8,8 @@
 //! - [`fingerprints`]: storing each fingerprint once; [`acknowledgement`]: a worker's part of a manifest
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
 //! - [`sink_results`]: what a SQL job writes to each table; [`table_identity`]: which table that is
-//! - [`start`]: the decision on each sink of a job that starts; [`predecessors`]: matching its sinks with those of
-//!   the previous version; [`sink_change`]: the verdict
-//! - [`sink_progress`], [`sink_audit`]: what a backfill compares before it takes over
+//! - [`predecessors`]: matching a job's sinks with those of its previous version
+//! - [`sink_progress`]: what a backfill compares before it takes over
 //! - [`event_time`]: lowering the stored watermarks at a restore
 
 pub mod acknowledgement;
@@ -24,11 +23,8 @@ pub mod manifest;
 pub(crate) mod parts;
 pub mod plan;
 pub mod predecessors;
-pub mod sink_audit;
-pub mod sink_change;
 pub mod sink_progress;
 pub mod sink_results;
-pub mod start;
 pub mod state;
 mod stored_entry;
 pub mod table_identity;

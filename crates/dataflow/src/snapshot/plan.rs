@@ -3,11 +3,13 @@
 //! The runtime does not interpret a [`PlanRecord`]. It stores the record in each checkpoint, where a restore
 //! [finds it](crate::checkpoint::plan), and includes it in the graph's fingerprint.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::sink_audit::SinkAudits;
 use super::sink_results::SinkResult;
 use super::table_identity::{KnownSinks, TableProbes};
 use super::table_names::TableNames;
@@ -154,6 +156,24 @@ pub struct PlanInfo {
     /// What the decision to start the job has found. The plan does not depend on it.
     pub known_sinks: KnownSinks,
 }
+
+/// The audits of the sinks whose results a job serves, by sink name. The runtime only carries them.
+#[derive(Clone, Default)]
+pub struct SinkAudits(pub BTreeMap<String, Arc<dyn Any + Send + Sync>>);
+
+impl fmt::Debug for SinkAudits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl PartialEq for SinkAudits {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.keys().eq(other.0.keys())
+    }
+}
+
+impl Eq for SinkAudits {}
 
 /// Identifies an operator's state independently of the query's spelling.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,10 +15,10 @@ pub struct Version<'a> {
 }
 
 /// A sink, and the identity of its table if that is known.
-pub(super) type IdentifiedSink<'a> = (&'a SinkResult, Option<&'a TableIdentity>);
+pub type IdentifiedSink<'a> = (&'a SinkResult, Option<&'a TableIdentity>);
 
 /// Whether two sinks write one table. Without both identities, their spelling decides, apart from the host.
-pub(super) fn is_same_table(one: IdentifiedSink<'_>, other: IdentifiedSink<'_>) -> bool {
+pub fn is_same_table(one: IdentifiedSink<'_>, other: IdentifiedSink<'_>) -> bool {
     match (one.1, other.1) {
         (Some(one), Some(other)) => one.is_same(other),
         _ => one.0.target == other.0.target,
@@ -62,7 +62,7 @@ impl Criterion {
 }
 
 /// Returns the predecessor of each `new` sink, and the previous sinks that have no successor.
-pub(crate) fn find_predecessors<'a>(
+pub fn find_predecessors<'a>(
     previous: Option<Version<'a>>,
     new: &[SinkResult],
     identities: &[Option<&TableIdentity>],

@@ -90,7 +90,7 @@ impl SinkResult {
 }
 
 /// Gives the sinks of a 0.3.0 checkpoint the `target` and the `address` that they have in the `current` version.
-pub(crate) fn respell_sinks(stored: &mut [SinkResult], current: &[SinkResult]) {
+pub fn respell_sinks(stored: &mut [SinkResult], current: &[SinkResult]) {
     let current = BTreeMap::from_iter(current.iter().map(|sink| (&sink.name, sink)));
     for old in stored {
         let Some(new) = current.get(&old.name) else { continue };

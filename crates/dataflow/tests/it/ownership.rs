@@ -14,11 +14,12 @@ use streamkeeper_dataflow::checkpoint::location::locate;
 use streamkeeper_dataflow::config::{Config, JobSettings};
 use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch, open};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, open};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
+use streamkeeper_start::launch::launch;
 
 use crate::exactly_once::{Committed, Numbers, Pairs, Setup, check, graph, wait};
 

@@ -29,7 +29,7 @@ use super::replica::{Log, Outcome};
 use crate::core::Core;
 use crate::ensemble::Stored;
 use crate::member_status::WriteRole;
-use crate::metrics::measurements::{self, StorageMetrics};
+use crate::metrics::measurements::StorageMetrics;
 
 /// The size at which a batch is synced, even if more transactions are queued.
 const BATCH_BYTES: usize = 4 << 20;

@@ -12,7 +12,7 @@ use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::{MaterializedTableMode, Session};
 use streamkeeper_sql_planner::catalog::{
     CatalogSnapshot, DEFAULT_DATABASE, Database, DatabasePath, Definition, Grants, ListedObject, ObjectPath,

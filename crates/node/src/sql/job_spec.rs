@@ -10,9 +10,9 @@ use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, table_path};
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectName};
 use streamkeeper_coordination::jobs::{JobDetails, JobKind, JobRole, JobSpec, TablePath};
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, is_of_zookeeper_client};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_files::settings::is_setting;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
 
 /// The key of the timeout after which the cluster cancels a query whose client is gone.

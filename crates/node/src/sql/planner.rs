@@ -29,14 +29,14 @@ use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
 };
 use streamkeeper_dataflow::job::{Reconfigurer, max_parallelism};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_options::OptionList;
 use streamkeeper_files::settings::is_setting;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_sql::analysis::subscriptions::has_subscriptions;
 use streamkeeper_sql::config::{PLAN_VERSION as PLAN_VERSION_KEY, explicit_plan_version};
 use streamkeeper_sql::session::{MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary};

@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 
 use streamkeeper_cluster::tables::plain::{InheritedRows, NewRows};
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::writes::TableHost;
+use streamkeeper_queryable::{Directory, TableName};
 use streamkeeper_sql::session::Session;
 
 pub(super) struct StagedRows<'a, S> {

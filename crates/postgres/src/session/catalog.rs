@@ -7,9 +7,9 @@
 use std::cell::RefCell;
 use std::time::{Duration, SystemTime};
 
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_pg_catalog::{self as catalog, Activity, PreparedQuery, Relation, Value};
+use streamkeeper_queryable::TableName;
 
 use super::Session;
 use crate::clients::{ClientState, Clients};

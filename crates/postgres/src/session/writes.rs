@@ -7,10 +7,10 @@ use arrow::array::RecordBatch;
 use pgwire::messages::PgWireFrontendMessage as Frontend;
 use pgwire::messages::copy::CopyInResponse;
 use sqlparser::ast::{Ident, ObjectName};
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_pg_catalog::Error;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes, WriteOutcome};
 use streamkeeper_sql_expr::expr::clock;
 

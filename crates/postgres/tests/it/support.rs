@@ -5,16 +5,17 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::job::{JobHandle, launch};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,
     Tables, of_coded, of_sql,
 };
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::{PlannedJob, Session};
 use streamkeeper_sql_parser::parser::parse_statement;
 use streamkeeper_sql_parser::planning::bounded;
+use streamkeeper_start::launch::launch;
 
 const THINGS_DDL: &str = concat!(
     "CREATE TABLE things (id INT, name STRING, n INT, big BIGINT, price DECIMAL(10, 2), x DOUBLE, ok BOOLEAN, `day` DATE, `at` TIMESTAMP(3), note STRING) ",

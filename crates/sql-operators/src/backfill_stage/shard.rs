@@ -2,13 +2,12 @@
 //!
 //! Unlike a table's shard, it serves the current rows instead of those of a completed checkpoint.
 
-use std::sync::Weak;
+use std::sync::{Mutex, Weak};
 
-use parking_lot::Mutex;
-use streamkeeper_dataflow::queryable::{
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::{
     Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::lock_rows;
 use crate::materialized_table::BATCH_ROWS;

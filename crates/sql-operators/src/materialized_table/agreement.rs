@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::{TableName, Version};
+use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::{TableName, Version};
 
 /// Maximum number of candidate versions that the search tries.
 const MAX_STEPS: usize = 100_000;

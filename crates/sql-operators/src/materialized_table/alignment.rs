@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use streamkeeper_dataflow::queryable::Version;
-use streamkeeper_dataflow::queryable::versions::Provenance;
+use streamkeeper_queryable::Version;
+use streamkeeper_queryable::versions::Provenance;
 
 /// How often a waiting thread checks whether the read has ended.
 const END_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,7 +9,7 @@
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::index::{IndexColumn, IndexQuery};
+use streamkeeper_queryable::index::{IndexColumn, IndexQuery};
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::predicate::{Domain, Predicate};

@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::versions::InputVersions;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::versions::InputVersions;
 
 use super::resumable::ResumableSubscriber;
 

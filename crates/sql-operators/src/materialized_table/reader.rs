@@ -14,15 +14,15 @@ use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, Lo
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
-use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::{
-    ExpectedSchema, OpenShardResponse, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
-    TableLocation, TableName, directory,
-};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_net::backoff::Backoff;
+use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::{
+    ExpectedSchema, OpenShardResponse, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
+    TableLocation, TableName, directory,
+};
 use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
 use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_sql_expr::shape::Shape;

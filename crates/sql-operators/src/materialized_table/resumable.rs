@@ -4,8 +4,8 @@
 //! The shards therefore store no state per subscriber, only their [history](super::history).
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::Version;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
+use streamkeeper_queryable::Version;
+use streamkeeper_queryable::versions::TableVersion;
 
 /// The version of any table before its first row. No shard serves it.
 pub(super) const EMPTY_VERSION: TableVersion =

@@ -24,8 +24,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::queryable::versions::InputVersions;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_queryable::versions::InputVersions;
 
 use super::replaced_index::ReplacedRowIndex;
 use super::rows::{Epoch, EpochChanges, counts_and_epochs};

@@ -9,8 +9,8 @@
 mod handle;
 mod index_reads;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch};
@@ -18,11 +18,12 @@ use arrow::compute::interleave;
 use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::queryable::versions::{InputVersions, JobProgress, Provenance, ShardDetails};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
+use streamkeeper_dataflow::graph::serving::JobProgress;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::versions::{InputVersions, Provenance, ShardDetails};
+use streamkeeper_queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 use streamkeeper_sql_expr::shape::Shape;
 
 pub(super) use self::handle::ShardHandle;
@@ -140,7 +141,8 @@ pub(super) struct Shard {
     /// A turnstile that a thread holds while it waits for the state lock, so that a busy writer and the
     /// readers cannot starve each other.
     turnstile: Mutex<()>,
-    state: Mutex<OperatorResult<ShardState>>,
+    /// This lock has poisoning, because a reader that panics can leave the state incomplete.
+    state: std::sync::Mutex<OperatorResult<ShardState>>,
     task_signal: Arc<Signal>,
     /// Notified when the visible version changes.
     follower_wakeups: ChangeCounter,
@@ -169,7 +171,7 @@ impl Shard {
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,
             turnstile: Mutex::default(),
-            state: Mutex::new(Ok(state)),
+            state: std::sync::Mutex::new(Ok(state)),
             task_signal: context.waker.clone(),
             follower_wakeups: ChangeCounter::default(),
             writer_wakeups: ChangeCounter::default(),
@@ -207,7 +209,7 @@ impl Shard {
     /// Frees the state when the subtask ends, even if readers still hold the shard.
     pub(super) fn close(&self) {
         let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
-        let rows = std::mem::replace(&mut *self.state.lock(), closed);
+        let rows = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), closed);
         self.notify_published();
         drop(rows);
     }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::versions::TableVersion;
 
 use super::agreement::choose_consistent_versions;
 use super::reader::{Reader, ShouldContinue};

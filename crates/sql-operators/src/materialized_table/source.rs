@@ -18,11 +18,11 @@ use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, Spli
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation};
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_queryable::versions::{InputVersions, Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::{ShardChunk, ShardError, TableLocation};
 use streamkeeper_sql_expr::expr::ExprRef;
 
 use super::alignment::{AlignmentEvent, ShardAligner};

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use streamkeeper_connector_api::sharing::ReaderObserver;
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::queryable::versions::JobProgress;
-use streamkeeper_dataflow::queryable::{Request, Shard, ShardError, ShardResponse, TableName};
+use streamkeeper_dataflow::graph::serving::JobProgress;
+use streamkeeper_queryable::{Request, Shard, ShardError, ShardResponse, TableName};
 
 use super::inputs::FollowedTables;
 

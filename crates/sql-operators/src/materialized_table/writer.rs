@@ -12,11 +12,14 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{MAX_WATERMARK, Timestamp};
-use streamkeeper_dataflow::queryable::versions::{JobProgress, TableVersion};
-use streamkeeper_dataflow::queryable::{self, Request, ShardError, ShardRegistration, ShardResponse, serve};
+use streamkeeper_dataflow::graph::serving::JobProgress;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::versions::TableVersion;
+use streamkeeper_queryable::{
+    self as queryable, Request, ShardError, ShardRegistration, ShardResponse, serve,
+};
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::to_arrow_schema;

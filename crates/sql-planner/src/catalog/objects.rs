@@ -8,7 +8,7 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
 
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
 

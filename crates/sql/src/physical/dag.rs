@@ -9,7 +9,8 @@ use std::sync::Arc;
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::api::shared_source::SharedSource;
-use streamkeeper_dataflow::graph::{JobGraph, OpenStandby};
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::graph::serving::RegisterStandby;
 use streamkeeper_dataflow::processing::pacing::PacingSettings;
 use streamkeeper_dataflow::snapshot::plan::{ChangelogConsumer, PlanInfo};
 use streamkeeper_sql_operators::materialized_table::FollowedTables;
@@ -46,8 +47,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) serves_table: bool,
     /// The materialized tables that the job reads as changelogs, if there are any.
     pub(crate) followed_tables: Option<Arc<FollowedTables>>,
-    /// Opens the standby shards of the job's materialized table.
-    pub(crate) open_standby: Option<OpenStandby>,
+    /// Registers the standby shards of the job's materialized table.
+    pub(crate) register_standby: Option<RegisterStandby>,
     pub(crate) has_periodic_checkpoints: bool,
     /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,

@@ -10,10 +10,12 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::base::ids::VertexId;
+use streamkeeper_dataflow::graph::serving::ServedTable;
 use streamkeeper_dataflow::graph::shared_source::ScanChain;
-use streamkeeper_dataflow::graph::{Input, JobGraph, Port, ServedTable};
+use streamkeeper_dataflow::graph::{Input, JobGraph, Port};
 use streamkeeper_dataflow::task::table_router::{SharedTable, TableRouter};
 use streamkeeper_dataflow::transport::exchange::Exchange;
+use streamkeeper_queryable::versions::report_progress;
 use streamkeeper_sql_expr::spec::JoinSide;
 use streamkeeper_sql_operators::account::{AccountedOperator, Footprint};
 use streamkeeper_sql_operators::expand::{Branch, Expand};
@@ -73,9 +75,9 @@ impl PhysicalPlan {
             let mut nodes = task.nodes.iter().map(|id| &self.nodes[*id]);
             let table = nodes.find(|node| node.kind == OperatorKind::MaterializedTable);
             graph.vertices[port.vertex()].serves_checkpoints = table.is_some();
-            if let Some((table, open_standby)) = table.zip(self.open_standby.clone()) {
+            if let Some((table, register_standby)) = table.zip(self.register_standby.clone()) {
                 graph.served_table =
-                    Some(ServedTable { vertex: port.vertex(), uid: table.uid.clone(), open_standby });
+                    Some(ServedTable { vertex: port.vertex(), uid: table.uid.clone(), register_standby });
             }
 
             let Some(join) = &self.nodes[task.nodes[0]].join else { continue };
@@ -92,6 +94,7 @@ impl PhysicalPlan {
         self.describe_operators(graph);
         self.describe_pacing(graph);
         graph.stays |= self.serves_table;
+        graph.on_progress = Some(report_progress);
         if self.results.is_some() {
             graph.results.clone_from(&self.results);
         }

@@ -9,11 +9,9 @@ use streamkeeper_connector_api::contents::BatchVisitor;
 use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_connectors::resnapshot::{find_rejected_rows, scan_once, scan_stored_keys};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardChunk, ShardError, ShardQuery, TableLocation};
-use streamkeeper_dataflow::snapshot::sink_audit::{
-    KeyChange, KeyVisitor, RejectedRows, SinkAudit, StoredRows,
-};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::sink_audit::{KeyChange, KeyVisitor, RejectedRows, SinkAudit, StoredRows};
+use streamkeeper_queryable::{ExpectedSchema, ShardChunk, ShardError, ShardQuery, TableLocation};
 use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use sqlparser::ast::{ObjectName, Query, Spanned};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_statement};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{Statement, parse_statement};
 use streamkeeper_sql_planner::binder::Binder;

@@ -84,7 +84,6 @@ const DATAFLOW: &[&str] = &[
     "spill",
     "transport",
     "monitoring",
-    "queryable",
     "snapshot",
     "api",
     "backend",

@@ -15,12 +15,13 @@ use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::data::batch::{Batch, Records};
 use streamkeeper_dataflow::graph::{Input, JobGraph};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_datastream::StreamInputs;
 use streamkeeper_sql::session::{BoundQuery, Session};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
+use streamkeeper_start::launch::launch;
 use streamkeeper_table::bridge::{Output, register};
 use streamkeeper_types::record::StreamRow;
 

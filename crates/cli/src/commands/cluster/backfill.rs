@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange};
+use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use super::ClusterTarget;
 use super::client::Client;

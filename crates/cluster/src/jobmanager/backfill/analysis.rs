@@ -10,13 +10,14 @@ use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::checkpoint::backfill::{
     has_unpublished_backfill, inheriting_operators, unneeded_operators,
 };
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::predecessors::Version;
-use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
-use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, Decision, SinkFindings, Start};
+use streamkeeper_start::decision::{Backfills, Decision, SinkFindings, Start};
+use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use crate::job_files::files_of;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::queryable::{ShardError, TableLocation};
-use streamkeeper_dataflow::snapshot::sink_audit::{KeyChange, SinkAudit, StoredRows};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::sink_audit::{KeyChange, SinkAudit, StoredRows, find_audit};
+use streamkeeper_queryable::{ShardError, TableLocation};
 
 use super::gate::{Comparison, Deletion, Evidence, MIN_GUARDED_ROWS, truncate};
 use super::key_sample::KeySample;
@@ -192,7 +192,7 @@ impl Comparer {
         let documents = self.handle.read_job_documents(job).map_err(OperatorError::recoverable)?;
         let Some(documents) = documents else { return Ok(None) };
         let view = self.handle.job(job).map_err(OperatorError::recoverable)?;
-        let audit = view.and_then(|view| view.notices.plan.as_ref()?.audits.0.get(sink).cloned());
+        let audit = view.and_then(|view| find_audit(view.notices.plan.as_ref()?, sink));
 
         let first_shard = audit.as_ref().map_or(0, |audit| audit.first_shard());
         match (self.handle.directory().locate_slots(job, &documents, first_shard), audit) {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::snapshot::event_time::format_watermark;
-use streamkeeper_dataflow::snapshot::sink_audit::RejectedRows;
 use streamkeeper_dataflow::snapshot::sink_progress::{InputTime, SinkProgress};
+use streamkeeper_queryable::sink_audit::RejectedRows;
 
 use super::phases::{Phase, Shadow};
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::snapshot::sink_audit::KeyChange;
+use streamkeeper_queryable::sink_audit::KeyChange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::gate::Deletion;

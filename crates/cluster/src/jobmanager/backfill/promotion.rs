@@ -4,7 +4,7 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::Job;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::phases::{Outcome, Shadow, Target};
 use super::record::BackfillRecord;

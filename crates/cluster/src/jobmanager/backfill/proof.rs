@@ -10,8 +10,8 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobStore;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
 use streamkeeper_dataflow::snapshot::sink_progress::{SinkProgress, recorded_progress};
+use streamkeeper_start::sink_change::SinkAction;
 
 use super::gate::{Evidence, Gate, Verdict, judge, required_watermarks};
 use super::phases::Shadow;

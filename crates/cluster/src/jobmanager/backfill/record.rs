@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::snapshot::sink_change::SinkChange;
+use streamkeeper_queryable::TableName;
+use streamkeeper_start::sink_change::SinkChange;
 
 use super::gate::Gate;
 use super::phases::{Phase, Takeover};

@@ -15,14 +15,15 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::findings::{identify_sinks, probe_sinks};
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_dataflow::snapshot::predecessors::Version;
-use streamkeeper_dataflow::snapshot::sink_change::{SinkChange, refusal};
-use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, SinkFindings};
 use streamkeeper_dataflow::snapshot::table_identity::KnownSinks;
+use streamkeeper_start::decision::{Backfills, SinkFindings};
+use streamkeeper_start::findings::{identify_sinks, probe_sinks};
+use streamkeeper_start::sink_change::{SinkChange, refusal};
 use streamkeeper_zookeeper::block_on;
 
 use super::analysis::{Analysis, CurrentVersion, results, udf_digest};

@@ -14,16 +14,17 @@ use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
 use streamkeeper_dataflow::checkpoint::plan::EmptyOperators;
 use streamkeeper_dataflow::checkpoint::undo_log::find_stale_sinks;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::job::findings::{
-    RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks,
-};
 use streamkeeper_dataflow::job::{is_flink_savepoint, open};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
-use streamkeeper_dataflow::snapshot::sink_change::{SinkAction, SinkChange, notices, refusal};
-use streamkeeper_dataflow::snapshot::start::{Backfills, Choice, Decision, SinkFindings, Start};
 use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
+use streamkeeper_start::decision::{Backfills, Decision, SinkFindings, Start};
+use streamkeeper_start::findings::{
+    RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks,
+};
+use streamkeeper_start::sink_change::{SinkAction, SinkChange, notices, refusal};
 
 use super::analysis::{Analysis, CurrentVersion, identify_udfs};
 use super::phases::{Outcome, Phase};

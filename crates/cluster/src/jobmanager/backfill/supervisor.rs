@@ -14,8 +14,8 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::job::{commit_checkpoint, has_pending_output};
-use streamkeeper_dataflow::snapshot::start::Choice;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 

@@ -14,7 +14,7 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+use streamkeeper_queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
 
 use super::phases::{Shadow, Target};
 use super::promotion::{

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::data::element::BarrierKind;
-use streamkeeper_dataflow::job::findings::identify_sinks;
 use streamkeeper_dataflow::snapshot::generations::Generations;
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
-use streamkeeper_dataflow::snapshot::start::SinkFindings;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
+use streamkeeper_start::decision::SinkFindings;
+use streamkeeper_start::findings::identify_sinks;
 
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::view::JobView;

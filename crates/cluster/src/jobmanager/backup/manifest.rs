@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
+use streamkeeper_queryable::TableName;
 
 use crate::planner::ReplicationSlot;
 use crate::sealed;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::trigger::Trigger;
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
-use streamkeeper_dataflow::queryable::{Directory, ExpectedSchema, TableName};
+use streamkeeper_queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
+use streamkeeper_queryable::{Directory, ExpectedSchema, TableName};
 
 use crate::jobmanager::dispatcher::operations::OperationKind;
 use crate::jobmanager::handle::JobManagerHandle;

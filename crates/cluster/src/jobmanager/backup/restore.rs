@@ -15,9 +15,9 @@ use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::JobStore;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::open;
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_files::{disk, private};
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::manifest::{Manifest, SavedJob, backup_error, chunks_directory};

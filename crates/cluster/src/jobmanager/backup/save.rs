@@ -19,8 +19,8 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::export::export;
 use streamkeeper_dataflow::checkpoint::savepoint::is_savepoint;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::disk;
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::manifest::{

@@ -6,7 +6,7 @@ use streamkeeper_coordination::catalog::CatalogObject;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use crate::jobmanager::documents::desired::last_upgrade;
 use crate::jobmanager::table_supervisor::steps::references;

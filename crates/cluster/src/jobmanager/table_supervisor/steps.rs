@@ -4,7 +4,7 @@ use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use crate::jobmanager::documents::{current_spec, retained_spec};
 use crate::tables::{Staleness, TableDetails, TableMarker, plain};

@@ -420,9 +420,9 @@ impl Committer for IcebergCommitter {
         let task_resolver = self.state().resolver.upgrade().filter(|resolver| !resolver.is_poisoned());
         let resolver = task_resolver
             .unwrap_or_else(|| Arc::new(ResolverLock::new(DeleteResolver::new(StateMemory::of_process()))));
-        let mut resolver = resolver
-            .lock()
-            .map_err(|_| OperatorError::recoverable("a concurrent commit to the Iceberg table has panicked"))?;
+        let mut resolver = resolver.lock().map_err(|_| {
+            OperatorError::recoverable("a concurrent commit to the Iceberg table has panicked")
+        })?;
 
         for committable in committables {
             let commit = Commit::decode(committable)?;

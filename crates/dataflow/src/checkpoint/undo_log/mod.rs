@@ -22,12 +22,13 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use streamkeeper_files::{disk, explain};
 
+pub(crate) use self::archive::ArchiveRecorder;
 pub(super) use self::archive::RestorePoint;
-pub(crate) use self::archive::{ArchiveRecorder, find_stale_sinks_on_resume};
-pub use self::archive::{Garbage, StaleCause, StaleSink, find_garbage, find_stale_sinks, prune_archive};
+pub use self::archive::{
+    Garbage, StaleCause, StaleSink, find_garbage, find_stale_sinks, find_stale_sinks_on_resume, prune_archive,
+};
 use self::segment::SegmentName;
-pub use self::subtask_log::StoredUndoLogs;
-pub(crate) use self::subtask_log::has_initial_log;
+pub use self::subtask_log::{StoredUndoLogs, has_initial_log};
 use super::listing::ChainListing;
 use super::storage::CheckpointStorage;
 use crate::base::error::Error;

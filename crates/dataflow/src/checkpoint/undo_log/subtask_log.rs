@@ -45,11 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_APPEND_ATTEMPTS: u32 = 2400;
 
 /// Whether a run that ended before its first checkpoint in `directory` has left a log for the sink.
-pub(crate) fn has_initial_log(
-    directory: &FilePath,
-    plan: &PlanInfo,
-    sink: &SinkResult,
-) -> Result<bool, Error> {
+pub fn has_initial_log(directory: &FilePath, plan: &PlanInfo, sink: &SinkResult) -> Result<bool, Error> {
     let storage = CheckpointStorage::unchecked(directory, INITIAL_DIRECTORY)?;
     let continued = Generations::of(&plan.record).undo_targets;
     for target in &sink.undo_targets {

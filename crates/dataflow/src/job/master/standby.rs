@@ -1,4 +1,4 @@
-//! Orders the [standby shards](crate::queryable::standby) of a materialized table whose tasks are not running.
+//! Orders the [standby shards](crate::graph::serving::StandbySlot) of a materialized table whose tasks are not running.
 //!
 //! Invariants: standby shards get the checkpoint from which the next attempt starts, and are ordered before that
 //! attempt is deployed. They wait neither for the restart delay, nor for a source.

@@ -26,9 +26,7 @@ use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, state_memory};
-use streamkeeper_dataflow::job::{JobHandle, launch};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -38,11 +36,14 @@ use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
     StagedDdl, StatementOutput, Tables, of_coded, of_sql,
 };
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::session::{Arguments, CreatedTable, PlannedJob, PlannedWrite, PreparedWrite, Session};
 use streamkeeper_sql_parser::parser::parse_statement;
 use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::catalog::ObjectPath;
+use streamkeeper_start::launch::launch;
 use streamkeeper_types::schema::Field;
 
 use self::object_locks::LockTable;

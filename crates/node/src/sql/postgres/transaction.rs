@@ -8,10 +8,10 @@ use std::sync::Arc;
 use streamkeeper_cluster::console::StatementOutcome;
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_coordination::catalog::{Catalog, Change};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_postgres::{Error, StagedDdl, Tables};
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::DdlMode;
 
 use super::object_locks::ObjectLocks;

@@ -8,7 +8,7 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::random::new_chain_id;
-use streamkeeper_dataflow::queryable::TableLocation;
+use streamkeeper_queryable::TableLocation;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 

@@ -10,8 +10,8 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use arrow::ipc::reader::StreamReader;
 use arrow::ipc::writer::StreamWriter;
-use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteId};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_queryable::writes::{DecidingWrite, WriteId};
 
 /// The key in the stored rows' schema metadata that holds the write's other fields, as JSON.
 const METADATA_KEY: &str = "write";

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::queryable::writes::WriteId;
+use streamkeeper_queryable::writes::WriteId;
 
 use crate::materialized_table::rows::Epoch;
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
-use streamkeeper_dataflow::queryable::{ShardError, directory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
+use streamkeeper_queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
+use streamkeeper_queryable::{ShardError, directory};
 
 use super::PreparedWrite;
 use super::session::{announce_change, apply_write};

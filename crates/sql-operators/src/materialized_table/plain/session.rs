@@ -1,4 +1,4 @@
-//! The shard's side of one write: see [`streamkeeper_dataflow::queryable::writes`] for the protocol.
+//! The shard's side of one write: see [`streamkeeper_queryable::writes`] for the protocol.
 //!
 //! Invariant: no outcome is reported before a checkpoint holds every write that the outcome depends on. That
 //! includes a rejection, because the conflicting row could still be rolled back.
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::queryable::ShardError;
-use streamkeeper_dataflow::queryable::writes::{
-    DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
-};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::ShardError;
+use streamkeeper_queryable::writes::{
+    DecidingWrite, StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
+};
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::to_arrow_schema;
 

@@ -3,11 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::queryable::writes::{
-    StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
-};
-use streamkeeper_dataflow::queryable::{Request, ShardQuery, served};
 use streamkeeper_dataflow::snapshot::state::StateSegment;
+use streamkeeper_queryable::writes::{StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession};
+use streamkeeper_queryable::{Request, ShardQuery, served};
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_types::schema::{Field, TypeKind};
 

@@ -4,8 +4,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::index::IndexQuery;
-use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, ShardQuery};
+use streamkeeper_queryable::index::IndexQuery;
+use streamkeeper_queryable::{ShardChunk, ShardError, ShardQuery};
 
 use super::{Reader, ShouldContinue};
 use crate::materialized_table::BATCH_ROWS;

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::{concat_batches, filter_record_batch};
 use streamkeeper_dataflow::backend::store::ChunkReader;
-use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
-use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
-use streamkeeper_dataflow::queryable::{
-    self, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
-};
+use streamkeeper_dataflow::graph::serving::JobProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_queryable::writes::{WriteId, WriteSession};
+use streamkeeper_queryable::{
+    self as queryable, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
+};
 
 use super::Shard;
 use super::index_reads::PendingIndexRead;

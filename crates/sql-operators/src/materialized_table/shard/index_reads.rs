@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::queryable::ShardError;
-use streamkeeper_dataflow::queryable::index::{IndexColumn, IndexQuery};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
+use streamkeeper_queryable::ShardError;
+use streamkeeper_queryable::index::{IndexColumn, IndexQuery};
 use streamkeeper_sql_expr::spec::SortKey;
 
 use super::{Shard, ShardState};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::snapshot::entry::StateSemantics;
 use streamkeeper_dataflow::snapshot::generations::FIRST_GENERATION;
+use streamkeeper_queryable::sink_audit::attach_audit;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::backfill_stage::BackfillStage;
@@ -70,7 +71,7 @@ impl Lowering<'_> {
 
         let first_shard = self.plan.info.backfill_stages.len() * SHARDS_PER_STAGE;
         let audit = ServedResult { shape: shape.clone(), first_shard, sink: Some(external) };
-        self.plan.info.audits.0.insert(sink.table.name(), Arc::new(audit));
+        attach_audit(&mut self.plan.info, sink.table.name(), Arc::new(audit));
         first_shard
     }
 

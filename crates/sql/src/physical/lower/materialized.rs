@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::entry::StateSemantics;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::sink_audit::attach_audit;
+use streamkeeper_queryable::standby;
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_expr::shape::Shape;
@@ -129,11 +131,12 @@ impl Lowering<'_> {
         };
 
         let make_standby = make.clone();
-        self.plan.open_standby = Some(Arc::new(move |context: &_| make_standby().open_standby(context)));
+        self.plan.register_standby =
+            Some(standby::registrar(move |context| make_standby().open_standby(context)));
 
         let node = self.table_state_node(OperatorKind::MaterializedTable, table, &shape, make);
         let audit = ServedResult { shape: shape.clone(), first_shard: 0, sink: None };
-        self.plan.info.audits.0.insert(table.name(), Arc::new(audit));
+        attach_audit(&mut self.plan.info, table.name(), Arc::new(audit));
         self.plan.serves_table = true;
         if is_by_key {
             self.chain(stream, node)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use streamkeeper_connector_api::sharing::ReaderObserver;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_connectors::table::create_source;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::materialized_table::{
     ShardWriter, SourceCopies, SourceCopy, Subscription, TableChangelogOperator,

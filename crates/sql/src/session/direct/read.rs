@@ -14,7 +14,7 @@ use arrow::compute::concat_batches;
 use sqlparser::ast::Query;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::data::batch::Rows as _;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::expr::budget::with_small_budget;
 use streamkeeper_sql_expr::expr::parameter::{Parameters, set_arguments};
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr, clock, literal_null};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::materialized_table::LocalTable;
 use streamkeeper_sql_parser::error::SqlError;

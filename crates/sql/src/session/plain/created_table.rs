@@ -1,6 +1,6 @@
 //! Identifies the table to drop if its `CREATE TABLE … AS` fails.
 
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 
 use super::table_name;

@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_operators::materialized_table::TableTransaction;
+use streamkeeper_start::launch::launch;
 
 use super::TableHost;
 use crate::session::direct::keys::Keys;

@@ -10,9 +10,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::TableName;
+use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_sql_planner::catalog::altered_table::AlteredTable;
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::catalog::{CatalogTable, ObjectPath, permanent_path};

@@ -5,9 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use streamkeeper_dataflow::queryable::writes::TableHost;
-use streamkeeper_dataflow::queryable::{Directory, TableName};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::writes::TableHost;
+use streamkeeper_queryable::{Directory, TableName};
 use streamkeeper_sql_operators::materialized_table::{RenewingHost, TableTransaction};
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};

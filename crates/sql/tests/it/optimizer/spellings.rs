@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::job::launch;
+use streamkeeper_start::launch::launch;
 
 use super::{plan_job, star_schema_session};
 use crate::join_support::Random;

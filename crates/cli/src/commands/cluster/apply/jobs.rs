@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use streamkeeper_cluster::projects::{Comparison, NamedJob, NamedJobStatus};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::FROM_NOW;
-use streamkeeper_dataflow::snapshot::sink_change::SinkAction;
 use streamkeeper_sql::config::RESNAPSHOT;
+use streamkeeper_start::sink_change::SinkAction;
 
 use super::Apply;
 use super::desired::{Desired, Planned};

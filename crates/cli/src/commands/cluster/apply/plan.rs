@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_text::one_line;
 
 use super::record::Record;

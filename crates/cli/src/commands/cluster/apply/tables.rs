@@ -8,7 +8,7 @@ use streamkeeper_cluster::projects::{CatalogPreview, Comparison};
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest};
 use streamkeeper_coordination::catalog::{Change, ObjectName};
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::Session;
 use streamkeeper_sql_parser::parser::parse_statement;
 use streamkeeper_sql_planner::catalog::{DEFAULT_DATABASE, DatabasePath, permanent_path};

@@ -5,7 +5,7 @@ use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::catalog::{CatalogObject, Change, ObjectKind};
 use streamkeeper_coordination::jobs::JobRole;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::backfills::{switching_error, upgrade_request};
 use super::oracle::details_of;

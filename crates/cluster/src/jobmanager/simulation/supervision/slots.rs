@@ -4,7 +4,7 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{JobSpec, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::session::{Session, compare_and_set};
 use super::versions::slots_of;

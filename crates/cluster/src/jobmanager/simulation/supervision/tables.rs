@@ -5,7 +5,7 @@ use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec};
 use streamkeeper_coordination::{Error as CoordinationError, Versioned};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_queryable::TableName;
 
 use super::backfills::upgrade_request;
 use super::oracle::{details_of, is_caught_up};

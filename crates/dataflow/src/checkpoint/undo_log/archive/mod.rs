@@ -29,5 +29,4 @@ mod store;
 pub use self::garbage::{Garbage, find_garbage, prune_archive};
 pub(crate) use self::recorder::ArchiveRecorder;
 pub(in crate::checkpoint) use self::restore_point::RestorePoint;
-pub(crate) use self::revert::find_stale_sinks_on_resume;
-pub use self::revert::{StaleCause, StaleSink, find_stale_sinks};
+pub use self::revert::{StaleCause, StaleSink, find_stale_sinks, find_stale_sinks_on_resume};

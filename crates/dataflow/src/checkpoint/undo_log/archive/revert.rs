@@ -101,7 +101,7 @@ pub fn find_stale_sinks(
 }
 
 /// The sinks that another run has written since the `latest` checkpoint of the chain in `storage`.
-pub(crate) fn find_stale_sinks_on_resume(
+pub fn find_stale_sinks_on_resume(
     plan: &PlanInfo,
     storage: &CheckpointStorage,
     latest: &Manifest,

@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::queryable::writes::{TableHost, WriteId};
-use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::writes::{TableHost, WriteId};
+use streamkeeper_queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
 
 use super::{Interruption, TableTransaction};
 use crate::materialized_table::plain::{LocalTable, SequencePositions};

@@ -10,9 +10,9 @@
 
 use std::cell::RefCell;
 
-use streamkeeper_dataflow::queryable::writes::{DecidingWrite, TableHost, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_queryable::writes::{DecidingWrite, TableHost, WriteRequest, WriteResponse};
 
 use super::{Interruption, RenewingHost, TableTransaction};
 

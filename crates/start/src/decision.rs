@@ -6,23 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use super::predecessors::{Version, find_predecessors, is_same_table};
-use super::sink_change::{Remedy, SinkAction, SinkChange};
-use super::sink_results::SinkResult;
-use super::table_identity::{KnownSink, KnownSinks, SinkRows, TableIdentity};
+use streamkeeper_dataflow::config::Choice;
+use streamkeeper_dataflow::snapshot::predecessors::{Version, find_predecessors, is_same_table};
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
+use streamkeeper_dataflow::snapshot::table_identity::{KnownSink, KnownSinks, SinkRows, TableIdentity};
 
-/// What the user has chosen for the sinks that would not hold their query's result.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Choice {
-    /// They are backfilled if that loses no row. Otherwise the start is refused.
-    #[default]
-    Automatic,
-    /// They keep their rows.
-    FromNow,
-    /// These sinks are backfilled in any case; without a name, all keyed sinks. A name may omit its catalog and
-    /// database.
-    Reread(Vec<String>),
-}
+use super::sink_change::{Remedy, SinkAction, SinkChange};
 
 /// When a start can backfill a sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,11 +4,16 @@
 //! A subtask [serves](serve) its rows as a [`Shard`]. A [`Directory`] locates the shards of a table, in this
 //! process or in others.
 //!
+//! - [`versions`]: the versions that a shard serves; [`standby`]: serving while a job restarts
+//! - [`index`]: reads from an index; [`writes`]: writes to plain tables
+//! - [`sink_audit`]: how a backfill reads its result, to compare it with a sink
+//!
 //! Invariant: a shard exposes the rows of a completed checkpoint, so readers never see rows that a restart
 //! rolls back. Shards with the same [`Version`] form a consistent snapshot.
 
 pub mod index;
-pub(crate) mod standby;
+pub mod sink_audit;
+pub mod standby;
 pub mod versions;
 pub mod writes;
 
@@ -19,12 +24,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use arrow::array::RecordBatch;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::graph::serving::JobProgress;
 use streamkeeper_diagnostics::CodedError;
 
 use self::index::IndexQuery;
-use self::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
+use self::versions::{Provenance, ShardDetails, TableVersion};
 use self::writes::{WriteId, WriteSession};
-use crate::base::ids::CheckpointId;
 
 /// The name of a table in a cluster's catalog.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,15 +1,10 @@
-//! The verdict of the [start decision](super::start) on one sink, and its wording.
+//! The verdict of the [start decision](super::decision) on one sink, and its wording.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
-/// Key of the choice to keep the rows of the sinks.
-pub const FROM_NOW: &str = "execution.state-recovery.from-now";
-
-/// Key of the choice to backfill all keyed sinks.
-pub const REREAD: &str = "execution.state-recovery.reread";
+use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
 
 /// How a start treats a sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,20 +1,21 @@
-//! Gathers what the [start decision](crate::snapshot::start) needs from the tables' servers and from the restored
+//! Gathers what the [start decision](crate::decision) needs from the tables' servers and from the restored
 //! state. Nothing here changes either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::base::error::{Error, OperatorResult};
-use crate::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
-use crate::checkpoint::inherit::state_mapping;
-use crate::checkpoint::undo_log::{StaleSink, has_initial_log};
-use crate::graph::JobGraph;
-use crate::snapshot::manifest::{Manifest, StoredPlan};
-use crate::snapshot::plan::PlanInfo;
-use crate::snapshot::predecessors::Version;
-use crate::snapshot::sink_results::{SinkResult, respell_sinks};
-use crate::snapshot::start::{Contents, SinkFindings};
-use crate::snapshot::table_identity::{KnownSinks, TableIdentity, TableProbe};
+use streamkeeper_dataflow::base::error::{Error, OperatorResult};
+use streamkeeper_dataflow::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
+use streamkeeper_dataflow::checkpoint::inherit::state_mapping;
+use streamkeeper_dataflow::checkpoint::undo_log::{StaleSink, has_initial_log};
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::snapshot::manifest::{Manifest, StoredPlan};
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
+use streamkeeper_dataflow::snapshot::predecessors::Version;
+use streamkeeper_dataflow::snapshot::sink_results::{SinkResult, respell_sinks};
+use streamkeeper_dataflow::snapshot::table_identity::{KnownSinks, TableIdentity, TableProbe};
+
+use crate::decision::{Contents, SinkFindings};
 
 /// How many tables are probed at a time, so that a server that is down delays a start only a few times.
 const MAX_CONCURRENT_PROBES: usize = 16;

@@ -1,11 +1,11 @@
 //! The interface through which a backfill compares its result with the rows that it would replace.
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
-use crate::base::error::OperatorResult;
-use crate::queryable::TableLocation;
+use streamkeeper_dataflow::base::error::OperatorResult;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
+
+use crate::TableLocation;
 
 /// How a record of a table changes the rows of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,20 +75,12 @@ pub trait SinkAudit: Send + Sync {
     fn find_rejected(&self, shards: &TableLocation, limit: u64) -> OperatorResult<RejectedRows>;
 }
 
-/// The audits of the sinks whose results a job serves, by sink name.
-#[derive(Clone, Default)]
-pub struct SinkAudits(pub BTreeMap<String, Arc<dyn SinkAudit>>);
-
-impl fmt::Debug for SinkAudits {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
-    }
+/// Records in a job's plan that the job serves the result of `sink`.
+pub fn attach_audit(plan: &mut PlanInfo, sink: String, audit: Arc<dyn SinkAudit>) {
+    plan.audits.0.insert(sink, Arc::new(audit));
 }
 
-impl PartialEq for SinkAudits {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.keys().eq(other.0.keys())
-    }
+/// The audit of `sink`, if the job serves that sink's result.
+pub fn find_audit(plan: &PlanInfo, sink: &str) -> Option<Arc<dyn SinkAudit>> {
+    plan.audits.0.get(sink)?.downcast_ref().cloned()
 }
-
-impl Eq for SinkAudits {}

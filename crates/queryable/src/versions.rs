@@ -3,14 +3,14 @@
 //! Invariant: a [`TableVersion`] names the same rows for as long as any shard serves it.
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::graph::serving::JobProgress;
 
 use super::{SERVED_SHARDS, TableName, Version};
-use crate::base::ids::CheckpointId;
 
 /// A version of a table, unique across the jobs that successively refresh the table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableVersion {
-    /// The [checkpoint chain id](crate::job::JobConfig::chain_id) of the job that holds the rows.
+    /// The [checkpoint chain id](streamkeeper_dataflow::job::JobConfig::chain_id) of the job that holds the rows.
     #[serde(rename = "lineage")]
     pub chain_id: String,
     /// The version within that job.
@@ -43,19 +43,8 @@ pub struct ShardDetails {
     pub versions: Vec<Provenance>,
 }
 
-/// The state of a job's tasks in one process, as its executor reports it to the job's shards.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct JobProgress {
-    /// The first completed checkpoint at which no source had a backlog.
-    pub caught_up_at: Option<CheckpointId>,
-    /// Whether no task has changed since the latest completed checkpoint.
-    pub is_idle: bool,
-    /// Whether the job's sources are paused.
-    pub is_suspended: bool,
-}
-
 /// Passes a job's progress to its shards in this process.
-pub(crate) fn report_progress(chain_id: &str, progress: JobProgress) {
+pub fn report_progress(chain_id: &str, progress: JobProgress) {
     for shard in SERVED_SHARDS.lock().get(chain_id).into_iter().flat_map(|shards| shards.values()) {
         shard.on_progress(progress);
     }

@@ -29,8 +29,8 @@ pub struct WriteId(pub [u8; 16]);
 impl WriteId {
     /// Creates an id that no other write has.
     pub fn random() -> Self {
-        let high = u128::from(crate::base::random::random());
-        let low = u128::from(crate::base::random::random());
+        let high = u128::from(streamkeeper_dataflow::base::random::random());
+        let low = u128::from(streamkeeper_dataflow::base::random::random());
         Self((high << 64 | low).to_le_bytes())
     }
 }

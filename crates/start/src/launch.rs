@@ -3,32 +3,27 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use streamkeeper_dataflow::base::error::Error;
+use streamkeeper_dataflow::base::random::new_chain_id;
+use streamkeeper_dataflow::base::time::{Clock, SystemClock};
+use streamkeeper_dataflow::checkpoint::flink::FlinkRestore;
+use streamkeeper_dataflow::checkpoint::import::import;
+use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
+use streamkeeper_dataflow::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
+use streamkeeper_dataflow::checkpoint::resume::{ResumeOutcome, ResumePoint};
+use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
+use streamkeeper_dataflow::checkpoint::undo_log::{find_stale_sinks, find_stale_sinks_on_resume};
+use streamkeeper_dataflow::config::JobSettings;
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::{JobHandle, check_not_drained, job_config, open, start};
+use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
 use streamkeeper_diagnostics::warn;
 
 use super::local_decision::LocalStart;
-use super::{JobConfig, JobHandle, check_not_drained, open, start};
-use crate::base::error::Error;
-use crate::base::random::new_chain_id;
-use crate::base::time::{Clock, SystemClock};
-use crate::checkpoint::coordinator::CoordinatorConfig;
-use crate::checkpoint::flink::FlinkRestore;
-use crate::checkpoint::import::import;
-use crate::checkpoint::liveness::is_alive_elsewhere;
-use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
-use crate::checkpoint::resume::{ResumeOutcome, ResumePoint};
-use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
-use crate::checkpoint::undo_log::{find_stale_sinks, find_stale_sinks_on_resume};
-use crate::config::JobSettings;
-use crate::data::live_config::ConfigSnapshot;
-use crate::graph::JobGraph;
-use crate::snapshot::event_time::EventTimeReset;
-use crate::snapshot::sink_change::notices;
-use crate::snapshot::start::Decision;
-
-/// Capacity of a channel between two subtasks.
-const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
+use crate::decision::Decision;
+use crate::sink_change::notices;
 
 /// Maximum number of attempts to import a live run's latest checkpoint.
 const MAX_FORK_ATTEMPTS: usize = 5;
@@ -127,8 +122,7 @@ pub fn launch_with_reset(
         None
     };
     let mut job = start(graph, job_config(name, chain_id, settings, config), storage, restore)?;
-    job.checkpoints = checkpoints;
-    job.start_notices = notices(&decision.changes);
+    job.describe_start(checkpoints, notices(&decision.changes));
     Ok(job)
 }
 
@@ -217,33 +211,4 @@ fn create_chain(settings: &JobSettings) -> Result<(CheckpointStorage, String), E
         None => CheckpointStorage::in_memory(&chain_id)?,
     };
     Ok((storage, chain_id))
-}
-
-/// Builds a job's execution configuration from its settings.
-pub fn job_config(
-    name: &str,
-    chain_id: String,
-    settings: &JobSettings,
-    config: Arc<ConfigSnapshot>,
-) -> JobConfig {
-    let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-    JobConfig {
-        name: name.to_owned(),
-        chain_id,
-        checkpointing: CoordinatorConfig {
-            interval_ms: settings.checkpoint_interval.map(ms),
-            early_interval_ms: settings.early_checkpoint_interval.map(ms),
-            timeout_ms: ms(settings.checkpoint_timeout),
-            min_pause_ms: ms(settings.min_pause),
-            tolerable_failures: settings.tolerable_failures,
-        },
-        num_retained: settings.num_retained,
-        incremental: settings.incremental,
-        restart: settings.restart.clone(),
-        channel_capacity_bytes: CHANNEL_CAPACITY_BYTES,
-        buffer_timeout: settings.buffer_timeout,
-        cancellation: settings.cancellation,
-        config,
-        allow_non_restored_state: settings.allow_non_restored_state,
-    }
 }

@@ -10,13 +10,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::error::OperatorResult;
+use streamkeeper_dataflow::base::ids::CheckpointId;
+use streamkeeper_dataflow::graph::serving::{JobProgress, RegisterStandby, StandbySlot};
 
 use super::versions::TableVersion;
 use super::{
     Request, SERVED_SHARDS, Shard, ShardError, ShardQuery, ShardResponse, Version, restoring_error,
     task_shard,
 };
-use crate::base::ids::CheckpointId;
 
 /// For this long, subscribers wait for the restarted task instead. They reread the table from each shard that they
 /// follow, and most restarts are short.
@@ -27,7 +30,7 @@ static STANDBY_SHARDS: Mutex<BTreeMap<String, BTreeMap<usize, Arc<StandbyShard>>
     Mutex::new(BTreeMap::new());
 
 /// Routes each request to the restored checkpoint, or to the shard of the restarted task.
-pub(crate) struct StandbyShard {
+struct StandbyShard {
     chain_id: String,
     subtask: usize,
     checkpoint: CheckpointId,
@@ -35,19 +38,32 @@ pub(crate) struct StandbyShard {
     version: Version,
     registered_at: Instant,
     /// Set once the checkpoint is restored.
-    pub(crate) rows: OnceLock<Arc<dyn Shard>>,
+    rows: OnceLock<Arc<dyn Shard>>,
 }
 
 /// A guard that keeps a standby shard registered until it is dropped.
-pub(crate) struct StandbyRegistration(pub(crate) Arc<StandbyShard>);
+struct StandbyRegistration(Arc<StandbyShard>);
+
+/// Lets the runtime register a table's standby shards. `open` restores one subtask's rows as a read-only shard.
+pub fn registrar(
+    open: impl Fn(&OperatorContext) -> OperatorResult<Arc<dyn Shard>> + Send + Sync + 'static,
+) -> RegisterStandby {
+    let open = Arc::new(open);
+    Arc::new(move |chain_id, subtask, checkpoint, attempt| {
+        let registration = register(chain_id, subtask, checkpoint, attempt);
+        let (shard, open) = (registration.0.clone(), open.clone());
+        let restore = move |context: &OperatorContext, progress: JobProgress| {
+            let rows = open(context)?;
+            rows.on_progress(progress);
+            shard.rows.get_or_init(|| rows);
+            Ok(())
+        };
+        StandbySlot { registration: Box::new(registration), restore: Box::new(restore) }
+    })
+}
 
 /// Registers a standby shard for `checkpoint`, from which `attempt` is about to start. The subtask must have none.
-pub(crate) fn register(
-    chain_id: &str,
-    subtask: usize,
-    checkpoint: CheckpointId,
-    attempt: u32,
-) -> StandbyRegistration {
+fn register(chain_id: &str, subtask: usize, checkpoint: CheckpointId, attempt: u32) -> StandbyRegistration {
     // A task of an earlier attempt may still be stopping, and may have missed the checkpoint's completion.
     if let Some(shards) = SERVED_SHARDS.lock().get_mut(chain_id) {
         shards.remove(&subtask);
@@ -121,7 +137,7 @@ impl Shard for StandbyShard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::queryable::{ExpectedSchema, serve, served};
+    use crate::{ExpectedSchema, serve, served};
 
     /// A shard that responds with its name as the error.
     struct NamedShard(&'static str);

@@ -1,17 +1,18 @@
-//! Applies the [start decision](crate::snapshot::start) to a job that runs without a cluster.
+//! Applies the [start decision](crate::decision) to a job that runs without a cluster.
+
+use streamkeeper_dataflow::base::error::Error;
+use streamkeeper_dataflow::checkpoint::undo_log::StaleSink;
+use streamkeeper_dataflow::config::JobSettings;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::snapshot::manifest::Manifest;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 
 use super::findings::{
     RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, mark_stateless_sinks,
     probe_sinks,
 };
-use crate::base::error::Error;
-use crate::checkpoint::undo_log::StaleSink;
-use crate::config::JobSettings;
-use crate::graph::JobGraph;
-use crate::snapshot::manifest::Manifest;
-use crate::snapshot::plan::PlanInfo;
-use crate::snapshot::sink_change::refusal;
-use crate::snapshot::start::{Backfills, Decision, SinkFindings, Start};
+use crate::decision::{Backfills, Decision, SinkFindings, Start};
+use crate::sink_change::refusal;
 
 /// A job that is about to run in this process.
 pub(super) struct LocalStart<'a> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::snapshot::sink_change::refusal;
+use crate::sink_change::refusal;
 
 fn table(server: &str) -> TableIdentity {
     TableIdentity { server: server.to_owned(), name: "public.t".to_owned(), id: Some("16384".to_owned()) }
