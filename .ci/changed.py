@@ -57,6 +57,7 @@ SYSTEM_TESTS = {
     "derive/": "",
     "fuzz/": "",
     "table/": "",
+    "test-imports/": "",
 }
 # Code whose Rust tests are in another package, besides its own.
 TESTING_PACKAGES = {
@@ -99,6 +100,7 @@ def add_crate_file(selection: Selection, path: str) -> bool:
 
     # Clippy checks the whole workspace, so a change that breaks a dependent crate is found.
     selection.steps.update(("fmt", "clippy"))
+    selection.packages.add("streamkeeper-test-imports")
     selection.packages.add(tomllib.loads(manifest.read_text())["package"]["name"])
     if package := first_match(TESTING_PACKAGES, path):
         selection.packages.add(package)

@@ -1,4 +1,3 @@
 //! Integration tests that run a whole cluster in one process, connected over loopback.
-mod imports;
 mod jobs;
 mod rest;

@@ -10,12 +10,12 @@ use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Rows};
 use streamkeeper_dataflow::executor::cancellation::{CancellationConfig, left_behind};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, };
-use streamkeeper_start::launch::launch;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql_parser::parser::parse_script;
+use streamkeeper_start::launch::launch;
 
 /// A summary of the rows that a query has emitted.
 #[derive(Default, Clone)]

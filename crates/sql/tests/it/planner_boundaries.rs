@@ -1,5 +1,4 @@
-//! Checks that the planner knows connectors and functions only by their capabilities, and that the SQL crates
-//! do not depend on the implementations that they abstract.
+//! Checks that the planner knows connectors and functions only by their capabilities.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,8 +6,6 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_connectors::registry::all_names;
 use streamkeeper_sql_expr::expr::functions::lookup;
-
-use crate::layers::rust_files;
 
 const PLANNER_DIRECTORIES: [&str; 4] =
     ["sql-planner/src", "sql/src/analysis", "sql/src/optimizer", "sql/src/physical"];
@@ -19,6 +16,13 @@ const SYNTAX: [&str; 7] = ["ARRAY", "CASE", "COALESCE", "FIELD", "ROW", "LEFT", 
 
 fn crates_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn rust_files(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| rust_files(&entry.unwrap().path())).collect(),
+        Err(_) => Vec::from_iter((path.extension() == Some("rs".as_ref())).then(|| path.to_owned())),
+    }
 }
 
 /// The texts between adjacent double quotes, outside of comments and inline tests. They include all string
@@ -72,37 +76,4 @@ fn planner_names_no_function_after_binding() {
 fn literal_scan_skips_comments_and_tests() {
     let texts = quoted_texts("f('\"', \"a\") // \n  // \"b\"\nmod tests {\n\"c\"");
     assert_eq!(["a", "b", "c"].map(|text| texts.contains(&text)), [true, false, false]);
-}
-
-/// The workspace crates that a crate needs to build, directly or not.
-fn dependencies(name: &str) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    let mut pending = vec![name.to_owned()];
-    while let Some(name) = pending.pop() {
-        let manifest = fs::read_to_string(crates_directory().join(name).join("Cargo.toml")).unwrap();
-        let sections = manifest.split("\n[").filter(|section| section.starts_with("dependencies]"));
-        for line in sections.flat_map(str::lines) {
-            let Some(entry) = line.strip_prefix("streamkeeper-") else { continue };
-            let dependency = entry.split(['.', ' ']).next().unwrap();
-            if found.insert(dependency.to_owned()) {
-                pending.push(dependency.to_owned());
-            }
-        }
-    }
-    found
-}
-
-#[test]
-fn sql_crates_do_not_depend_on_implementations() {
-    for (name, forbidden) in [
-        ("sql-parser", "dataflow"),
-        ("sql-planner", "connectors"),
-        ("sql-planner", "flink-connectors"),
-        ("sql-planner", "sql-operators"),
-        ("sql-operators", "connectors"),
-        ("sql-operators", "sql-planner"),
-    ] {
-        assert!(!dependencies(name).contains(forbidden), "`{name}` depends on `{forbidden}`");
-        assert!(dependencies("postgres").contains(forbidden), "the scan misses `{forbidden}`");
-    }
 }

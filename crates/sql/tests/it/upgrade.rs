@@ -6,23 +6,23 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
+use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, };
-use streamkeeper_start::launch::launch;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_dataflow::snapshot::entry::EntryContent;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StateEntry, VERSION};
 use streamkeeper_dataflow::snapshot::plan::{PlanRecord, READERS};
 use streamkeeper_dataflow::snapshot::predecessors::Version;
-use streamkeeper_start::sink_change::SinkAction;
-use streamkeeper_dataflow::config::Choice;
-use streamkeeper_start::decision::{Backfills, SinkFindings, Start};
 use streamkeeper_dataflow::snapshot::state::StateKind;
 use streamkeeper_sql::config;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
+use streamkeeper_start::decision::{Backfills, SinkFindings, Start};
+use streamkeeper_start::launch::launch;
+use streamkeeper_start::sink_change::SinkAction;
 
 fn session(directory: &Path) -> Session {
     let mut session = Session::new(config::new());

@@ -157,7 +157,7 @@ fn layer_of(path: &str, layers: &[&str]) -> Option<usize> {
     layers.iter().position(|entry| entry.split(' ').any(|name| Path::new(path).starts_with(name)))
 }
 
-pub(crate) fn rust_files(path: &Path) -> Vec<PathBuf> {
+fn rust_files(path: &Path) -> Vec<PathBuf> {
     if path.is_dir() {
         fs::read_dir(path).unwrap().flat_map(|entry| rust_files(&entry.unwrap().path())).collect()
     } else if path.extension().is_some_and(|extension| extension == "rs") {
