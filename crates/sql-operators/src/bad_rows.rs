@@ -13,7 +13,6 @@ use streamkeeper_sql_expr::expr::budget::Slicer;
 use streamkeeper_sql_expr::expr::equality::in_order;
 use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
 use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, Expr, ExprRef};
-use streamkeeper_sql_expr::udf::take_bad_row_error;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
@@ -154,7 +153,7 @@ struct NullOnError(ExprRef);
 impl Expr for NullOnError {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let result = self.0.eval(batch);
-        if result.is_ok() || !take_bad_row_error() {
+        if !result.as_ref().is_err_and(EvalError::is_bad_row) {
             return result;
         }
 

@@ -27,7 +27,6 @@ use streamkeeper_sql_expr::expr::subset::select_rows;
 use streamkeeper_sql_expr::expr::watermark::{bind_watermark, reads_watermark};
 use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 use streamkeeper_sql_expr::spec::CalcSpec;
-use streamkeeper_sql_expr::udf::task_failure;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::Field;
 
@@ -255,7 +254,7 @@ pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult
 }
 
 pub(crate) fn to_operator_error(error: EvalError) -> OperatorError {
-    task_failure(error)
+    error.into_task_failure()
 }
 
 #[cfg(test)]

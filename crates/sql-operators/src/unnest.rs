@@ -24,7 +24,7 @@ use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
 use streamkeeper_sql_expr::expr::budget::Slicer;
 use streamkeeper_sql_expr::gather::{NO_ROW, take_rows};
 use streamkeeper_sql_expr::spec::UnnestSpec;
-use streamkeeper_sql_expr::udf::{UserFunction, task_failure};
+use streamkeeper_sql_expr::udf::UserFunction;
 use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::TypeKind;
@@ -177,7 +177,7 @@ impl Unnest {
             return Ok(());
         };
         let Some(finisher) = function.evaluation.finisher() else { return Ok(()) };
-        let rows = finisher.finish().map_err(|error| task_failure(error.0.context(&function.name)))?;
+        let rows = finisher.finish().map_err(|error| error.context(&function.name).into_task_failure())?;
         // Emit nothing for an empty result, because an outer join must not pad the last row again.
         if rows.as_list_opt::<i32>().is_none_or(|rows| rows.values().is_empty()) {
             return Ok(());

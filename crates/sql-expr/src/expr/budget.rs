@@ -94,7 +94,7 @@ impl Budget {
             return Err(StopReason::Split);
         }
         if self.peak_bytes > MAX_BYTES {
-            return Err(StopReason::Failed(EvalError(SqlState::ProgramLimitExceeded.error(format!(
+            return Err(StopReason::Failed(EvalError::aborted(SqlState::ProgramLimitExceeded.error(format!(
                 "the expression needs at least {} MiB, which exceeds the limit of {} MiB. Use shorter values",
                 self.peak_bytes >> 20,
                 MAX_BYTES >> 20
@@ -104,26 +104,28 @@ impl Budget {
         let granted = MAX_BYTES.min(self.peak_bytes + self.peak_bytes / 4);
         self.reservation = None;
         let reservation = Reservation::new(granted.saturating_mul(RESERVATION_FACTOR), "the expression");
-        self.reservation = Some(reservation.map_err(|error| StopReason::Failed(EvalError::new(error)))?);
+        self.reservation = Some(reservation.map_err(|error| StopReason::Failed(EvalError::aborted(error)))?);
         self.granted_bytes = granted;
         Ok(())
     }
 
     fn check_cancellation(&mut self) {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            self.stop = Some(StopReason::Failed(EvalError::new("the evaluation has timed out")));
+            self.stop = Some(StopReason::Failed(EvalError::aborted("the evaluation has timed out")));
         }
         if let Err(error) = interrupt::check()
             && self.depth > 0
         {
-            self.stop = Some(StopReason::Failed(EvalError::new(error)));
+            self.stop = Some(StopReason::Failed(EvalError::aborted(error)));
         }
     }
 
     fn status(&self) -> Result<(), EvalError> {
         match &self.stop {
             None => Ok(()),
-            Some(StopReason::Split) => Err(EvalError::new("the batch must be evaluated in smaller slices")),
+            Some(StopReason::Split) => {
+                Err(EvalError::aborted("the batch must be evaluated in smaller slices"))
+            }
             Some(StopReason::Failed(error)) => Err(error.clone()),
         }
     }
@@ -216,11 +218,6 @@ pub(super) fn poll(bytes: usize) -> Option<()> {
 /// Forbids repeating the current evaluation, because it has a side effect: a UDF call, or a seeded `RAND`.
 pub(super) fn forbid_retry() {
     BUDGET.with_borrow_mut(|budget| budget.may_split = false);
-}
-
-/// Whether the current evaluation has exceeded its budget or was cancelled.
-pub(crate) fn has_stopped() -> bool {
-    BUDGET.with_borrow(|budget| budget.stop.is_some())
 }
 
 /// Runs evaluations outside of a task, where they cannot be cancelled. Returns `None` if they take longer than

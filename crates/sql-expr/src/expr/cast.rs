@@ -205,7 +205,7 @@ fn parse_error(text: &str, to: &DataType) -> EvalError {
     };
     let name = to.kind.to_string();
     let article = if name.starts_with(['A', 'I']) { "an" } else { "a" };
-    EvalError(
+    EvalError::new(
         SqlState::InvalidTextRepresentation
             .error(format!("CAST: '{text}' is not {article} {name}; {advice}")),
     )
@@ -402,7 +402,7 @@ pub(super) fn timestamp_array(
             let nanos = |time: NaiveDateTime| {
                 let nanos = time.and_utc().timestamp_nanos_opt();
                 match (nanos.and_then(|nanos| nanos.checked_sub(nanos.rem_euclid(unit))), on_error) {
-                    (None, OnError::Fail) => Err(EvalError::new(format!("CAST: {}", out_of_range(time).0))),
+                    (None, OnError::Fail) => Err(EvalError::new(format!("CAST: {}", out_of_range(time)))),
                     (None, OnError::Saturate) => {
                         Ok(Some(if time < NaiveDateTime::default() { i64::MIN } else { i64::MAX }))
                     }

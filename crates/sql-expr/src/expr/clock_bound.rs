@@ -74,7 +74,7 @@ impl ClockBound {
         let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), Vec::new(), &options)?;
         let _clock = clock::freeze_at(now_ms);
         let value = self.0.eval(&row).and_then(|value| value.into_array(1));
-        let value = value.map_err(|error| OperatorError::from(error.0))?;
+        let value = value.map_err(|error| OperatorError::coded(error, false))?;
         match ordinals(&*value)?.pop() {
             Some(ordinal) if value.null_count() == 0 => Ok(ordinal),
             _ => Err(OperatorError::fatal("the bound of a temporal filter is NULL")),

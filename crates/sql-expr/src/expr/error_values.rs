@@ -15,7 +15,7 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::budget::{self, Frame};
+use super::budget::Frame;
 use super::call_site::{CallSite, split_label};
 use super::error_rows::{ReadColumns, message_of};
 use super::failed_results::{VALID_RESULT, ValidResultExpr};
@@ -23,11 +23,11 @@ use super::functions::signature::{Function, Volatility, internal};
 use super::infallible::{MARK, is_total};
 use super::infer::{FunctionError, typed_call};
 use super::{
-    ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, compile, literal_bigint,
+    ColumnarValue, EvalContext, EvalError, EvalErrorKind, Expr, ExprRef, ScalarExpr, compile, literal_bigint,
     literal_boolean, literal_null, literal_string,
 };
 use crate::batch_size::array_bytes;
-use crate::udf::{UdfKind, task};
+use crate::udf::UdfKind;
 
 const CHECKED: &str = "$CHECKED";
 const ERROR_OF: &str = "$ERROR_OF";
@@ -301,10 +301,10 @@ impl Expr for CheckedExpr {
             && errors.null_count() < errors.len()
             && let Some(message) = errors.iter().flatten().next().map(message_of)
         {
-            if message.starts_with(EXCEPTION_TAG) {
-                task::rethrow_exception();
-            }
-            return Err(EvalError(CodedError::from_stored(message.trim_start_matches(EXCEPTION_TAG))));
+            let is_exception = message.starts_with(EXCEPTION_TAG);
+            let kind = if is_exception { EvalErrorKind::UdfException } else { EvalErrorKind::BadValue };
+            let error = CodedError::from_stored(message.trim_start_matches(EXCEPTION_TAG));
+            return Err(EvalError::of_kind(kind, error));
         }
         self.value.eval(batch)
     }
@@ -338,7 +338,7 @@ impl CaptureExpr {
     /// The result for one row that has failed.
     fn failed_row(&self, row: &RecordBatch, error: &EvalError) -> Result<ArrayRef, EvalError> {
         let mut message = error.to_string();
-        if task::catch_exception() {
+        if error.kind() == EvalErrorKind::UdfException {
             message.insert(0, EXCEPTION_TAG);
         }
 
@@ -360,11 +360,6 @@ impl CaptureExpr {
             unreachable!("an attempt is a ROW")
         };
         Ok(Arc::new(StructArray::try_new(fields, vec![errors, values], None)?))
-    }
-
-    /// Whether the error that the operand has just returned may be captured.
-    fn may_capture(&self) -> bool {
-        self.is_enabled && !budget::has_stopped() && !task::is_worker_lost()
     }
 }
 
@@ -392,10 +387,9 @@ impl Expr for CaptureExpr {
                 self.attempts(no_errors(row_count), values.into_array(row_count)?)?
             }
             Ok(values) => return Ok(values),
-            Err(error) if row_count == 0 || !self.may_capture() => return Err(error),
+            Err(error) if row_count == 0 || !self.is_enabled || !error.is_bad_row() => return Err(error),
             Err(error) if row_count == 1 => self.failed_row(batch, &error)?,
             Err(_) => {
-                task::catch_exception();
                 frame.retain(0)?;
                 let half = row_count / 2;
                 let first = self.eval(&batch.slice(0, half))?.into_array(half)?;

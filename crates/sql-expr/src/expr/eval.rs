@@ -454,7 +454,7 @@ impl CallExpr {
     fn with_function_name(&self, error: EvalError) -> EvalError {
         // Strip the suffix of a PostgreSQL overload's name, as in `extract.date`.
         let name = self.name.split_once('.').map_or(self.name, |(name, _)| name);
-        if matches!(name, "/" | "%") { error } else { EvalError(error.0.context(name)) }
+        if matches!(name, "/" | "%") { error } else { error.context(name) }
     }
 
     /// Runs the kernel on slices with at most [`MAX_BATCH_BYTES`] of arguments. For a kernel that is linear
@@ -554,7 +554,7 @@ impl Expr for UserExpr {
         let checked = args.iter().try_for_each(|arg| reject_null_keys(arg, "the argument of a UDF"));
         let evaluate = |()| self.function.evaluation.evaluate(&args, rows, &self.data_type);
         let result = checked.map_err(EvalError::new).and_then(evaluate);
-        let result = result.map_err(|e| EvalError(e.0.context(&self.function.name)))?;
+        let result = result.map_err(|error| error.context(&self.function.name))?;
         frame.retain(array_bytes(&result))?;
         Ok(ColumnarValue::Array(result))
     }

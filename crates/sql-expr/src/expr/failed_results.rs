@@ -16,8 +16,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::infer::typed_call;
-use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr};
-use crate::udf::task;
+use super::{ColumnarValue, EvalError, EvalErrorKind, Expr, ExprRef, ScalarExpr};
 
 pub(super) const VALID_RESULT: &str = "$VALID_RESULT";
 
@@ -164,10 +163,9 @@ impl Expr for ValidResultExpr {
         };
 
         if let Some((_, error)) = failure.errors(&results).first() {
-            if failure == ResultFailure::Exception {
-                task::rethrow_exception();
-            }
-            return Err(EvalError::new(error.clone()));
+            let is_exception = failure == ResultFailure::Exception;
+            let kind = if is_exception { EvalErrorKind::UdfException } else { EvalErrorKind::BadValue };
+            return Err(EvalError::of_kind(kind, error.clone()));
         }
         Ok(ColumnarValue::Array(Arc::clone(failure.values(&results))))
     }

@@ -17,6 +17,7 @@ mod conditional;
 pub mod decimal;
 pub mod equality;
 pub mod equivalents;
+mod error;
 pub mod error_rows;
 pub mod error_values;
 mod eval;
@@ -51,13 +52,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::DataType;
 
 pub use self::cast_text::parse_decimal;
 pub use self::cast_text::shown;
+pub use self::error::EvalError;
+pub(crate) use self::error::EvalErrorKind;
 pub use self::eval::{EvalContext, compile};
 pub use self::infer::{FunctionError, call, cast};
 pub(crate) use self::literal::literal_interval_year_month;
@@ -210,24 +212,6 @@ pub trait Expr: fmt::Debug + Send + Sync {
 
 /// Shared, compiled expression.
 pub type ExprRef = Arc<dyn Expr>;
-
-/// An error from evaluating an expression.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct EvalError(pub CodedError);
-
-impl EvalError {
-    /// Creates an error from a message, or from another error, whose code it retains.
-    pub fn new(error: impl Into<CodedError>) -> Self {
-        Self(error.into())
-    }
-}
-
-impl From<EvalError> for CodedError {
-    fn from(error: EvalError) -> Self {
-        error.0
-    }
-}
 
 #[cfg(test)]
 mod tests;

@@ -109,7 +109,7 @@ fn datum(value: &ColumnarValue) -> Box<dyn Datum> {
 }
 
 fn division_by_zero(operation: std::fmt::Arguments<'_>) -> EvalError {
-    EvalError(SqlState::DivisionByZero.error(format!("division by zero in {operation}")))
+    EvalError::new(SqlState::DivisionByZero.error(format!("division by zero in {operation}")))
 }
 
 fn integer_arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {

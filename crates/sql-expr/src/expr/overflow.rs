@@ -59,7 +59,7 @@ pub(super) fn overflow_error(operation: impl Display, kind: &TypeKind) -> EvalEr
         TypeKind::Decimal { .. } => "; cast an operand to a wider DECIMAL, or to DOUBLE",
         _ => "",
     };
-    EvalError(
+    EvalError::new(
         SqlState::NumericValueOutOfRange.error(format!("{operation} is out of range for {kind}{remedy}")),
     )
 }

@@ -84,7 +84,7 @@ fn units_per_day(data_type: &ArrowType) -> i64 {
 
 /// The error for a time that 64 bits of nanoseconds cannot hold.
 pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
-    EvalError(SqlState::DatetimeFieldOverflow.error(format!(
+    EvalError::new(SqlState::DatetimeFieldOverflow.error(format!(
         "{time} is out of range: a timestamp with a precision of 7 to 9 covers the years 1678 to 2261; \
          use a precision of 6 or less"
     )))
@@ -93,7 +93,7 @@ pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
 fn result_out_of_range(data_type: &ArrowType) -> EvalError {
     match data_type {
         ArrowType::Timestamp(TimeUnit::Nanosecond, _) => out_of_range("the result"),
-        _ => EvalError(
+        _ => EvalError::new(
             SqlState::DatetimeFieldOverflow.error("the result is out of range for a date or timestamp"),
         ),
     }

@@ -17,7 +17,7 @@ mod legacy;
 pub mod python;
 mod registry;
 mod scratch;
-pub(crate) mod task;
+mod task;
 mod worker;
 
 use std::fmt;
@@ -32,7 +32,7 @@ pub use self::java::write_java_column;
 pub use self::registry::LanguageRuntimes;
 pub use self::registry::UserFunctions;
 pub use self::scratch::ScratchDirectory;
-pub use self::task::{TaskWorkers, take_bad_row_error, task_failure};
+pub use self::task::TaskWorkers;
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
 
 /// The kind of a UDF.

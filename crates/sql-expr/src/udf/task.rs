@@ -6,69 +6,25 @@
 //! Invariant: an instance sees the rows of one call site in one attempt of one subtask, in order. A call
 //! outside of a task, such as in VALUES, has an instance for that call alone.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_dataflow::OperatorError;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
-use crate::expr::{EvalError, budget};
+use crate::expr::EvalError;
 
 thread_local! {
     static CURRENT: RefCell<Weak<TaskWorkers>> = const { RefCell::new(Weak::new()) };
-    /// The origin of the error that is being propagated on this thread.
-    static ERROR_ORIGIN: Cell<ErrorOrigin> = const { Cell::new(ErrorOrigin::Expression) };
-}
-
-#[derive(Clone, Copy)]
-enum ErrorOrigin {
-    Expression,
-    /// A Python or Java UDF has failed on the values of a row.
-    UdfCall,
-    /// A worker has failed, or a service that its function uses.
-    Worker,
 }
 
 /// Allocates an identifier for a call site, encoded for use in requests.
 pub(super) fn new_call_site() -> [u8; 8] {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes()
-}
-
-/// The task failure for a failed evaluation. A Python or Java UDF may depend on the outside world, so the
-/// restart strategy applies to it, as in Flink. Any other expression would fail again on the same row.
-pub fn task_failure(error: impl Into<CodedError>) -> OperatorError {
-    match ERROR_ORIGIN.replace(ErrorOrigin::Expression) {
-        ErrorOrigin::Expression if budget::has_stopped() => OperatorError::coded(error, false),
-        ErrorOrigin::Expression => OperatorError::coded(error, false).of_bad_row(),
-        ErrorOrigin::UdfCall => OperatorError::coded(error, true).of_bad_row(),
-        ErrorOrigin::Worker => OperatorError::coded(error, true),
-    }
-}
-
-/// Whether the values of a row have caused the failed evaluation. If so, the caller must discard the error.
-pub fn take_bad_row_error() -> bool {
-    !is_worker_lost() && task_failure("").is_bad_row()
-}
-
-/// Whether the error that is being propagated is due to a worker or its environment.
-pub(crate) fn is_worker_lost() -> bool {
-    matches!(ERROR_ORIGIN.get(), ErrorOrigin::Worker)
-}
-
-/// Stops propagating an error. Returns whether it is an exception of a Python or Java UDF.
-pub(crate) fn catch_exception() -> bool {
-    matches!(ERROR_ORIGIN.replace(ErrorOrigin::Expression), ErrorOrigin::UdfCall)
-}
-
-/// Starts to propagate an exception that was caught earlier, possibly by another task.
-pub(crate) fn rethrow_exception() {
-    ERROR_ORIGIN.set(ErrorOrigin::UdfCall);
 }
 
 /// The task information that a UDF can read from its context.
@@ -151,15 +107,13 @@ pub(super) fn call(
     tag: u8,
     content: &[&[u8]],
 ) -> Result<Vec<u8>, EvalError> {
-    let task = CURRENT.with_borrow(Weak::upgrade);
-    let is_in_task = task.is_some();
-    task.unwrap_or_else(TaskWorkers::detached).call(pool, start, tag, content).map_err(|failure| {
-        ERROR_ORIGIN.set(match failure {
-            _ if !is_in_task => ErrorOrigin::Expression,
-            Failure::BadRow(_) => ErrorOrigin::UdfCall,
-            Failure::Function(_) | Failure::Worker(_) => ErrorOrigin::Worker,
-        });
-        failure.into()
+    if let Some(task) = CURRENT.with_borrow(Weak::upgrade) {
+        return Ok(task.call(pool, start, tag, content)?);
+    }
+    // No restart strategy applies outside of a task.
+    TaskWorkers::detached().call(pool, start, tag, content).map_err(|failure| match failure {
+        Failure::BadRow(text) => EvalError::new(text),
+        Failure::Function(text) | Failure::Worker(text) => EvalError::aborted(text),
     })
 }
 
@@ -211,10 +165,18 @@ mod tests {
     }
 
     #[test]
-    fn only_worker_failures_are_recoverable() {
+    fn each_error_retains_its_own_kind_whatever_was_raised_or_discarded_since() {
         let _task = TaskWorkers::enter(&OperatorContext::detached("calc", 0, 1));
-        let error = call(&WorkerPool::default(), || Err("no process".to_owned()), b'C', &[]).unwrap_err();
-        assert!(task_failure(error).is_recoverable());
-        assert!(!task_failure("division by zero").is_recoverable());
+        let lost = call(&WorkerPool::default(), || Err("no process".to_owned()), b'C', &[]).unwrap_err();
+        let errors = [
+            EvalError::new("division by zero"),
+            Failure::BadRow("ValueError".to_owned()).into(),
+            lost,
+            EvalError::aborted("cancelled"),
+        ];
+
+        let failures = errors.map(|error| error.context("f").into_task_failure());
+        let kinds = failures.map(|failure| (failure.is_bad_row(), failure.is_recoverable()));
+        assert_eq!(kinds, [(true, false), (true, true), (false, true), (false, false)]);
     }
 }

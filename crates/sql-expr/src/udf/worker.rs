@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::reservation::Reservation;
 
-use crate::expr::EvalError;
+use crate::expr::{EvalError, EvalErrorKind};
 
 /// Maximum size of a response.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
@@ -66,7 +66,7 @@ impl WorkerPool {
     ) -> Result<Vec<u8>, EvalError> {
         let idle = self.take_idle();
         let is_new = idle.is_none();
-        let mut worker = idle.map_or_else(start, Ok).map_err(EvalError::new)?;
+        let mut worker = idle.map_or_else(start, Ok).map_err(Failure::Worker)?;
 
         let response = worker.request(RequestPurpose::Planning, tag, &[content]);
         if worker.is_alive() {
@@ -135,8 +135,11 @@ pub(super) enum Failure {
 }
 
 impl From<Failure> for EvalError {
-    fn from((Failure::Function(text) | Failure::BadRow(text) | Failure::Worker(text)): Failure) -> Self {
-        Self::new(text)
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::BadRow(text) => Self::of_kind(EvalErrorKind::UdfException, text),
+            Failure::Function(text) | Failure::Worker(text) => Self::of_kind(EvalErrorKind::Worker, text),
+        }
     }
 }
 

@@ -81,7 +81,8 @@ impl BitmapAccumulator {
             group.rows += count;
             match bitmaps {
                 Some(bitmaps) => {
-                    let bitmap = read(bitmaps.value(row)).map_err(|e| OperatorError::from(e.0))?;
+                    let bitmap =
+                        read(bitmaps.value(row)).map_err(|error| OperatorError::coded(error, false))?;
                     bitmap.iter().try_for_each(|number| group.add_count(number, count))?;
                 }
                 None => group.add_count(integer_at(row)?.cast_unsigned(), count)?,
@@ -188,7 +189,9 @@ impl Accumulator for BitmapAccumulator {
         let _reservation = growth::reserve_copy(0, numbers.min(self.entry_count) * size_of::<u32>())?;
         let serialize = |group: &u32| {
             let bitmap = self.numbers(*group).map(|numbers| numbers.collect::<RoaringBitmap>());
-            bitmap.map(|bitmap| write(&bitmap).map_err(|e| OperatorError::from(e.0))).transpose()
+            bitmap
+                .map(|bitmap| write(&bitmap).map_err(|error| OperatorError::coded(error, false)))
+                .transpose()
         };
         let bitmaps = groups.iter().map(serialize).collect::<OperatorResult<Vec<_>>>()?;
         Ok(Arc::new(bitmaps.iter().map(Option::as_deref).collect::<BinaryArray>()))

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::batch_size;
 use streamkeeper_sql_expr::expr::EvalError;
-use streamkeeper_sql_expr::udf::{Accumulate, AccumulatorInput, UserFunction, task_failure};
+use streamkeeper_sql_expr::udf::{Accumulate, AccumulatorInput, UserFunction};
 use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL};
@@ -31,7 +31,7 @@ impl UdfAccumulator {
     fn invoke<T>(&self, invoke: impl FnOnce(&dyn Accumulate) -> Result<T, EvalError>) -> OperatorResult<T> {
         let no_accumulators = || Err(EvalError::new("the function has no accumulators"));
         let outcome = self.function.evaluation.accumulation().map_or_else(no_accumulators, invoke);
-        outcome.map_err(|error| task_failure(error.0.context(&self.function.name)))
+        outcome.map_err(|error| error.context(&self.function.name).into_task_failure())
     }
 
     fn serialized_accumulators(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {

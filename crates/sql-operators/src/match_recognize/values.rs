@@ -17,6 +17,7 @@ use super::running::{self, AggregateResult};
 use super::scalar::number_array;
 use super::snapshots::ReferenceId;
 use crate::aggregate::Aggregates;
+use crate::calc::to_operator_error;
 use crate::join::row_store::{NO_ROW, RowStore};
 
 /// From this length of a match on, accumulators are worth their second call to the UDF.
@@ -97,7 +98,7 @@ impl MatchExpr {
     /// Evaluates the expression on the values of its references.
     fn eval_columns(&self, columns: Vec<ArrayRef>, row_count: usize) -> OperatorResult<ArrayRef> {
         let batch = unnamed_batch(columns, row_count)?;
-        let value = self.expr.eval(&batch).map_err(streamkeeper_sql_expr::udf::task_failure)?;
+        let value = self.expr.eval(&batch).map_err(to_operator_error)?;
         Ok(match value {
             ColumnarValue::Array(values) => values,
             ColumnarValue::Scalar(value) => {

@@ -229,9 +229,9 @@ fn with_watermark_column(
 }
 
 fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
-    let value = expression.eval(batch).map_err(|e| {
-        streamkeeper_sql_expr::udf::task_failure(e.0.context("the watermark cannot be computed"))
-    })?;
+    let value = expression
+        .eval(batch)
+        .map_err(|e| e.context("the watermark cannot be computed").into_task_failure())?;
     Ok(match value {
         ColumnarValue::Array(array) | ColumnarValue::Scalar(array) => array,
     })

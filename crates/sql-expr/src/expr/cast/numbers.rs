@@ -34,7 +34,7 @@ pub(super) fn cast(
 
     let row = (0..array.len()).find(|row| array.is_valid(*row) && result.is_null(*row)).unwrap_or_default();
     let value = value_text(array, from, row, Zone::UTC);
-    Err(EvalError(SqlState::NumericValueOutOfRange.error(format!(
+    Err(EvalError::new(SqlState::NumericValueOutOfRange.error(format!(
         "CAST: {value} is out of range for {}; use a wider type, or TRY_CAST to get NULL instead",
         to.kind
     ))))

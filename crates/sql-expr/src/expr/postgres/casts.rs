@@ -55,7 +55,7 @@ pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<Arr
     let options = RecordBatchOptions::new().with_row_count(Some(1));
     let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options);
     let row = row.map_err(|error| invalid(error.to_string()))?;
-    let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(|error| invalid(error.0))?;
+    let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(|error| invalid(error))?;
     Ok(Arc::clone(value.array()))
 }
 
@@ -179,7 +179,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         return cast_to(flink_call(clock, vec![])?, target, ctx);
     }
 
-    let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error.0))?;
+    let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error))?;
     let to = DataType { kind, nullable: expr.data_type().nullable };
     if cast_uses_zone(kind_of(&expr), &to.kind) {
         ctx.record_zone_use();
@@ -212,7 +212,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         // Build an empty array directly, because a ROW element type has no cast from text.
         _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
-            Ok(literal(empty_list(&to).map_err(|error| invalid(error.0))?, to))
+            Ok(literal(empty_list(&to).map_err(|error| invalid(error))?, to))
         }
         _ if is_record_to_text(kind_of(&expr), &to.kind) && has_corrections(ctx) => {
             Ok(typed_call(CAST, vec![expr], to))
@@ -226,7 +226,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         ScalarExpr::Literal { value, data_type } => match convert(value, data_type, &to, ctx.time_zone) {
             Ok(value) => Ok(literal(value, to)),
-            Err(error) => Err(invalid(error.0)),
+            Err(error) => Err(invalid(error)),
         },
         _ if is_lossless(kind_of(&expr), &to.kind) => cast(expr, to, false).map_err(to_sql_error),
         _ => Ok(typed_call(CAST, vec![expr], to)),

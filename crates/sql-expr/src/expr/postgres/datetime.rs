@@ -339,7 +339,7 @@ pub(super) fn zone_named(name: &str) -> Result<Zone> {
         None => Zone::named_ignoring_case(name),
     };
     zone.ok_or_else(|| {
-        EvalError(SqlState::InvalidParameterValue.error(format!("time zone \"{name}\" not recognized")))
+        EvalError::new(SqlState::InvalidParameterValue.error(format!("time zone \"{name}\" not recognized")))
     })
 }
 

@@ -19,7 +19,7 @@ fn invalid_syntax_error(text: &str, pg_type: PgType) -> EvalError {
     } else {
         SqlState::InvalidTextRepresentation
     };
-    EvalError(state.error(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name())))
+    EvalError::new(state.error(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name())))
 }
 
 fn fail_out_of_range<T>(text: &str, pg_type: PgType) -> Result<T> {
@@ -30,7 +30,7 @@ fn fail_out_of_range<T>(text: &str, pg_type: PgType) -> Result<T> {
 }
 
 pub(super) fn field_out_of_range(text: &str) -> EvalError {
-    EvalError(
+    EvalError::new(
         SqlState::DatetimeFieldOverflow.error(format!("date/time field value out of range: \"{text}\"")),
     )
 }
@@ -142,7 +142,9 @@ pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
 /// Parses a one-dimensional array literal into its elements.
 pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
     let malformed = || {
-        EvalError(SqlState::InvalidTextRepresentation.error(format!("malformed array literal: \"{text}\"")))
+        EvalError::new(
+            SqlState::InvalidTextRepresentation.error(format!("malformed array literal: \"{text}\"")),
+        )
     };
     let body = text.trim().strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).ok_or_else(malformed)?;
     let mut elements = Vec::new();

@@ -33,7 +33,7 @@ pub(super) const TABLE: &[Overload] = &[
 ];
 
 pub(super) fn invalid_json() -> EvalError {
-    EvalError(
+    EvalError::new(
         SqlState::InvalidTextRepresentation
             .error("invalid input syntax for type json, or more than 128 levels"),
     )

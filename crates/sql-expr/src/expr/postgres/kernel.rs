@@ -71,13 +71,13 @@ pub(super) fn out_of_range(pg_type: PgType) -> EvalError {
         PgType::Timestamp | PgType::TimestampTz => "timestamp",
         other => other.name(),
     };
-    EvalError(state.error(format!("{type_name} out of range")))
+    EvalError::new(state.error(format!("{type_name} out of range")))
 }
 
 /// Converts `None`, which means a denied memory request or a cancellation, into an error. The evaluation's
 /// work budget reports the actual cause.
 pub(super) fn or_budget_error<T>(value: Option<T>) -> Result<T> {
-    value.ok_or_else(|| EvalError(SqlState::ProgramLimitExceeded.error("the result is too large")))
+    value.ok_or_else(|| EvalError::new(SqlState::ProgramLimitExceeded.error("the result is too large")))
 }
 
 /// A Rust type that a kernel can read from an argument column.
@@ -200,7 +200,7 @@ impl Numeric {
 }
 
 pub(super) fn numeric_overflow_error() -> EvalError {
-    EvalError(SqlState::NumericValueOutOfRange.error("numeric field overflow"))
+    EvalError::new(SqlState::NumericValueOutOfRange.error("numeric field overflow"))
 }
 
 impl Input<'_> for Numeric {

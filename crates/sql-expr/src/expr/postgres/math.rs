@@ -181,7 +181,7 @@ pub(super) const TABLE: &[Overload] = &[
 fn integer_operator(args: &Args<'_>, operator: impl Fn(i64, i64) -> Option<i64>) -> Result<ArrayRef> {
     checked_operator(args, operator, &|_, y| match y {
         // Nothing overflows if the right operand is zero.
-        0 => EvalError(SqlState::DivisionByZero.error("division by zero")),
+        0 => EvalError::new(SqlState::DivisionByZero.error("division by zero")),
         _ => out_of_range(PgType::of(&args.data_type.kind)),
     })
 }

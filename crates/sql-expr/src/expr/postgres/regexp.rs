@@ -172,7 +172,7 @@ fn compile_cached(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
 }
 
 fn invalid_pattern_error(reason: &str) -> EvalError {
-    EvalError(
+    EvalError::new(
         SqlState::InvalidRegularExpression
             .error(format!("invalid regular expression: {}", reason.trim_start_matches("error: "))),
     )

@@ -165,7 +165,7 @@ impl JavaRuntime {
     /// Sends a planning request to a worker, and returns the response as text.
     fn describe(&self, tag: u8, payload: &[u8]) -> Result<String, String> {
         let response = self.workers.describe(|| self.start(), tag, payload);
-        Ok(String::from_utf8_lossy(&response.map_err(|error| error.0.message)?).into_owned())
+        Ok(String::from_utf8_lossy(&response.map_err(EvalError::into_message)?).into_owned())
     }
 
     fn start(&self) -> Result<Worker, String> {
@@ -334,7 +334,7 @@ impl Evaluate for JavaCall {
         }
         let mut parts = Vec::new();
         for start in (0..rows).step_by(self.max_rows) {
-            interrupt::check().map_err(EvalError::new)?;
+            interrupt::check().map_err(EvalError::aborted)?;
             let length = self.max_rows.min(rows - start);
             let args: Vec<ArrayRef> = args.iter().map(|arg| arg.slice(start, length)).collect();
             parts.push(self.evaluate_request(&args, length)?);

@@ -114,7 +114,7 @@ impl PythonRuntime {
                 let response = self
                     .workers
                     .describe(|| self.start(), b'L', target.as_bytes())
-                    .map_err(|error| error.0.message)?;
+                    .map_err(EvalError::into_message)?;
                 let text = String::from_utf8_lossy(&response).into_owned();
                 let description = parse_metadata(&text)?;
                 lock_ignoring_poison(&self.loaded_functions).insert(target.to_owned(), description.clone());
@@ -126,7 +126,7 @@ impl PythonRuntime {
         let empty_batch = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
         let encoded_empty_batch = empty_batch
             .map_err(|error| error.to_string())
-            .and_then(|empty_batch| encode_batch(empty_batch).map_err(|e| e.0.message))?;
+            .and_then(|empty_batch| encode_batch(empty_batch).map_err(EvalError::into_message))?;
         let result_type = result.to_arrow();
         Ok(UserFunction {
             name: name.to_owned(),
@@ -170,11 +170,11 @@ impl PythonRuntime {
         })?;
         if !parameters.is_empty() {
             let sent = worker.request(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
-            sent.map_err(|failure| EvalError::from(failure).0.message)?;
+            sent.map_err(|failure| EvalError::from(failure).into_message())?;
         }
         if let Some(request) = self.working_directory.request()? {
             let sent = worker.request(RequestPurpose::Planning, b'A', &[request.as_bytes()]);
-            sent.map_err(|failure| EvalError::from(failure).0.message)?;
+            sent.map_err(|failure| EvalError::from(failure).into_message())?;
         }
         Ok(worker)
     }

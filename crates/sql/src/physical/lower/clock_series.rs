@@ -66,7 +66,10 @@ impl ClockSeriesSource {
     /// The element after `element`. The step is added to one element at a time, as in PostgreSQL, since
     /// months differ in length.
     fn next_element(&self, element: i64) -> OperatorResult<i64> {
-        let next = self.successor.eval(&self.to_batch(vec![element])?).map_err(|error| error.0)?;
+        let next = self
+            .successor
+            .eval(&self.to_batch(vec![element])?)
+            .map_err(|error| OperatorError::coded(error, false))?;
         let next = first_element(next.array())?;
         if next <= element {
             return Err(OperatorError::fatal("the step of generate_series does not advance the series"));

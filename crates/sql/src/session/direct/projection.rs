@@ -17,7 +17,7 @@ pub(super) static SINGLE_ROW: LazyLock<RecordBatch> =
 
 pub(in crate::session) fn evaluate(expr: &ExprRef, rows: &RecordBatch) -> OperatorResult<ArrayRef> {
     let value = expr.eval(rows).and_then(|value| value.into_array(rows.num_rows()));
-    value.map_err(|error| OperatorError::from(error.0))
+    value.map_err(|error| OperatorError::coded(error, false))
 }
 
 /// The columns of two batches of the same length.

@@ -230,7 +230,7 @@ pub(super) fn unix_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
         match pattern.read_instant(text, args.ctx.time_zone) {
             Some(ms) => Ok(Some(ms.div_euclid(1000))),
-            None => Err(EvalError(SqlState::InvalidDatetimeFormat.error(format!(
+            None => Err(EvalError::new(SqlState::InvalidDatetimeFormat.error(format!(
                 "'{text}' is not a time of the expected pattern; TO_TIMESTAMP returns NULL for such a string"
             )))),
         }
