@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::parse_memory_size;
+use streamkeeper_dataflow::config::{parse_duration, parse_memory_size};
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::shown;
 use streamkeeper_types::ConnectorError;
@@ -259,7 +259,7 @@ impl<'a> Options<'a> {
     /// When the value is not a valid duration.
     pub fn duration(&self, name: &str, default: Duration) -> Result<Duration, ConnectorError> {
         let Some(text) = self.get(name) else { return Ok(default) };
-        parse_duration(text).ok_or_else(|| self.invalid(name, text, "a duration such as '30 min'"))
+        parse_duration(text).map_err(|_| self.invalid(name, text, "a duration such as '30 min'"))
     }
 
     /// Parses a size in Flink's syntax, such as `128MB`, `1 kb` or `4096`, into bytes.
@@ -357,38 +357,21 @@ impl<'a> Options<'a> {
     }
 }
 
-fn split_unit(text: &str) -> Option<(u64, String)> {
-    let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number = text[..digits].parse().ok()?;
-    Some((number, text[digits..].trim().to_ascii_lowercase()))
-}
-
-fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, unit) = split_unit(text)?;
-    let nanos: u64 = match unit.as_str() {
-        "ns" | "nano" | "nanos" | "nanosecond" | "nanoseconds" => 1,
-        "us" | "µs" | "micro" | "micros" | "microsecond" | "microseconds" => 1_000,
-        "" | "ms" | "milli" | "millis" | "millisecond" | "milliseconds" => 1_000_000,
-        "s" | "sec" | "secs" | "second" | "seconds" => 1_000_000_000,
-        "m" | "min" | "minute" | "minutes" => 60_000_000_000,
-        "h" | "hour" | "hours" => 3_600_000_000_000,
-        "d" | "day" | "days" => 86_400_000_000_000,
-        _ => return None,
-    };
-    Some(Duration::from_nanos(number.checked_mul(nanos)?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::declared::{ignored, needless, only, text};
 
     #[test]
-    fn durations_are_parsed_with_flink_units() {
-        assert_eq!(parse_duration("30 min"), Some(Duration::from_secs(1800)));
-        assert_eq!(parse_duration("5"), Some(Duration::from_millis(5)));
-        assert_eq!(parse_duration("99999999999999999999 d"), None);
+    fn duration_options_accept_the_same_syntax_as_configuration_keys() {
+        let parse = |text: &str| {
+            let given = BTreeMap::from([("delay".to_owned(), text.to_owned())]);
+            Options::new("t", "print", &given).duration("delay", Duration::ZERO).ok()
+        };
+        assert_eq!(parse("30 min"), Some(Duration::from_secs(1800)));
+        assert_eq!(parse("5"), Some(Duration::from_millis(5)));
+        assert_eq!(parse("PT10S"), Some(Duration::from_secs(10)));
+        assert_eq!(parse("99999999999999999999 d"), None);
     }
 
     #[test]
