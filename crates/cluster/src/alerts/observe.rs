@@ -260,7 +260,7 @@ pub(super) fn detect_stale_tables(
 
 /// Detects a job whose plan can lose rows. The condition is unknown until this leader has planned the job.
 fn detect_lossy_plan(job: &JobView) -> Option<AlertCondition> {
-    let text = match &job.notices.plan {
+    let text = match job.plan.as_deref() {
         Some(plan) => Some(format!("{}: {}", job_label(job), plan.loss_warning()?)),
         None if job.vertices.is_empty() => None,
         None => return None,

@@ -115,7 +115,7 @@ impl JobManagerHandle {
                 let checkpoint = outcome.map_err(|reason| failed(&reason))?;
                 let view = self.job(job)?;
                 return Ok(view
-                    .is_some_and(|view| view.notices.unaligned.persisted_bytes(checkpoint, |_| true) == 0));
+                    .is_some_and(|view| view.history.unaligned.persisted_bytes(checkpoint, |_| true) == 0));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -124,6 +124,7 @@ impl Overview<'_> {
         view.history = graph.checkpoints.clone();
         view.failures = graph.failures.clone();
         view.notices = graph.notices.clone();
+        view.plan = graph.plan.clone();
         view.flows = graph.flows.clone();
         view.next_try_ms = match job.phase {
             Phase::Waiting(until) => now_ms().saturating_add_unsigned(until.saturating_sub(now)),

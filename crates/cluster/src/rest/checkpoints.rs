@@ -75,7 +75,7 @@ pub(super) fn config(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         ))
     };
     let settings = job.checkpointing.as_ref().ok_or_else(not_found)?;
-    let aligned_timeout = job.notices.unaligned.aligned_timeout;
+    let aligned_timeout = job.history.unaligned.aligned_timeout;
     Ok(json!({
         "mode": "exactly_once",
         // Flink reports disabled checkpointing as the largest possible interval.
@@ -185,7 +185,7 @@ pub(super) fn checkpoint_path(job: &JobView, checkpoint: u64) -> String {
 
 /// The bytes of in-flight rows that the selected subtasks have stored in a checkpoint.
 fn persisted_bytes(job: &JobView, checkpoint: &CheckpointView, is_selected: impl Fn(Subtask) -> bool) -> i64 {
-    saturating_i64(job.notices.unaligned.persisted_bytes(checkpoint.id, is_selected))
+    saturating_i64(job.history.unaligned.persisted_bytes(checkpoint.id, is_selected))
 }
 
 fn status_name(outcome: &CheckpointOutcome) -> &'static str {

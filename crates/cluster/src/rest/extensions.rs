@@ -142,7 +142,7 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "last_failure": view.failures.entries.back().map(failure_json),
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
         "notices": view.notices.iter().map(notice_json).collect::<Vec<_>>(),
-        "plan": view.notices.plan.as_ref().map(plan_summary),
+        "plan": view.plan.as_deref().map(plan_summary),
         "upgrade": upgrade::last_upgrade_json(&view, backfill.as_ref()),
         "backfill": backfill,
         "checkpoints": {

@@ -125,9 +125,6 @@ pub struct SpilledRows {
     /// Whether each row starts with its expiry time, a little-endian `i64`.
     has_ttl: bool,
     now: Timestamp,
-    /// The highest [turn](self) (the checkpoint counter of a run) that the latest checkpoint includes. Runs
-    /// up to it are not merged with newer runs, so that the next checkpoint writes only new rows.
-    last_checkpointed_turn: Option<u32>,
     /// The memory budget, of which Bloom filters and indexes get fixed fractions.
     memory: usize,
     runs: Vec<LiveRun>,
@@ -178,7 +175,6 @@ impl SpilledRows {
             directory,
             has_ttl,
             now: Timestamp::MIN,
-            last_checkpointed_turn: None,
             memory: 0,
             runs,
             added_run_count: 0,
@@ -421,14 +417,9 @@ impl SpilledRows {
         if self.merging.is_some() || self.next_merge_at.is_some_and(|retry_at| Instant::now() < retry_at) {
             return None;
         }
-        let is_new =
-            |live: &LiveRun| self.last_checkpointed_turn.is_some_and(|checkpointed| live.turn > checkpointed);
-        self.runs.sort_by_key(|live| (is_new(live), live.live_row_count()));
-        let (checkpointed, new) = self.runs.split_at(self.runs.partition_point(|live| !is_new(live)));
-        [new, checkpointed].into_iter().find_map(|runs| {
-            let sizes: Vec<u64> = runs.iter().map(LiveRun::live_row_count).collect();
-            select_runs_to_merge(&sizes).map(|chosen| &runs[chosen])
-        })
+        self.runs.sort_by_key(LiveRun::live_row_count);
+        let sizes: Vec<u64> = self.runs.iter().map(LiveRun::live_row_count).collect();
+        select_runs_to_merge(&sizes).map(|chosen| &self.runs[chosen])
     }
 
     fn start_merge_if_due(&mut self) -> io::Result<()> {

@@ -409,7 +409,7 @@ impl Binder<'_> {
         let name = function.name.to_string().replace('`', "").to_uppercase();
         // Reject another dialect's function before binding its arguments, which may use that dialect too.
         if let Some(error) = super::equivalents::foreign_function(&name)
-            && self.ctx.functions.find(&function.name)?.is_none()
+            && self.ctx.find_udf(&function.name)?.is_none()
         {
             return Err(error.at(span));
         }
@@ -438,7 +438,7 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported("a subquery as an argument", span));
             }
         };
-        if self.ctx.functions.has_legacy_names
+        if self.ctx.legacy.has_legacy_names
             && let Some(name) = name.strip_prefix(legacy::PREFIX)
         {
             let args = list.args.iter().filter_map(|arg| match arg {
@@ -448,7 +448,7 @@ impl Binder<'_> {
             return legacy::build(name, self.arguments(name, args.collect())?).map_err(|e| e.at(span));
         }
 
-        let udf = self.ctx.functions.find(&function.name)?;
+        let udf = self.ctx.find_udf(&function.name)?;
         if udf.is_none() && json::is_json_function(&name) {
             return json::bind(self, &name, list, span);
         }
@@ -499,7 +499,7 @@ impl Binder<'_> {
             ));
         }
         let bound = build(&name, args, span)?;
-        Ok(if self.ctx.functions.parses_only_millis { super::infer::limit_to_millis(bound) } else { bound })
+        Ok(if self.ctx.legacy.parses_only_millis { super::infer::limit_to_millis(bound) } else { bound })
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arrow::array::{
     Array, ArrayRef, AsArray, BinaryArray, BooleanArray, PrimitiveArray, RecordBatch, StringArray,
@@ -12,9 +12,11 @@ use arrow::array::{
 };
 use arrow::compute::{concat, take};
 use arrow::datatypes::ArrowPrimitiveType;
+use sqlparser::ast::ObjectName;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::planning::{self, spend_bytes};
 use streamkeeper_types::map_entries::reject_null_keys;
@@ -52,12 +54,40 @@ pub struct EvalContext {
     pub models: Models,
     /// Collects the types of the statement's parameters. `None` if it has no parameters.
     pub parameters: Option<super::parameter::Parameters>,
+    /// The behaviour of earlier releases that the job's plan version retains.
+    pub legacy: LegacyRules,
+    /// The session's warnings.
+    pub warnings: Warnings,
+    /// Whether a statement of the session has depended on its time zone.
+    pub uses_zone: Arc<AtomicBool>,
+}
+
+/// The rules of earlier plan versions for expressions. None applies to a new job.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LegacyRules {
+    /// Whether the plan version limits `TO_TIMESTAMP_LTZ` to millisecond precision when it parses a string.
+    pub parses_only_millis: bool,
+    /// Whether the job's plan version predates the fixes to PostgreSQL expressions, and keeps the earlier
+    /// results.
+    pub has_earlier_postgres_results: bool,
+    /// Whether the job's plan version predates PostgreSQL's equality of floats, and distinguishes `-0` from `0`.
+    pub has_signed_zero_keys: bool,
+    /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
+    pub has_earlier_postgres_types: bool,
+    /// Whether the statements are those of a job below plan version 5, which can use the function names of the
+    /// `legacy` modules, and the constructs that a new job rejects.
+    pub has_legacy_names: bool,
 }
 
 impl EvalContext {
+    /// Resolves a name to a UDF. Returns `None` if there is none, or a built-in function takes precedence.
+    pub fn find_udf(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
+        self.functions.find(name, self.legacy.has_legacy_names)
+    }
+
     /// Adds a warning to the statement that is being planned.
     pub fn warn(&self, kind: WarningKind, message: String) {
-        self.functions.warnings.add(kind, message);
+        self.warnings.add(kind, message);
     }
 
     /// Rejects a construct that earlier releases ignored. A job below plan version 5 gets a warning of this `kind`
@@ -71,7 +101,7 @@ impl EvalContext {
         message: impl Into<String>,
         span: Span,
     ) -> Result<(), SqlError> {
-        if !self.functions.has_legacy_names {
+        if !self.legacy.has_legacy_names {
             return Err(SqlError::validation(message.into(), span));
         }
         self.warn(kind, message.into());
@@ -80,7 +110,7 @@ impl EvalContext {
 
     /// Records that the statement that is being planned depends on the session time zone.
     pub fn record_zone_use(&self) {
-        self.functions.uses_zone.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.uses_zone.store(true, Ordering::Relaxed);
     }
 
     /// Creates the context of a streaming query that starts now, in the given time zone.
@@ -95,6 +125,9 @@ impl EvalContext {
             functions,
             models,
             parameters: None,
+            legacy: LegacyRules::default(),
+            warnings: Warnings::default(),
+            uses_zone: Arc::default(),
         }
     }
 

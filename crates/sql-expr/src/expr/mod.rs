@@ -60,7 +60,7 @@ pub use self::cast_text::parse_decimal;
 pub use self::cast_text::shown;
 pub use self::error::EvalError;
 pub(crate) use self::error::EvalErrorKind;
-pub use self::eval::{EvalContext, compile};
+pub use self::eval::{EvalContext, LegacyRules, compile};
 pub use self::infer::{FunctionError, call, cast};
 pub(crate) use self::literal::literal_interval_year_month;
 pub use self::literal::{

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{CreateFunction, Drop, Statement};
 
@@ -32,23 +31,6 @@ pub struct UserFunctions {
     /// The absolute paths of the jars from ADD JAR.
     jars: Arc<Vec<String>>,
     languages: LanguageRuntimes,
-    /// Whether the plan version limits `TO_TIMESTAMP_LTZ` to millisecond precision when it parses a string.
-    pub parses_only_millis: bool,
-    /// Whether the job's plan version predates the fixes to PostgreSQL expressions, and keeps the earlier
-    /// results.
-    pub has_earlier_postgres_results: bool,
-    /// Whether the job's plan version predates PostgreSQL's equality of floats, and distinguishes `-0` from `0`.
-    pub has_signed_zero_keys: bool,
-    /// Whether the job's plan version treats `uuid` and `json` as `text`, and pads a `numeric`.
-    pub has_earlier_postgres_types: bool,
-    /// Whether the statements are those of a job below plan version 5, which can use the function names of the
-    /// `legacy` modules, and the constructs that a new job rejects.
-    pub has_legacy_names: bool,
-    /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
-    /// field to it would be a breaking change.
-    pub warnings: Warnings,
-    /// Whether a statement of the session has depended on its time zone.
-    pub uses_zone: Arc<std::sync::atomic::AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
@@ -212,7 +194,11 @@ impl UserFunctions {
     }
 
     /// Resolves a name to a UDF. Returns `None` if there is none, or a built-in function takes precedence.
-    pub fn find(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
+    pub(crate) fn find(
+        &self,
+        name: &ObjectName,
+        has_legacy_names: bool,
+    ) -> Result<Option<Arc<UserFunction>>, SqlError> {
         if self.named.is_empty() {
             return Ok(None);
         }
@@ -222,7 +208,7 @@ impl UserFunctions {
             return self.find_own(name);
         }
         if legacy::is_overridable(&last) {
-            return if self.has_legacy_names {
+            return if has_legacy_names {
                 self.find_own(name)
             } else {
                 Err(legacy::ambiguous_call_error(name))

@@ -58,7 +58,7 @@ impl Binder<'_> {
     pub(super) fn is_function(&self, name: &ObjectName) -> Result<bool, SqlError> {
         let text = name.to_string().to_ascii_uppercase();
         let built_in = lookup(&text).is_some() || is_json_function(&text) || aggregate(&text).is_some();
-        Ok(built_in || self.ctx.functions.find(name)?.is_some())
+        Ok(built_in || self.ctx.find_udf(name)?.is_some())
     }
 
     /// The error for a function in FROM that is not a supported table function.
@@ -109,7 +109,7 @@ impl Binder<'_> {
         }
         let is_aggregate = |expr: &Expr| match expr {
             Expr::Function(function) if !is_collected(function) => {
-                let udf = self.ctx.functions.find(&function.name)?;
+                let udf = self.ctx.find_udf(&function.name)?;
                 Ok(udf.is_some_and(|udf| udf.shape == UdfKind::Aggregate))
             }
             _ => Ok(false),

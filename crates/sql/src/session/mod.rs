@@ -64,7 +64,7 @@ mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Query;
@@ -78,7 +78,7 @@ use streamkeeper_diagnostics::sql_options::redact_in_messages;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
-use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_expr::expr::{EvalContext, LegacyRules};
 use streamkeeper_sql_expr::models::Models;
 use streamkeeper_sql_expr::udf::closure::ScalarFunction;
 use streamkeeper_sql_expr::udf::java::JavaRuntime;
@@ -153,6 +153,8 @@ pub struct Session {
     planner_warnings: Warnings,
     /// Whether the cluster sets the session time zone, or a warning has named it.
     is_zone_known: bool,
+    /// Whether a statement has depended on the session time zone.
+    uses_zone: Arc<AtomicBool>,
     /// The INSERTs since BEGIN STATEMENT SET.
     open_statement_set: Option<Vec<Insert>>,
     lookups: Mutex<StatementLookups>,
@@ -232,6 +234,7 @@ impl Session {
             refresh_job: None,
             planner_warnings: Warnings::default(),
             is_zone_known: false,
+            uses_zone: Arc::default(),
             open_statement_set: None,
             lookups: Mutex::default(),
             functions: UserFunctions::default(),
@@ -394,7 +397,7 @@ impl Session {
 
     /// Warns once that a statement has used the default time zone. The PostgreSQL protocol reports the zone.
     fn take_zone_warning(&mut self) -> Option<String> {
-        let uses_zone = self.functions.uses_zone.swap(false, Ordering::Relaxed);
+        let uses_zone = self.uses_zone.swap(false, Ordering::Relaxed);
         if !uses_zone || self.is_zone_known || self.has_postgres_client {
             return None;
         }
@@ -405,19 +408,26 @@ impl Session {
     }
 
     fn context(&self) -> EvalContext {
-        let streaming = !config::is_batch(&self.config);
-        let mut functions = self.functions.running_in(self.languages());
-        functions.warnings = self.planner_warnings.clone();
-        functions.parses_only_millis = !self.features().includes(PlanChange::ParsedTimestampPrecision);
-        functions.has_earlier_postgres_results = !self.features().includes(PlanChange::PostgresResults);
-        functions.has_earlier_postgres_types = !self.features().includes(PlanChange::PostgresColumns);
-        functions.has_signed_zero_keys = !self.features().includes(PlanChange::PostgresFloatKeys);
-        functions.has_legacy_names = !self.features().includes(PlanChange::StrictStatements);
-        let database = self.catalog.current().database.clone();
-        let models = self.models.asked(config::predict_options(&self.config));
+        let features = self.features();
+        let legacy = LegacyRules {
+            parses_only_millis: !features.includes(PlanChange::ParsedTimestampPrecision),
+            has_earlier_postgres_results: !features.includes(PlanChange::PostgresResults),
+            has_earlier_postgres_types: !features.includes(PlanChange::PostgresColumns),
+            has_signed_zero_keys: !features.includes(PlanChange::PostgresFloatKeys),
+            has_legacy_names: !features.includes(PlanChange::StrictStatements),
+        };
         let defaults = EvalContext::new(self.time_zone());
-        let query_start_ms = self.transaction_start_ms.unwrap_or(defaults.query_start_ms);
-        EvalContext { streaming, functions, models, database, query_start_ms, ..defaults }
+        EvalContext {
+            query_start_ms: self.transaction_start_ms.unwrap_or(defaults.query_start_ms),
+            streaming: !config::is_batch(&self.config),
+            database: self.catalog.current().database.clone(),
+            functions: self.functions.running_in(self.languages()),
+            models: self.models.asked(config::predict_options(&self.config)),
+            legacy,
+            warnings: self.planner_warnings.clone(),
+            uses_zone: Arc::clone(&self.uses_zone),
+            ..defaults
+        }
     }
 
     /// The connectors in the session's JARs. They are reused until their settings change.

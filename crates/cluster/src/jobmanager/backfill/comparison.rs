@@ -192,7 +192,7 @@ impl Comparer {
         let documents = self.handle.read_job_documents(job).map_err(OperatorError::recoverable)?;
         let Some(documents) = documents else { return Ok(None) };
         let view = self.handle.job(job).map_err(OperatorError::recoverable)?;
-        let audit = view.and_then(|view| view.notices.plan.as_ref()?.audits.0.get(sink).cloned());
+        let audit = view.and_then(|view| view.plan.as_deref()?.audits.0.get(sink).cloned());
 
         let first_shard = audit.as_ref().map_or(0, |audit| audit.first_shard());
         match (self.handle.directory().locate_slots(job, &documents, first_shard), audit) {

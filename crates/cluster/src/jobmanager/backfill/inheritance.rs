@@ -71,7 +71,7 @@ impl JobManagerHandle {
         for (id, _) in jobs.live().filter(|(_, job)| may_inherit(job, record, ended)) {
             let Ok(id) = id.parse() else { continue };
             let Some(view) = self.job(id)? else { continue };
-            let sinks = view.notices.plan.iter().flat_map(|plan| &plan.results);
+            let sinks = view.plan.iter().flat_map(|plan| &plan.results);
             let targets = BTreeSet::from_iter(sinks.filter(is_mixed).map(|sink| sink.target.clone()));
             if !targets.is_empty()
                 && self.backfills_of(id)?.iter().all(|own| matches!(own.value.phase, Phase::Done(_)))

@@ -79,9 +79,7 @@ impl JobManagerHandle {
     fn gated_sinks(&self, record: &BackfillRecord) -> Result<Option<Vec<GatedSink>>> {
         if record.table.is_some() {
             let table_of = |job| -> Result<Option<String>> {
-                Ok(self
-                    .job(job)?
-                    .and_then(|view| view.notices.plan.as_ref()?.audits.0.keys().next().cloned()))
+                Ok(self.job(job)?.and_then(|view| view.plan.as_deref()?.audits.0.keys().next().cloned()))
             };
             let Some(name) = table_of(record.shadow)? else { return Ok(None) };
             // A job retains the name under which its table was created.

@@ -19,7 +19,7 @@ use crate::jobmanager::view::JobView;
 /// The plan of a job that writes, or will write again.
 fn writing_plan(job: &JobView) -> Option<&PlanInfo> {
     let has_ended = job.state.is_terminal() || job.state == JobState::Cancelling;
-    job.notices.plan.as_ref().filter(|plan| !has_ended && !Generations::of(&plan.record).is_shadow())
+    job.plan.as_deref().filter(|plan| !has_ended && !Generations::of(&plan.record).is_shadow())
 }
 
 fn stored_identity<'a>(plan: &'a PlanInfo, sink: &SinkResult) -> Option<&'a TableIdentity> {

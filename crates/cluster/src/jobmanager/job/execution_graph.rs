@@ -15,6 +15,7 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::executor::order::{Report, TaskState};
 use streamkeeper_dataflow::processing::pacing::overtaken_operator;
 use streamkeeper_dataflow::snapshot::manifest::StateEntry;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 
 use super::execution::Execution;
 use super::execution::ExecutionState;
@@ -39,6 +40,8 @@ pub(crate) struct ExecutionGraph {
     pub(crate) checkpoints: Arc<CheckpointHistory>,
     pub(crate) failures: Arc<Failures>,
     pub(crate) notices: Arc<NoticeHistory>,
+    /// The planner's information about the job's current plan.
+    pub(crate) plan: Option<Arc<PlanInfo>>,
     /// When failed tasks restart, in Unix milliseconds.
     pub(crate) next_try_ms: i64,
     pub(crate) executions: BTreeMap<Subtask, Execution>,
@@ -55,6 +58,7 @@ impl ExecutionGraph {
             checkpoints: Arc::default(),
             failures: Arc::default(),
             notices: Arc::default(),
+            plan: None,
             next_try_ms: 0,
             executions: BTreeMap::new(),
         }
@@ -134,11 +138,11 @@ impl ExecutionGraph {
         for (vertex, subtasks) in subtasks {
             let shape = self.vertices.get(vertex);
             let size = sizes.total(shape.map_or(&[][..], |shape| &shape.operators));
+            let checkpoints = Arc::make_mut(&mut self.checkpoints);
             if size.in_flight > 0 {
-                Arc::make_mut(&mut self.notices).unaligned.record(checkpoint, &subtasks, size.in_flight);
+                checkpoints.unaligned.record(checkpoint, &subtasks, size.in_flight);
             }
 
-            let checkpoints = Arc::make_mut(&mut self.checkpoints);
             let bytes = CheckpointedSize { bytes: size.bytes, written: size.written };
             checkpoints.record_acknowledgement(checkpoint, &subtasks, bytes, now.unix_ms);
             for (index, operator) in shape.iter().flat_map(|shape| &shape.chain).enumerate() {

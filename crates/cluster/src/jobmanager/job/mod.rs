@@ -183,10 +183,8 @@ impl ManagedJob {
         self.graph.flows = started.flows.into();
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
-
-        let notices = Arc::make_mut(&mut self.graph.notices);
-        notices.plan = started.plan;
-        notices.unaligned.aligned_timeout = started.aligned_timeout;
+        self.graph.plan = started.plan.map(Arc::new);
+        Arc::make_mut(&mut self.graph.checkpoints).unaligned.aligned_timeout = started.aligned_timeout;
         self.last_fetch_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
             // Drop only the old plan's executions, because the master may already have reported tasks of the

@@ -11,6 +11,8 @@ use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask, VertexId};
 use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_dataflow::task::BarrierTimings;
 
+use super::unaligned::UnalignedCheckpoints;
+
 /// Number of checkpoints in the history: Flink's `web.checkpoints.history`.
 pub(crate) const MAX_CHECKPOINTS: usize = 10;
 
@@ -30,6 +32,8 @@ pub struct CheckpointHistory {
     pub last_restored: Option<RestoredCheckpoint>,
     /// The latest checkpoints, oldest first.
     pub checkpoints: VecDeque<CheckpointView>,
+    /// The statistics of unaligned checkpoints.
+    pub(crate) unaligned: UnalignedCheckpoints,
 }
 
 /// A checkpoint from which tasks were restored.

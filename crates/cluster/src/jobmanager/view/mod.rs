@@ -15,7 +15,7 @@ pub(crate) mod metrics;
 mod notices;
 pub(crate) mod placement;
 pub(crate) mod scaling;
-pub(crate) mod unaligned;
+mod unaligned;
 pub(crate) mod vertices;
 
 use std::collections::BTreeMap;
@@ -29,6 +29,7 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
+use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_diagnostics::CodedError;
 
 pub use self::calls::CallView;
@@ -144,6 +145,8 @@ pub struct JobView {
     pub next_try_ms: i64,
     /// The job's notices to the user since this JobManager became the leader.
     pub notices: Arc<NoticeHistory>,
+    /// The planner's information about the job's plan; `None` on a standby, and before the job is planned.
+    pub plan: Option<Arc<PlanInfo>>,
     /// The tables that a user's job reads and writes; empty on a standby, and before the job is planned.
     pub flows: Arc<[Flow]>,
     /// `pipeline.max-parallelism`; 0 when this JobManager does not lead, or the job does not run.
@@ -366,6 +369,7 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         failures: Arc::default(),
         next_try_ms: 0,
         notices: Arc::default(),
+        plan: None,
         flows: Arc::default(),
         max_parallelism: 0,
         vertices: Vec::new(),

@@ -8,9 +8,6 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::base::notice::{Kind, MAX_TEXTS, Notice, show};
-use streamkeeper_dataflow::snapshot::plan::PlanInfo;
-
-use super::unaligned::UnalignedCheckpoints;
 
 /// Maximum number of distinct texts per job. Different processes may report different texts.
 const MAX_NOTICES: usize = 4 * MAX_TEXTS;
@@ -54,12 +51,6 @@ impl NoticeView {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NoticeHistory {
     entries: Vec<NoticeView>,
-    /// The planner's information about the job's current plan. Unlike `entries`, it is replaced by an
-    /// upgrade.
-    pub(crate) plan: Option<PlanInfo>,
-    /// The unaligned checkpoint statistics. They are stored here because adding a field to the public
-    /// checkpoint views would be a breaking change.
-    pub(crate) unaligned: UnalignedCheckpoints,
 }
 
 impl NoticeHistory {

@@ -197,7 +197,7 @@ pub(super) fn value_comparator(
     right: &ArrayRef,
     options: SortOptions,
 ) -> std::result::Result<DynComparator, ArrowError> {
-    if args.ctx.functions.has_signed_zero_keys {
+    if args.ctx.legacy.has_signed_zero_keys {
         return make_comparator(left, right, options);
     }
     make_comparator(&float_keys::normalize(left)?, &float_keys::normalize(right)?, options)

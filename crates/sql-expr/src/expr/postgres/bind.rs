@@ -302,7 +302,7 @@ impl Expressions<'_> {
 
     fn bind_cast(&self, value: &Ast, data_type: &ast::DataType) -> Bound {
         let mut target = Target::from_ast(data_type)?;
-        if self.ctx.functions.has_earlier_postgres_types {
+        if self.ctx.legacy.has_earlier_postgres_types {
             target = target.without_text_types();
         }
         let value = match (value, &target) {
@@ -524,7 +524,7 @@ impl Expressions<'_> {
         let Some(args) = arguments(&list.args) else {
             return if name == "make_interval" { self.make_interval(&list.args).map(Some) } else { Ok(None) };
         };
-        if let Some(udf) = self.ctx.functions.find(&function.name)? {
+        if let Some(udf) = self.ctx.find_udf(&function.name)? {
             let args =
                 self.bind_all(args)?.into_iter().map(|arg| narrowed_interval(fold_constant(arg, self.ctx)));
             return udf.call(args.collect()).map(Some).map_err(to_sql_error);

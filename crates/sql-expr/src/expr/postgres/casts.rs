@@ -202,7 +202,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         _ if *kind_of(&expr) == UNCONSTRAINED_NUMERIC
             && PgType::of(&to.kind) == PgType::Text
-            && !ctx.functions.has_earlier_postgres_types =>
+            && !ctx.legacy.has_earlier_postgres_types =>
         {
             cast_to(
                 typed_call(UNPADDED, vec![expr], DataType::string().with_nullable(to.nullable)),

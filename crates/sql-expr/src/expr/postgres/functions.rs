@@ -57,7 +57,7 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
             [],
         ) => flink_call("NOW", vec![]),
         ("random", []) => flink_call("RAND", vec![]),
-        ("gen_random_uuid", []) if ctx.functions.has_earlier_postgres_types => flink_call("UUID", vec![]),
+        ("gen_random_uuid", []) if ctx.legacy.has_earlier_postgres_types => flink_call("UUID", vec![]),
         ("gen_random_uuid", []) => flink_call("UUID", vec![]).and_then(|text| cast_to(text, &Target::Exact(TextType::Uuid.kind()), ctx)),
         ("nextval" | "currval" | "setval" | "lastval", _) => Err(invalid(SqlState::FeatureNotSupported.error(format!(
             "{name}() is not supported: declare a SERIAL or identity column, and read its values with RETURNING"

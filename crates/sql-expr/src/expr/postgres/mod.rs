@@ -63,7 +63,7 @@ type Bound = Result<ScalarExpr, SqlError>;
 /// Whether the job uses the corrected results of PostgreSQL expressions. Jobs with an older plan version keep
 /// the earlier results.
 fn has_corrections(ctx: &EvalContext) -> bool {
-    !ctx.functions.has_earlier_postgres_results
+    !ctx.legacy.has_earlier_postgres_results
 }
 
 fn invalid(message: impl Into<CodedError>) -> SqlError {

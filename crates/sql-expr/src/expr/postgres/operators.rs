@@ -127,7 +127,7 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
                 .error(format!("operator does not exist: {left_type} {operator} {right_type}")),
         )
     })?;
-    Ok(if ctx.functions.has_signed_zero_keys { comparison } else { with_float_equality(comparison) })
+    Ok(if ctx.legacy.has_signed_zero_keys { comparison } else { with_float_equality(comparison) })
 }
 
 /// Compares numbers whose common type needs more than 38 digits, which Flink would round.

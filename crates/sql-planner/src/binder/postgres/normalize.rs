@@ -115,7 +115,7 @@ impl Normalizer<'_, '_> {
 
         function.name = ObjectName::from(parts.clone());
         if aggregate_names::is_implemented(&name, function)
-            && self.binder.ctx.functions.find(&function.name)?.is_none()
+            && self.binder.ctx.find_udf(&function.name)?.is_none()
         {
             parts.insert(0, Ident::with_span(span, SCHEMA));
             function.name = ObjectName::from(parts);
@@ -134,7 +134,7 @@ impl Normalizer<'_, '_> {
             FunctionArguments::Subquery(query) if name == "array" => *expr = array_of_query(query)?,
             FunctionArguments::List(list) if CAST_FUNCTIONS.contains(&&*name) => {
                 if let Some([value]) = arguments(&list.args).as_deref()
-                    && self.binder.ctx.functions.find(&function.name)?.is_none()
+                    && self.binder.ctx.find_udf(&function.name)?.is_none()
                 {
                     *expr = cast((*value).clone(), &name);
                 }
