@@ -8,7 +8,7 @@ use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::api::source::Source;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
@@ -111,7 +111,7 @@ impl SinkRequest {
             self.unnamed.iter().map(|at| format!("`{}`", table.columns[*at].name)).collect();
         if !names.is_empty() {
             options.warn(
-                WarningKind::Chosen("the column list of the INSERT"),
+                WarningKind::Limit(Limit::OmittedColumns),
                 format_args!(
                     "the INSERT does not list {}, which will be set to NULL in existing rows too: '{}' \
                      writes whole rows",

@@ -2,7 +2,7 @@
 
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 
 /// Warns of possible duplicates if this writer was restarted: the previous attempt's last rows may be
 /// replayed.
@@ -12,7 +12,7 @@ use streamkeeper_diagnostics::WarningKind;
 pub(crate) fn warn_after_restart(context: &OperatorContext, remedy: &str) {
     if context.attempt > 0 && context.subtask == 0 {
         notice::warn(
-            WarningKind::Chosen("sink.delivery-guarantee, restart-strategy.type, or the restored plan"),
+            WarningKind::Fault(KnownFault::AtLeastOnceDefault),
             format_args!(
                 "{} is at-least-once and has restarted: any rows that it wrote after the last checkpoint are \
              duplicated. To avoid that, {remedy}",

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, OptIn, warn};
 use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -75,11 +75,11 @@ impl ParseWarning {
     pub fn log(self, text: impl std::fmt::Display) {
         match self {
             Self::Header | Self::Ignored | Self::Rest | Self::Charset | Self::UnknownColumn => {
-                warn!(Chosen("ignore-parse-errors"), "{text}")
+                warn!(Chosen(OptIn::IgnoreParseErrors), "{text}")
             }
-            Self::DeadLetter => warn!(Chosen("a dead-letter queue"), "{text}"),
+            Self::DeadLetter => warn!(Chosen(OptIn::DeadLetterTable), "{text}"),
             Self::Footer | Self::MissingValue => warn!(NoEffect, "{text}"),
-            Self::Precision => warn!(Chosen("the column's declared type"), "{text}"),
+            Self::Precision => warn!(Limit(Limit::DeclaredType), "{text}"),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! have four digits, and money amounts.
 
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_text::calendar::days_from_civil;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::text::time::{parse_time, to_epoch};
@@ -90,7 +90,7 @@ impl InfinityMode {
                 };
                 let text = String::from_utf8_lossy(text.strip_suffix(b"Z").unwrap_or(text));
                 notice::warn(
-                    WarningKind::Chosen(MODE_OPTION),
+                    WarningKind::Chosen(OptIn::InfinityMode),
                     format_args!(
                         "column `{name}` has {text}, which is read as {becomes}; set '{MODE_OPTION}' to \
                      change this"

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use serde_json::Value;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use streamkeeper_text::{nearest, one_line};
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -101,7 +101,7 @@ impl State {
     fn report(&mut self, is_final: bool) {
         for path in std::mem::take(&mut self.pending) {
             match self.warning(&path, is_final) {
-                Some(warning) => warn!(Chosen("the declared columns"), "{warning}"),
+                Some(warning) => warn!(Limit(Limit::AbsentField), "{warning}"),
                 None => self.pending.push(path),
             }
         }

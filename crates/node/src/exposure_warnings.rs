@@ -4,11 +4,10 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
-use streamkeeper_cluster::config::{HOSTS_SECRET, TRUSTED_NETWORK};
+use streamkeeper_cluster::config::HOSTS_SECRET;
 use streamkeeper_cluster_common::process_warning::{ProcessRisk, ProcessWarning};
-use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST, ZOOKEEPER_QUORUM};
-use streamkeeper_diagnostics::WarningKind::Chosen;
-use streamkeeper_diagnostics::relay_warning;
+use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
+use streamkeeper_diagnostics::{KnownFault, Limit, OptIn, WarningKind, relay_warning};
 use streamkeeper_files::private::is_open_to_others;
 
 /// Logs the warnings and returns them.
@@ -30,9 +29,13 @@ pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -
     if address.ip().is_loopback() || has_tls && has_auth {
         return None;
     }
-    let choice = if has_auth { "rest.bind-address or --hosts" } else { TRUSTED_NETWORK };
+    let kind = if has_auth {
+        WarningKind::Fault(KnownFault::UnencryptedLogin)
+    } else {
+        WarningKind::Chosen(OptIn::TrustedNetwork)
+    };
     Some(ProcessRisk::Exposure.warning(
-        Chosen(choice),
+        kind,
         match has_auth {
             false => format!(
                 "The REST API listens on {address} without authentication: anyone who can reach it can \
@@ -61,7 +64,7 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
             ("The TaskManager's data port", "anyone who can reach it can read and inject the rows of jobs")
         }
     };
-    Some(ProcessRisk::Exposure.warning(Chosen(TRUSTED_NETWORK), format!(
+    Some(ProcessRisk::Exposure.warning(WarningKind::Chosen(OptIn::TrustedNetwork), format!(
         "{port_name} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/security.md, Mutual TLS between processes)."
     )))
 }
@@ -71,7 +74,7 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
 pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<ProcessWarning> {
     is_open.then(|| {
         ProcessRisk::Exposure.warning(
-            Chosen(ZOOKEEPER_QUORUM),
+            WarningKind::Fault(KnownFault::OpenZnodes),
             format!(
                 "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
              change the cluster's znodes, including its jobs, without authentication. Set \
@@ -104,7 +107,7 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<ProcessWarning> {
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
         ProcessRisk::OpenDirectories.warning(
-            Chosen("the permissions of an existing directory"),
+            WarningKind::Limit(Limit::ExternalChange),
             format!(
                 "Other users of this machine can read this process's data: run chmod 700 {names} to \
              prevent that."
@@ -117,7 +120,7 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<ProcessWarning> {
 pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<ProcessWarning> {
     (!has_secret && !is_loopback_host(host)).then(|| {
         ProcessRisk::Exposure.warning(
-            Chosen(TRUSTED_NETWORK),
+            WarningKind::Chosen(OptIn::TrustedNetwork),
             format!(
                 "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_expr::udf::TaskWorkers;
 
 use crate::gather::{GatherLimits, Gatherer};
@@ -51,8 +52,9 @@ pub struct TtlOptions {
     pub expires_entries: bool,
     /// Whether upstream state expires, so that retractions may not match earlier rows.
     pub has_upstream_ttl: bool,
-    /// An option with which the user skips input or state, so that a retraction may arrive without its row.
-    pub skipping_option: Option<&'static str>,
+    /// An option with which the user skips input or state, so that a retraction may arrive without its row,
+    /// and the kind of the warning about that.
+    pub skipping_option: Option<(&'static str, WarningKind)>,
 }
 
 /// An operator that the planner can put into a job.

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 use streamkeeper_sql_expr::batch_size::array_bytes;
 use streamkeeper_sql_expr::expr::budget::{Slicer, charge_growth};
 use streamkeeper_sql_expr::expr::live_config::{bind_config, missing};
@@ -112,7 +112,9 @@ impl Calc {
         let (Some(live), Some(reported)) = (&self.spec.live, &mut self.warnings) else { return };
         let expressions = live.projection.iter().flatten().chain(&live.filter);
         let current: BTreeSet<String> = expressions.flat_map(|expr| missing(expr, &self.config)).collect();
-        current.difference(reported).for_each(|text| notice::warn(WarningKind::Chosen("CONFIG"), text));
+        current
+            .difference(reported)
+            .for_each(|text| notice::warn(WarningKind::Fault(KnownFault::MissingConfigKey), text));
         *reported = current;
     }
 

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 use streamkeeper_openai::{Model, ModelClient, PendingPrediction, Reply};
 use streamkeeper_sql_expr::expr::error_rows::describe_failed_row;
 use streamkeeper_types::schema::Field;
@@ -223,7 +223,7 @@ impl Predict {
                     self.ignored_failures += 1;
                     if self.ignored_failures.is_power_of_two() {
                         warn!(
-                            Chosen("error-handling-strategy"),
+                            Chosen(OptIn::ErrorHandlingStrategy),
                             "{message}; such failures are ignored ({} so far)", self.ignored_failures
                         );
                     }

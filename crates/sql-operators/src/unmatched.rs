@@ -19,7 +19,7 @@ pub(super) struct UnmatchedRetractions {
     /// Whether the state of this operator, or of one upstream, expires.
     pub(super) is_explained_by_ttl: bool,
     /// See [`TtlOptions::skipping_option`](crate::account::TtlOptions::skipping_option).
-    pub(super) skipping_option: Option<&'static str>,
+    pub(super) skipping_option: Option<(&'static str, WarningKind)>,
 }
 
 impl UnmatchedRetractions {
@@ -46,7 +46,7 @@ impl UnmatchedRetractions {
             "unmatched retractions: operator {} received updates or deletes of rows that it does not have",
             self.operator
         );
-        let Some(option) = self.skipping_option else {
+        let Some((option, kind)) = self.skipping_option else {
             return Err(OperatorError::fatal(format!(
                 "{cause}, so its result would be wrong. If a changelog source starts after the inserts, repeats \
                  events or has incomplete old rows, declare its PRIMARY KEY, set \
@@ -54,10 +54,7 @@ impl UnmatchedRetractions {
                  earlier, set 'table.exec.state.ttl' again"
             )));
         };
-        notice::warn(
-            WarningKind::Chosen(option),
-            format_args!("{cause}, because '{option}' skips rows; see the metric {METRIC}"),
-        );
+        notice::warn(kind, format_args!("{cause}, because '{option}' skips rows; see the metric {METRIC}"));
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::snapshot::generations::{Backfill, Generations};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
 use streamkeeper_dataflow::snapshot::sink_results::ScannedColumns;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, Limit, OptIn, WarningKind};
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_sql_operators::account::TtlOptions;
 use streamkeeper_sql_operators::gather::GatherLimits;
@@ -154,7 +154,7 @@ impl PlannerConfig {
     }
 
     /// An option with which the user skips some of the changes that `plan` consumes.
-    fn skipping_option(&self, plan: &Plan) -> Option<&'static str> {
+    fn skipping_option(&self, plan: &Plan) -> Option<(&'static str, WarningKind)> {
         let of_scan = |plan: &Plan| match &plan.node {
             Node::Scan { table, .. } if table.is_changelog() => skipping_option(table),
             _ => None,
@@ -162,8 +162,8 @@ impl PlannerConfig {
         plan.nodes()
             .into_iter()
             .find_map(of_scan)
-            .or(self.dead_letter_table.is_some().then_some("table.exec.dead-letter-table"))
-            .or(self.allows_non_restored_state.then_some("--allow-non-restored-state"))
+            .or(self.dead_letter_table.is_some().then_some(chosen(OptIn::DeadLetterTable)))
+            .or(self.allows_non_restored_state.then_some(chosen(OptIn::AllowNonRestoredState)))
     }
 
     /// As [`EvalContext::reject_unless_restored`](streamkeeper_sql_expr::expr::EvalContext::reject_unless_restored).
@@ -183,7 +183,7 @@ impl PlannerConfig {
     /// so that it can be inspected and upgraded, but it starts only if the user names its plan version.
     pub(crate) fn reject_lossy_construct(&self, cause: impl Into<String>) -> Result<(), SqlError> {
         let cause = cause.into();
-        self.reject_unless_restored(WarningKind::Chosen(PLAN_VERSION), cause.as_str())?;
+        self.reject_unless_restored(WarningKind::Limit(Limit::RestoredPlan), cause.as_str())?;
         if !self.names_plan_version {
             self.lossy_constructs.lock().unwrap_or_else(PoisonError::into_inner).insert(cause);
         }
@@ -210,14 +210,24 @@ impl PlannerConfig {
     }
 }
 
+fn chosen(option: OptIn) -> (&'static str, WarningKind) {
+    (option.name(), WarningKind::Chosen(option))
+}
+
 /// An option with which a table starts in the middle of its input, or skips records.
-fn skipping_option(table: &Table) -> Option<&'static str> {
+fn skipping_option(table: &Table) -> Option<(&'static str, WarningKind)> {
     const COMPLETE_STARTS: [&str; 4] = ["initial", "snapshot", "earliest-offset", "group-offsets"];
     table.options.iter().find_map(|(name, value)| {
         match (name.as_str(), value.to_ascii_lowercase().as_str()) {
-            ("scan.startup.mode", mode) if !COMPLETE_STARTS.contains(&mode) => Some("scan.startup.mode"),
-            ("properties.auto.offset.reset", "latest") => Some("properties.auto.offset.reset"),
-            (name, "true") if name.ends_with(".ignore-parse-errors") => Some("ignore-parse-errors"),
+            ("scan.startup.mode", mode) if !COMPLETE_STARTS.contains(&mode) => {
+                Some(chosen(OptIn::StartupMode))
+            }
+            ("properties.auto.offset.reset", "latest") => {
+                Some(("properties.auto.offset.reset", WarningKind::Fault(KnownFault::OffsetReset)))
+            }
+            (name, "true") if name.ends_with(".ignore-parse-errors") => {
+                Some(chosen(OptIn::IgnoreParseErrors))
+            }
             _ => None,
         }
     })

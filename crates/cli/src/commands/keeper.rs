@@ -5,8 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use streamkeeper_diagnostics::WarningKind::Chosen;
-use streamkeeper_diagnostics::{Warning, relay_warning};
+use streamkeeper_diagnostics::{Limit, OptIn, Warning, WarningKind, relay_warning};
 use streamkeeper_files::private;
 use streamkeeper_keeper::config::{Config, Ensemble};
 use streamkeeper_keeper::server::Keeper;
@@ -136,13 +135,13 @@ fn write_server_id(id: u8, directory: &Path) -> Result<(), Failure> {
 fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<Warning> {
     let exposed = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
     let metrics = exposed(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
-        Chosen("metricsProvider.className").warning(format_args!(
+        WarningKind::Chosen(OptIn::MetricsProvider).warning(format_args!(
             "the metrics on {address} require no authentication: anyone who can reach the port sees the \
              server's status and client names"
         ))
     });
     let admin = exposed(keeper.admin_address()).map(|address| {
-        Chosen("admin.serverAddress").warning(format_args!(
+        WarningKind::Chosen(OptIn::AdminServerAddress).warning(format_args!(
             "the admin server on {address} exposes the server's status, configuration and clients to \
              anyone who can reach it; set admin.serverAddress=127.0.0.1 to restrict it to this \
              machine"
@@ -162,7 +161,7 @@ fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<Warning> {
     let exposed_ensemble =
         config.ensemble.as_ref().filter(|ensemble| !authenticates_peers(ensemble) && !is_local(ensemble));
     let quorum = exposed_ensemble.map(|_| {
-        Chosen("server.N").warning(
+        WarningKind::Limit(Limit::ZooKeeperAccess).warning(
             "the quorum and election ports accept any peer as a server: let only the other servers reach \
              them, or set sslQuorum or quorum.auth.enableSasl",
         )
@@ -179,7 +178,7 @@ fn client_port_warning(address: SocketAddr, config: &Config) -> Option<Warning> 
         return None;
     }
 
-    Some(Chosen("--listen, or clientPort in a zoo.cfg").warning(format_args!(
+    Some(WarningKind::Limit(Limit::ZooKeeperAccess).warning(format_args!(
         "clients on {address} need no authentication: anyone who can reach the port can read and \
          change all znodes without ACLs. Restrict access to the port, or set \
          enforce.auth.enabled and enforce.auth.schemes"

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::monitoring::resource_usage::{Usage, process_start_ms};
-use streamkeeper_diagnostics::{relay_warning, warn};
+use streamkeeper_diagnostics::{Limit, OptIn, relay_warning, warn};
 use streamkeeper_node::sql::runner::{Runner, RunningJob, Target};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
@@ -307,11 +307,11 @@ fn warn_about_dropped_rows(job: &JobHandle) {
         malformed += metrics.num_records_in_errors.get();
     }
     if late > 0 {
-        warn!(Chosen("WATERMARK"), "{late} late rows were dropped");
+        warn!(Limit(Limit::LateRows), "{late} late rows were dropped");
     }
     if malformed > 0 {
         warn!(
-            Chosen("ignore-parse-errors"),
+            Chosen(OptIn::IgnoreParseErrors),
             "{malformed} malformed fields or records were set to NULL or skipped"
         );
     }

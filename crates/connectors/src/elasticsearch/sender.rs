@@ -7,7 +7,7 @@ use serde_json::Value;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::{OptIn, WarningKind, warn};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Method, Server};
@@ -67,7 +67,7 @@ impl Rejection {
         // Report only the error's type, so that many documents are counted in one notice.
         let kind = self.reason.split(':').next().unwrap_or_default();
         notice::lost(
-            WarningKind::Chosen("failure-handler"),
+            WarningKind::Chosen(OptIn::FailureHandler),
             1,
             format_args!("{} rejected documents ({kind}), and 'failure-handler' is 'ignore'", self.server),
         );

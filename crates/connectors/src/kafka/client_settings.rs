@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use streamkeeper_connector_api::table::TableDescriptor;
 use streamkeeper_dataflow::processing::interrupt;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_files::aws::AwsRole;
 use streamkeeper_files::logins::{process_credentials, role_credentials};
 use streamkeeper_formats::options::Options;
@@ -25,7 +25,7 @@ pub(super) fn client_settings(
         .map_err(|error| ConnectorError::invalid(format!("table `{}`: {error}", table.name)))?;
     settings.without_effect.iter().for_each(|name| properties.warn_ignored(name));
     if settings.skips_hostname_verification() {
-        options.warn(WarningKind::Chosen("properties.ssl.endpoint.identification.algorithm"), format_args!(
+        options.warn(WarningKind::Chosen(OptIn::HostnameVerification), format_args!(
             "'properties.ssl.endpoint.identification.algorithm' is empty, so hostname verification is disabled, \
              and any server with a trusted certificate can pose as a broker: remove the option if the brokers' \
              certificates contain their names"

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::kafka_successor::KafkaSuccessor;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_flink_savepoint::{PartitionOffset, StartOffset};
 use streamkeeper_kafka::client::{Client, Partition};
 use streamkeeper_kafka::{Error, TopicPartition};
@@ -101,7 +101,7 @@ impl FlinkOffsets {
         }
         if let Some((topic, partition)) = missing.keys().next() {
             notice::warn(
-                WarningKind::Chosen("topic"),
+                WarningKind::Limit(Limit::ExternalChange),
                 format_args!(
                     "{} partitions in Flink's savepoint do not exist, such as partition {partition} of topic \
                  '{topic}'; check 'properties.bootstrap.servers'",

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, OptIn, WarningKind};
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_kafka::client::{Client, EARLIEST, Partition};
 use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
@@ -329,12 +329,12 @@ impl Reader {
                 let reset = format!("reset to {to} according to 'auto.offset.reset'");
                 match u64::try_from(to - from) {
                     Ok(lost) => notice::lost(
-                        WarningKind::Chosen("properties.auto.offset.reset"),
+                        WarningKind::Fault(KnownFault::OffsetReset),
                         lost,
                         format!("{topic_partition}: offset {from} is out of range; {reset}"),
                     ),
                     Err(_) => notice::warn(
-                        WarningKind::Chosen("properties.auto.offset.reset"),
+                        WarningKind::Fault(KnownFault::OffsetReset),
                         format!(
                             "{topic_partition}: the log was truncated before offset {from}, or never reached it; {reset}"
                         ),
@@ -371,7 +371,7 @@ impl Reader {
 
         let kind = match self.source.discovery_interval {
             Some(_) => WarningKind::Retry,
-            None => WarningKind::Chosen("scan.topic-partition-discovery.interval"),
+            None => WarningKind::Chosen(OptIn::PartitionDiscovery),
         };
         notice::warn(
             kind,
@@ -408,7 +408,7 @@ impl Reader {
         }
         if lost > 0 {
             notice::lost(
-                WarningKind::Chosen("properties.auto.offset.reset"),
+                WarningKind::Fault(KnownFault::OffsetReset),
                 lost,
                 format!("topic '{topic}' was deleted before {topic_partition} was read to its end"),
             );

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::data::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::records::Header;
@@ -213,7 +213,7 @@ impl Writer {
         }
 
         notice::warn(
-            WarningKind::Chosen("sink.resnapshot.commit-in-parts"),
+            WarningKind::Chosen(OptIn::CommitInParts),
             format_args!(
                 "the replacement of topic '{}' is committed in parts, so consumers see some rows missing until it is \
              complete. A longer 'properties.transaction.timeout.ms' permits a larger transaction",

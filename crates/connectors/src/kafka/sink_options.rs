@@ -6,7 +6,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::api::sink::Sink;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_formats::options::Options;
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
@@ -90,12 +90,12 @@ fn warn_if_ineffective(options: &Options<'_>, name: &str, context: &str) {
 /// across partitions.
 fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner) {
     if partitioner == Partitioner::Fixed {
-        options.warn(WarningKind::Chosen("sink.partitioner"), format_args!(
+        options.warn(WarningKind::Chosen(OptIn::Partitioner), format_args!(
             "with 'sink.partitioner' = 'fixed', rescaling moves keys to other partitions, so consumers can \
              read their changes out of order: partition by key with 'default'"
         ));
     } else if partitioner == Partitioner::RoundRobin {
-        options.warn(WarningKind::Chosen("sink.partitioner"), format_args!(
+        options.warn(WarningKind::Chosen(OptIn::Partitioner), format_args!(
             "with 'sink.partitioner' = 'round-robin', consumers can read the changes of a row out of order: \
              partition by key with 'default'"
         ));

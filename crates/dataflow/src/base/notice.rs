@@ -324,7 +324,7 @@ mod tests {
         let notices = Notices::new(None, Some(Box::new(move |notice| lock(&recorded).push(notice))));
         notices.enter();
         for _ in 0..7 {
-            lost(WarningKind::Chosen("auto.offset.reset"), 2, "the broker is older than the rows");
+            lost(WarningKind::Retry, 2, "the broker is older than the rows");
         }
         assert_eq!(lock(&reported).iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
         notices.flush();
@@ -344,7 +344,7 @@ mod tests {
             warn(WarningKind::Retry, "of nobody");
             passed.warn(WarningKind::Growth, "a watched file has grown");
             passed.enter();
-            lost(WarningKind::Chosen("auto.offset.reset"), 1, "timed out");
+            lost(WarningKind::Retry, 1, "timed out");
         });
         other.join().expect("no panic");
         assert_eq!(

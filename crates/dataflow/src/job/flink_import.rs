@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::JobConfig;
 use crate::api::source::ENUMERATOR;
@@ -38,7 +38,7 @@ impl FlinkRestore {
             self.checked_plan(graph, job.allow_non_restored_state)?;
         let location = self.directory.display();
         if !lost.is_empty() {
-            warn!(Chosen("--allow-non-restored-state"),
+            warn!(Chosen(OptIn::AllowNonRestoredState),
                 target: LOG_TARGET,
                 "the job continues without this state in Flink's {location}: {}",
                 abbreviated_list(&lost)

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::local_decision::LocalStart;
 use super::{JobConfig, JobHandle, check_not_drained, open, start};
@@ -116,7 +116,7 @@ pub fn launch_with_reset(
         if let Some(warning) =
             storage.event_time_warning(manifest.checkpoint, Some(reset), SystemClock.now_ms())?
         {
-            warn!(Chosen("--reset-event-time"), "{warning}");
+            warn!(Chosen(OptIn::ResetEventTime), "{warning}");
         }
         storage.reset_event_time(manifest.checkpoint, reset)?;
     }
@@ -183,7 +183,7 @@ fn resume_or_fork(
     let fork_directory =
         settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.chain_id));
     warn!(
-        Chosen("--from-checkpoint"),
+        Chosen(OptIn::FromCheckpoint),
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
         path.display(),
         fork_directory.map_or_else(|| "memory".into(), |directory| directory.display().to_string())

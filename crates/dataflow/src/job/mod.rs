@@ -32,7 +32,7 @@ use std::time::Duration;
 pub use self::launch::launch_with_reset;
 pub use self::launch::{job_config, launch};
 pub use self::local::start;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
@@ -595,7 +595,7 @@ fn check_compatible(
     let reasons = reasons.join("; ");
     if !empty.tolerated.is_empty() && (reasons.is_empty() || allow_non_restored_state) {
         warn!(
-            Chosen("--from-now"),
+            Chosen(OptIn::FromNow),
             "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
             empty.tolerated.join("; ")
         );
@@ -605,7 +605,7 @@ fn check_compatible(
     }
     if allow_non_restored_state {
         warn!(
-            Chosen("--allow-non-restored-state"),
+            Chosen(OptIn::AllowNonRestoredState),
             "{location} does not fully match the job, which continues with the remaining state: {reasons}"
         );
         return Ok(());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use arrow::array::RecordBatch;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 
 use super::table_events::{TableEvent, TableEvents};
 use super::table_router::{TableRouter, restored_split};
@@ -105,7 +105,7 @@ impl ScanWatermarks {
         let [emitted, highest] =
             stored.map(|stored| resumed_watermark(context.restored.event_time_reset, stored));
         if let Some(warning) = future_watermark_warning(highest, context.clock.now_ms()) {
-            notice::warn(WarningKind::Chosen("WATERMARK"), warning);
+            notice::warn(WarningKind::Fault(KnownFault::FutureWatermark), warning);
         }
 
         published.store(emitted, Ordering::Relaxed);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::job::hooks::AfterStop;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 
 use super::Shared;
 use super::buffer::{MAX_READ_AHEAD, Stop};
@@ -37,7 +37,7 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(30);
 /// because only dropping its receiver closes a channel.
 fn report_sent_too_late(count: u64) {
     notice::lost(
-        WarningKind::Chosen("JobHandle::stop"),
+        WarningKind::Limit(Limit::SendAfterStop),
         count,
         "records were sent to the job's channel during or after JobHandle::stop; stop the senders before the job",
     );

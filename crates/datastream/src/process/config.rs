@@ -103,7 +103,7 @@ impl LiveConfig {
                 let last = self.last_valid[last].1.downcast_ref::<Config<T>>().cloned();
                 if let Some(last) = &last {
                     notice::warn(
-                        WarningKind::Chosen("config_or_last_valid"),
+                        WarningKind::Retry,
                         format_args!("{error}. The job continues with revision {}", last.revision),
                     );
                     self.cache.push((document.to_owned(), Box::new(last.clone())));

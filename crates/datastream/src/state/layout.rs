@@ -11,7 +11,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::codec::{self, DroppedFields};
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 
 use super::fingerprint::{describe, schema};
 use super::schema::{Schema, parse, read};
@@ -230,7 +230,7 @@ impl StateDecoder {
         }
         for field in &dropped.names[reported_count..] {
             notice::warn(
-                WarningKind::Chosen("--allow-non-restored-state"),
+                WarningKind::Chosen(OptIn::AllowNonRestoredState),
                 format_args!(
                     "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it"
                 ),

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::snapshot::state::{SnapshotFn, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 
 use super::spill::KeyedRestore;
 use super::{Layout, TimeDomain};
@@ -118,7 +118,7 @@ impl UnclaimedStates {
         let finding =
             format!("the checkpoint has state `{name}` that operator `{}` does not declare", context.name);
         if context.restored.allows_non_restored_state {
-            let kind = WarningKind::Chosen("--allow-non-restored-state");
+            let kind = WarningKind::Chosen(OptIn::AllowNonRestoredState);
             notice::warn(kind, format_args!("{finding}. It is dropped (--allow-non-restored-state)"));
             return Ok(false);
         }

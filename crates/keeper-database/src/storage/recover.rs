@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::dirs::DataDirs;
 use super::disk::Disk;
@@ -130,7 +130,7 @@ fn recover_without_snapshot(
         snapshot::write(&*disk, &dirs.snapshots, &base.snapshot.tree.freeze(), &[], options.compression)?;
     } else {
         warn!(
-            Chosen("snapshot.trust.empty"),
+            Chosen(OptIn::TrustEmptySnapshot),
             "there are transaction logs and no snapshot: snapshot.trust.empty permits it"
         );
     }
@@ -296,13 +296,13 @@ fn replay(
         if check.enabled {
             return Err(StorageError::MissingLog { logs: dirs.logs.clone(), after });
         }
-        warn!(Chosen("digest.enabled"), "a transaction log may be missing after 0x{after:x}");
+        warn!(Chosen(OptIn::Digest), "a transaction log may be missing after 0x{after:x}");
     }
     if let Some(SnapshotDigest { zxid, .. }) = check.snapshot {
         if check.enabled {
             return Err(StorageError::UnfinishedSnapshot { logs: dirs.logs.clone(), zxid });
         }
-        warn!(Chosen("digest.enabled"), "the snapshot may hold parts of transactions up to 0x{zxid:x}");
+        warn!(Chosen(OptIn::Digest), "the snapshot may hold parts of transactions up to 0x{zxid:x}");
     }
 
     let log = TxnLog::new(disk, &dirs.logs, tree.last_zxid(), options.log.clone());

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::OptIn;
 use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_zk_client::config::{ConfigError, Result};
 
@@ -182,7 +183,7 @@ impl Ensemble {
             }
             if !Path::new(&oracle.value).is_file() {
                 s.warn(
-                    Chosen("oraclePath"),
+                    Chosen(OptIn::Oracle),
                     oracle,
                     "the file does not exist; it must contain `1` before this server can continue alone",
                 );
@@ -192,14 +193,10 @@ impl Ensemble {
         if voters == 2 && oracle.is_some() {
             // With an oracle, two voters tolerate one failure, so there is no warning.
         } else if voters == 2 {
-            s.warn(
-                Chosen("server.N"),
-                first,
-                "two voting servers tolerate no failure, just like one; use three",
-            );
+            s.warn(NoEffect, first, "two voting servers tolerate no failure, just like one; use three");
         } else if voters % 2 == 0 {
             s.warn(
-                Chosen("server.N"),
+                NoEffect,
                 first,
                 format!(
                     "{voters} voting servers tolerate no more failures than {}; use an odd number",

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_diagnostics::OptIn;
 use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_tls::ClientAuth;
 use streamkeeper_zk_client::config::ConfigError;
@@ -383,7 +384,7 @@ fn force_sync(s: &mut Settings) -> bool {
     match setting.value.as_str() {
         "no" => {
             s.warn(
-                Chosen("forceSync"),
+                Chosen(OptIn::ForceSync),
                 &setting,
                 "writes are acknowledged before they are synced to disk, and are lost in a power failure",
             );

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_diagnostics::OptIn;
 use streamkeeper_diagnostics::WarningKind::{Chosen, NoEffect};
 use streamkeeper_tls::{Secret, Settings as TlsSettings};
 pub(super) use streamkeeper_zk_client::config::security::JaasConfig;
@@ -114,7 +115,11 @@ fn skip_acl(s: &mut Settings) -> bool {
     let Some(setting) = s.take("skipACL") else { return false };
     match setting.value.as_str() {
         "yes" => {
-            s.warn(Chosen("skipACL"), &setting, "ACL checks are disabled: every client has all permissions");
+            s.warn(
+                Chosen(OptIn::SkipAcl),
+                &setting,
+                "ACL checks are disabled: every client has all permissions",
+            );
             true
         }
         "no" => false,

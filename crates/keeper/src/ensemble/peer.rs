@@ -5,7 +5,7 @@ mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 use streamkeeper_keeper_database::storage::epochs::Epochs;
 
 use self::unreachable::LeaderDials;
@@ -207,7 +207,7 @@ impl Peer {
     /// Sets whether the oracle allows this server to continue alone. Pass `false` if it was not consulted.
     pub(crate) fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
-            warn!(Chosen("oraclePath"), "the oracle allows this server to continue without the other one");
+            warn!(Chosen(OptIn::Oracle), "the oracle allows this server to continue without the other one");
         }
         self.common.servers.oracle = self.common.servers.oracle.map(|_| permits);
     }

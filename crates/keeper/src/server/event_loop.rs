@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mio::net::TcpListener;
 use mio::{Interest, Poll, Token, Waker};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use streamkeeper_keeper_database::storage::StorageError;
 use streamkeeper_keeper_database::tree::Tree;
 
@@ -356,7 +356,7 @@ impl EventLoop {
         tree.set_last_zxid(zxid);
         self.replica.log.install(&tree, &sessions)?;
         warn!(
-            Chosen("restore"),
+            Limit(Limit::KeeperRestore),
             zxid = format_args!("0x{zxid:x}"),
             znodes = tree.len(),
             "replaced all data with a snapshot"

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 
 use super::preflight::Plan;
 use super::{JobObservation, Rereads, Revision, describe, no_tables_error, short_name};
@@ -465,7 +465,7 @@ impl<'a> Reconciliation<'a> {
 fn warn_of_notes(target: &Target<'_>) {
     for shard in &target.shards {
         for note in &shard.notes {
-            warn!(Chosen("transform"), "table {}: {note}", shard.table.id);
+            warn!(Limit(Limit::TransformSemantics), "table {}: {note}", shard.table.id);
         }
     }
 }

@@ -52,7 +52,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::DataType;
 
@@ -71,10 +70,6 @@ pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
 pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
 use crate::udf::UserFunction;
-
-/// The kind of a warning about the values of an earlier release, which a job must keep computing because its state
-/// and its sinks hold them.
-pub const RESTORED_PLAN: WarningKind = WarningKind::Chosen("execution.state-recovery.path");
 
 /// A bound expression over the columns of one input row.
 #[derive(Debug, PartialEq)]

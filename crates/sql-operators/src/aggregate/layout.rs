@@ -16,7 +16,7 @@ use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_sql_expr::expr::failed_results::TOLERANT_ORIGIN_PREFIX;
 use streamkeeper_sql_expr::spec::AggregateCall;
 
@@ -192,7 +192,7 @@ impl Layout {
             // state of a DISTINCT call, and not only its write times.
             if stored.len() > empty.len() + 1 {
                 notice::warn(
-                    WarningKind::Chosen("table.exec.state.ttl"),
+                    WarningKind::Chosen(OptIn::StateTtl),
                     "an aggregation was restored without its state TTL or with an older plan version, so its \
                      DISTINCT results are recomputed without the values that have expired. To retain the \
                      results, restore with the same plan version and a very long TTL",

@@ -15,6 +15,7 @@ use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn, StateSegment, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use crate::account::{SqlOperator, TtlOptions};
@@ -259,7 +260,7 @@ fn context(
 
 /// Lets an operator accept unmatched retractions, as in a job that starts in the middle of a changelog.
 pub fn with_partial_input<O: SqlOperator>(mut operator: O) -> O {
-    let skipping_option = Some("scan.startup.mode");
+    let skipping_option = Some(("scan.startup.mode", WarningKind::Chosen(OptIn::StartupMode)));
     operator.set_ttl_options(TtlOptions { expires_entries: true, has_upstream_ttl: false, skipping_option });
     operator
 }

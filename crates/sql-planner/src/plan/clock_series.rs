@@ -5,8 +5,9 @@
 //! columns. [`Node::Shared`] keeps the optimizer from changing that form.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_sql_expr::expr::postgres::ClockSeries;
-use streamkeeper_sql_expr::expr::{EvalContext, RESTORED_PLAN, ScalarExpr};
+use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_expr::spec::JoinKind;
 use streamkeeper_sql_parser::error::SqlError;
 
@@ -32,7 +33,7 @@ pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlError
     });
     if has_frozen_clock {
         ctx.reject_unless_restored(
-            RESTORED_PLAN,
+            WarningKind::Limit(Limit::RestoredPlan),
             "generate_series and unnest cannot follow the current time in a materialized view, unless the series \
              has a constant start, a constant positive step and no WITH ORDINALITY: use such a series, and filter it",
             Span::empty(),

@@ -40,10 +40,6 @@ impl FutureDriftLimit {
         for watermark in watermarks.to_mut().iter_mut().filter(|watermark| **watermark > limit) {
             *watermark = MIN_WATERMARK;
         }
-        notice::warn_of_rows(
-            WarningKind::Chosen("scan.watermark.max-future-drift"),
-            excess_count as u64,
-            &self.warning,
-        );
+        notice::warn_of_rows(WarningKind::Speed, excess_count as u64, &self.warning);
     }
 }

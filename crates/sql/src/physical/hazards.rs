@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use streamkeeper_connectors::table::sink_moves_rows;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, Limit, WarningKind};
+use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
-use streamkeeper_sql_expr::expr::{RESTORED_PLAN, ScalarExpr};
 use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind};
 use streamkeeper_sql_operators::aggregate::{has_expiring_values, retains_all_values};
 use streamkeeper_sql_operators::over::has_bounded_reach;
@@ -114,7 +114,7 @@ impl Hazards<'_> {
         }
         if self.needs_checkpoints {
             self.config.warnings.add(
-                WarningKind::Chosen("execution.checkpointing.interval"),
+                WarningKind::Growth,
                 "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
                  on request: set 'execution.checkpointing.interval' above 0",
             );
@@ -159,11 +159,12 @@ impl Hazards<'_> {
             "if its producer is exactly-once, SET 'table.exec.source.cdc-events-duplicate' = 'false'";
         if table.primary_key.is_empty() {
             let message = format!("{cause}: declare its PRIMARY KEY; or, {assurance}");
-            return self.config.reject_unless_restored(RESTORED_PLAN, message);
+            return self.config.reject_unless_restored(WarningKind::Limit(Limit::RestoredPlan), message);
         }
-        self.config
-            .warnings
-            .add(RESTORED_PLAN, format!("{cause}: start the job from scratch; or, {assurance}"));
+        self.config.warnings.add(
+            WarningKind::Limit(Limit::RestoredPlan),
+            format!("{cause}: start the job from scratch; or, {assurance}"),
+        );
         Ok(())
     }
 
@@ -394,7 +395,7 @@ impl Hazards<'_> {
             Node::WindowAggregate { input, .. }
                 if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
             {
-                warnings.add(WarningKind::Chosen("WATERMARK"),
+                warnings.add(WarningKind::Fault(KnownFault::WindowOverUpdates),
                     "a window over updating input is not corrected by updates and deletes that arrive after it \
                      has closed: to apply them, GROUP BY a truncated time instead",
                 );
@@ -402,7 +403,7 @@ impl Hazards<'_> {
             Node::Join { left, right, .. } if join_strategy(plan) == Some(JoinStrategy::Regular) => {
                 for table in [left, right].into_iter().filter_map(|side| scanned_table(side)) {
                     if !table.primary_key.is_empty() && self.table_exposure(table).growing.is_some() {
-                        warnings.add(WarningKind::Chosen("NOT ENFORCED"), format!(
+                        warnings.add(WarningKind::Fault(KnownFault::InsertOnlyKey), format!(
                             "table `{}` is insert-only, so a join matches every row that repeats its PRIMARY \
                              KEY, not only the last as in Flink: if keys repeat, deduplicate it first",
                             table.name()

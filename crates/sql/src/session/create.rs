@@ -169,7 +169,7 @@ impl Session {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();
             self.warn(
-                WarningKind::Chosen("IF NOT EXISTS"),
+                WarningKind::NoEffect,
                 format!(
                     "the {kind} `{path}` already exists with a different definition, which is left \
                  unchanged: SHOW CREATE {statement} prints it, DROP {statement} removes it"

@@ -9,8 +9,8 @@ use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
 use streamkeeper_dataflow::queryable::TableName;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_statement};
@@ -159,7 +159,7 @@ impl Session {
         let is_plain =
             matches!(self.catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
         if object_kind == Some(DependentKind::MaterializedTable) || is_plain {
-            self.warn(WarningKind::Chosen("DROP"), format!(
+            self.warn(WarningKind::Limit(Limit::DroppedTable), format!(
                 "materialized tables that depend on `{}` become stale: {}. They keep their rows, but are not \
                  updated until they can read it again",
                 path.object,

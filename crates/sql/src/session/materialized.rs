@@ -13,8 +13,8 @@ use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql_expr::expr::{EvalContext, ScalarExpr};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
@@ -208,7 +208,7 @@ impl Session {
 
         let path = self.catalog.place_for_materialized(name)?;
         if create.table.if_not_exists && self.catalog.is_materialized(&path) {
-            self.warn(WarningKind::Chosen("IF NOT EXISTS"), format!("`{path}` already exists, skipping"));
+            self.warn(WarningKind::NoEffect, format!("`{path}` already exists, skipping"));
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
 
@@ -537,7 +537,7 @@ impl Session {
 
         let sink = sink(&table)?;
         if let Some(expr) = time_dependent_expression(&sink.plan) {
-            self.warn(WarningKind::Chosen("CURRENT_TIMESTAMP"), format!(
+            self.warn(WarningKind::Fault(KnownFault::FrozenClock), format!(
                 "materialized table `{}` evaluates `{expr}` once for each row, when the row arrives: NOW() and \
                  CURRENT_TIMESTAMP do not retract rows as time passes. For that, use CREATE MATERIALIZED VIEW \
                  in the PostgreSQL dialect",

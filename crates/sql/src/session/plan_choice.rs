@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
-use streamkeeper_sql_expr::expr::RESTORED_PLAN;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::plan::features::PlanFeatures;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
@@ -211,7 +211,7 @@ impl Session {
     /// Warns if the graph's plan version can lose rows, or lacks corrections of results.
     pub(super) fn warn_of_old_plan(&self, graph: &JobGraph) {
         for warning in graph.plan_info().into_iter().flat_map(|info| info.warnings()) {
-            self.planner_warnings.add(RESTORED_PLAN, warning);
+            self.planner_warnings.add(WarningKind::Limit(Limit::RestoredPlan), warning);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::client::Client;
 use super::{ClusterTarget, configuration, job_ids};
@@ -94,7 +94,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     let (job, process) = split_selectors(&words)?;
     if args.stdout && job.is_some() {
         warn!(
-            Chosen("--stdout"),
+            Chosen(OptIn::Stdout),
             "only lines that contain the job's ID are shown; for the rows of a print sink, use \
              `logs TASKMANAGER --stdout`"
         );

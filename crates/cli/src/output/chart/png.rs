@@ -1,7 +1,7 @@
 //! Renders a chart as PNG, for emails, slides and chats. The font is embedded in the binary, so the output
 //! looks the same everywhere.
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use tiny_skia::{Color, FillRule, LineJoin, Paint, Path, PathBuilder, Pixmap, Rect, Stroke, Transform};
 use ttf_parser::{Face, OutlineBuilder};
 
@@ -27,7 +27,7 @@ pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     drawing.elements.iter().for_each(|element| canvas.paint(element));
     if let Some(missing) = canvas.missing_glyph {
         warn!(
-            Chosen("-o FILE.png"),
+            Limit(Limit::MissingGlyph),
             "the PNG font has no glyph for '{missing}', which is drawn as a box: use .svg or .html \
              instead"
         );

@@ -21,7 +21,7 @@ use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, predecessor};
@@ -274,7 +274,7 @@ impl Workers for JobWorkers {
             }
             // REFRESH must be able to recompute a table whose checkpoints are lost.
             notice::warn(
-                WarningKind::Chosen("recomputing a materialized table"),
+                WarningKind::Limit(Limit::LostFileOrder),
                 format_args!("{failure}. They are read in the order of their names"),
             );
             Ok(Vec::new())

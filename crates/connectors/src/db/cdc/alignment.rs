@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 
 use super::MAX_CHECKPOINT_DELAY;
 
@@ -67,7 +67,7 @@ impl CheckpointAlignment {
         }
         let (kind, reason) = if now - *self.waiting_since.get_or_insert(now) >= self.max_delay {
             let option = MAX_CHECKPOINT_DELAY.name;
-            (WarningKind::Chosen(option), format!("takes longer than '{option}'"))
+            (WarningKind::Chosen(OptIn::MaxCheckpointDelay), format!("takes longer than '{option}'"))
         } else if self.transaction_bytes > self.max_bytes {
             // Every change is still delivered once; the rest of the transaction only comes a checkpoint later.
             (WarningKind::Speed, "is larger than half of taskmanager.memory.managed.size".to_owned())

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -46,7 +46,7 @@ impl DivergenceMode {
 
         let message = format!("{cause}, so the job's output may differ from the source. {RESNAPSHOT}");
         if self == Self::Warn {
-            notice::warn(WarningKind::Chosen(DIVERGENCE_MODE), message);
+            notice::warn(WarningKind::Chosen(OptIn::DivergenceMode), message);
             return Ok(());
         }
         Err(OperatorError::fatal(format!(

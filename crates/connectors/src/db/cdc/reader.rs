@@ -17,7 +17,7 @@ use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::{OptIn, WarningKind, warn};
 
 use super::SNAPSHOT_ID;
 use super::alignment::{CheckpointAlignment, Phase};
@@ -201,7 +201,7 @@ impl<L: ChangeLogReader> Reader<L> {
         let effect = if *blocks_checkpoints { ", and checkpoints wait for it" } else { "" };
         let option = SNAPSHOT_ID.name;
         notice::warn(
-            WarningKind::Chosen("scan.divergence.mode"),
+            WarningKind::Chosen(OptIn::DivergenceMode),
             format_args!(
                 "table `{name}` is suspended{effect}: {cause}. A mirror reads it again by itself; any other job must \
              resume with a new '{option}'"

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, Spli
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -446,7 +446,7 @@ impl JdbcSource {
             return Err(self.resume_error(cause, remedy));
         }
         notice::warn(
-            WarningKind::Chosen("scan.partition.column"),
+            WarningKind::Chosen(OptIn::PartitionColumn),
             format_args!(
                 "{}, table {}: the partitions share no snapshot, so a row whose `{name}` changes during the scan may \
                  be missing or duplicated. To prevent this, {remedy}",

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::{Limit, WarningKind, warn};
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
@@ -266,7 +266,7 @@ impl IcebergCommitter {
             (_, None, _) => {
                 if table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot)) {
                     notice::warn(
-                        WarningKind::Chosen("rollback_to_snapshot"),
+                        WarningKind::Limit(Limit::ExternalChange),
                         format_args!(
                             "Iceberg table `{}`: the table was rolled back, so checkpoint {checkpoint} is committed \
                              again. The rows of earlier checkpoints that were rolled back are not written again",
@@ -305,7 +305,7 @@ impl IcebergCommitter {
                 .is_some_and(|s| s.id != id)
         {
             notice::warn(
-                WarningKind::Chosen("rollback_to_snapshot"),
+                WarningKind::Limit(Limit::ExternalChange),
                 format_args!(
                     "Iceberg table `{name}` was rolled back while the job was running. The rows that the rollback \
                  removed are not written again"

@@ -50,8 +50,8 @@ use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDesc
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::secret::is_secret;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::backoff::Backoff;
@@ -270,7 +270,7 @@ impl IcebergWriteTarget {
 
         for name in streamkeeper_connector_api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
-                options.warn(WarningKind::Chosen("ALTER TABLE ADD"), format_args!(
+                options.warn(WarningKind::Limit(Limit::OmittedColumns), format_args!(
                     "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes, \
                      unless it has a default"
                 ));

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 
 use super::ledger::Ledger;
 use super::letter::{Origin, to_batch};
@@ -263,7 +263,7 @@ impl ErrorMonitor {
             errors.letter_count.fetch_add(letters.len() as u64, Ordering::Relaxed);
             if !letters.is_empty() && !std::mem::replace(&mut state.has_warned, true) {
                 notice::warn(
-                    WarningKind::Chosen("table.exec.dead-letter-table"),
+                    WarningKind::Chosen(OptIn::DeadLetterTable),
                     format_args!("{name} has sent bad rows to the dead-letter table"),
                 );
             }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the reader flushes before it emits later rows, so each record is written at least once.
 
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::DEAD_LETTERS_METRIC;
 use crate::base::error::OperatorResult;
@@ -50,7 +50,7 @@ impl<Q: DeadLetterQueue> TableDeadLetters<Q> {
     ) -> OperatorResult<bool> {
         let Some(queue) = &mut self.queue else { return Ok(false) };
         if let Some(error) = first_error() {
-            warn!(Chosen("table.exec.dead-letter-table"), "{error}; such records go to {}", queue.name());
+            warn!(Chosen(OptIn::DeadLetterTable), "{error}; such records go to {}", queue.name());
         }
 
         queue.add(record, reason)?;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, OptIn, WarningKind};
 use streamkeeper_files::path::is_remote;
 
 use super::{ENUMERATOR, Event, Master, RestoredConfig, StopReason, Task};
@@ -230,7 +230,7 @@ impl Master {
         if let Some(warning) =
             highest.and_then(|highest| future_watermark_warning(highest, self.clock.now_ms()))
         {
-            self.notices.warn(WarningKind::Chosen("WATERMARK"), warning);
+            self.notices.warn(WarningKind::Fault(KnownFault::FutureWatermark), warning);
         }
     }
 
@@ -393,7 +393,10 @@ impl Master {
             Ok(()) => Ok(true),
             Err(error) if self.is_stopping() || !error.is_output_lost() => Err(error),
             Err(error) if self.config.allow_non_restored_state => {
-                notice::warn(WarningKind::Chosen("--allow-non-restored-state"), format_args!("dropping the savepoint's uncommitted output: {error}"));
+                notice::warn(
+                    WarningKind::Chosen(OptIn::AllowNonRestoredState),
+                    format_args!("dropping the savepoint's uncommitted output: {error}"),
+                );
                 Ok(false)
             }
             Err(error) => Err(error.map_message(|error| format!(

@@ -29,7 +29,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{KnownFault, warn};
 
 use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::states_of;
@@ -437,7 +437,7 @@ impl Master {
     fn warn_of_stale_revisions(&self, newer: &ConfigSnapshot) {
         for (document, revision, known) in self.coordinator.snapshot().not_taken(newer) {
             warn!(
-                NoEffect,
+                Fault(KnownFault::StaleConfigRevision),
                 document,
                 "ignoring revision {revision}, because the job already has revision {known} from \
                  another ZooKeeper or an earlier state of it; write the document again until its \

@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::{SecureRandom, SystemRandom};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use streamkeeper_kerberos::sasl::MAX_TOKEN_BYTES;
 use streamkeeper_zk_client::jute::Write as _;
 use streamkeeper_zk_client::kerberos::Kerberos;
@@ -101,7 +101,11 @@ pub(super) fn authenticate_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) 
             if sasl.required {
                 return Err(error);
             }
-            warn!(Chosen("quorum.auth.enableSasl without serverRequireSasl"), %error, "another server failed to authenticate; accepting it, since authentication is not required");
+            warn!(
+                Limit(Limit::ZooKeeperAccess),
+                %error,
+                "another server failed to authenticate; accepting it, since authentication is not required"
+            );
         }
     }
     Ok(())

@@ -30,9 +30,8 @@ use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{CodedError, KnownFault, warn};
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
@@ -80,7 +79,7 @@ pub fn serve(
             )));
         }
         (false, _, None) => warn!(
-            Chosen("sql.postgres.bind-address"),
+            Fault(KnownFault::UnencryptedLogin),
             "the PostgreSQL protocol is served on {address} without TLS: anyone on the network path \
              can read rows and alter statements"
         ),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::queryable::{ShardError, directory};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use streamkeeper_net::backoff::Backoff;
 
 use super::PreparedWrite;
@@ -69,7 +69,7 @@ impl PreparedWrite {
                 }
                 Err(error) => {
                     warn!(
-                        Chosen("DROP TABLE"),
+                        Limit(Limit::DroppedTable),
                         "an interrupted transaction has lost its table `{table}`: {error}"
                     );
                     false

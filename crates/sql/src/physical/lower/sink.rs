@@ -11,7 +11,7 @@ use streamkeeper_connectors::table::sink_keys;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::conflict::{ConflictResolver, MaterializerOptions};
 use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
@@ -77,7 +77,7 @@ impl Lowering<'_> {
             );
             if is_protected {
                 self.config.warnings.add(
-                    WarningKind::Chosen("table.exec.sink.upsert-materialize"),
+                    WarningKind::Chosen(OptIn::UpsertMaterialize),
                     format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"),
                 );
             } else {

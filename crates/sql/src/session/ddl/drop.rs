@@ -50,10 +50,9 @@ impl Session {
                 Ok(path) => match self.check_kind(&path, drop.kind, "DROP") {
                     Ok(()) => _ = named.insert(path),
                     // PostgreSQL fails here, but scripts for earlier releases drop a name as each kind in turn.
-                    Err(error) if drop.if_exists => self.warn(
-                        WarningKind::Chosen("IF EXISTS"),
-                        format!("skipping, because {}", error.message),
-                    ),
+                    Err(error) if drop.if_exists => {
+                        self.warn(WarningKind::NoEffect, format!("skipping, because {}", error.message))
+                    }
                     Err(error) => return Err(error),
                 },
                 Err(error) => self.skip_if(drop.if_exists, error)?,

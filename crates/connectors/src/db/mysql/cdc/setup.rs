@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::{Gtid, Gtids, Offset};
@@ -197,7 +197,7 @@ impl Settings {
                         "{cause}: convert it to InnoDB, or accept that with '{DIVERGENCE_MODE}' = 'warn'"
                     )));
                 }
-                notice::warn(WarningKind::Chosen(DIVERGENCE_MODE), cause);
+                notice::warn(WarningKind::Chosen(OptIn::DivergenceMode), cause);
             }
             names.push(name.clone());
         }
@@ -297,8 +297,8 @@ impl Settings {
                     key.name
                 );
                 let option = match self.spec.divergence {
-                    _ if self.ignores_cascades => CASCADES,
-                    DivergenceMode::Warn => DIVERGENCE_MODE,
+                    _ if self.ignores_cascades => OptIn::Cascades,
+                    DivergenceMode::Warn => OptIn::DivergenceMode,
                     _ => {
                         return Err(server
                             .fatal_error(format!("{cause}; set it to 'false' if the key never cascades")));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
@@ -563,7 +563,7 @@ impl DdlApplier<'_> {
             change.to_owned()
         } else if self.pattern.identical_copies.is_match(&copy.table) {
             return notice::warn(
-                WarningKind::Chosen(IDENTICAL_COPIES),
+                WarningKind::Chosen(OptIn::IdenticalCopies),
                 format_args!(
                     "{change}: assuming that the rows are unchanged, because the name matches '{IDENTICAL_COPIES}'"
                 ),

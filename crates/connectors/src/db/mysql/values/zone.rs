@@ -6,7 +6,7 @@
 //! *current offset*, and its literals add that offset.
 
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::time::DAY_MS;
 use streamkeeper_types::zone::Zone;
@@ -134,7 +134,7 @@ impl TimeRules {
             && zone.offset_ms(now_ms) != self.server.zone.offset_ms(now_ms)
         {
             notice::warn(
-                WarningKind::Chosen("serverTimezone"),
+                WarningKind::Limit(Limit::DeclaredType),
                 format_args!(
                     "column `{}` of table {table} has local times in {zone}, as serverTimezone says, but the server's \
                      zone is {}. Remove that parameter, or declare the column as TIMESTAMP_LTZ",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 
 use super::Settings;
 use super::catalog::{Catalog, ColumnDefinition, TableDefinition};
@@ -78,7 +78,7 @@ impl Settings {
         let Some(before) = &stored.publication else {
             if !omitted.is_empty() {
                 notice::warn(
-                    WarningKind::Chosen("publish"),
+                    WarningKind::Fault(KnownFault::PartialPublication),
                     format_args!(
                         "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
                      'debezium.publication.name' if the tables have any"

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 
 use super::catalog::{Catalog, TableDefinition};
 use super::catalog_query::query_catalogs;
@@ -222,7 +222,7 @@ impl Settings {
                 }
                 Err(error) if error.is_transient => return Err(failed(error)),
                 Ok(false) | Err(_) => notice::warn(
-                    WarningKind::Chosen("the publication"),
+                    WarningKind::Limit(Limit::ExternalChange),
                     format_args!(
                         "UPDATE and DELETE fail on table {table}: {reason}. Correct its replica identity, or remove it \
                      from publication '{}'",

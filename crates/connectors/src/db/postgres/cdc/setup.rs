@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::{KnownFault, WarningKind, warn};
 
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
@@ -141,7 +141,7 @@ impl Settings {
             self.publication
         );
         if self.spec.skips_snapshot {
-            notice::warn(WarningKind::Chosen("the publication's WHERE"), cause);
+            notice::warn(WarningKind::Fault(KnownFault::PartialPublication), cause);
             return Ok(());
         }
         self.report_divergence(cause)
