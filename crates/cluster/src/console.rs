@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::error::ConfigError;
 
 use crate::lineage::Lineage;
 
@@ -209,25 +210,29 @@ pub enum ScriptEvent {
     },
 }
 
-/// The JobManager in which a script runs. An error is a message for the user.
+/// The JobManager in which a script runs.
 pub trait ScriptHost {
     /// The current catalog.
     ///
     /// # Errors
     /// When ZooKeeper is unavailable.
-    fn catalog(&self) -> Result<Arc<Catalog>, String>;
+    fn catalog(&self) -> Result<Arc<Catalog>, ScriptError>;
 
     /// Executes a planned statement. Returns the id of the job that it leaves running, if any.
     ///
     /// # Errors
     /// When the statement fails or is cancelled.
-    fn execute(&mut self, outcome: StatementOutcome, changes: Vec<Change>) -> Result<Option<String>, String>;
+    fn execute(
+        &mut self,
+        outcome: StatementOutcome,
+        changes: Vec<Change>,
+    ) -> Result<Option<String>, ScriptError>;
 
     /// Waits for a job to finish, and cancels it if the script is cancelled.
     ///
     /// # Errors
     /// When the job fails or is cancelled.
-    fn wait(&mut self, job: &str) -> Result<(), String>;
+    fn wait(&mut self, job: &str) -> Result<(), ScriptError>;
 
     /// Whether the client has cancelled or abandoned the script.
     fn is_cancelled(&self) -> bool;
@@ -380,7 +385,7 @@ pub trait SqlConsole: Debug + Send + Sync {
     ///
     /// # Errors
     /// When no session can be opened.
-    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, String>;
+    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, ConfigError>;
 
     /// The connector that the statement of a catalog table names.
     fn connector_of(&self, statement: &str) -> Option<String>;
@@ -390,7 +395,7 @@ pub trait SqlConsole: Debug + Send + Sync {
     ///
     /// # Errors
     /// When a value is not of its key's type.
-    fn session(&self, settings: &Settings) -> Result<Box<dyn Session>, String>;
+    fn session(&self, settings: &Settings) -> Result<Box<dyn Session>, ConfigError>;
 
     /// Decodes a query's fetched batches into rows. `spec` supplies the job's spec if it is no longer cached.
     ///
@@ -411,7 +416,7 @@ pub trait SqlConsole: Debug + Send + Sync {
     ///
     /// # Errors
     /// When there is nothing to check.
-    fn doctor(&self) -> Result<Value, String>;
+    fn doctor(&self) -> Result<Value, ConfigError>;
 
     /// The connectors and formats that tables can name, with their options.
     fn connectors(&self) -> Value;

@@ -7,6 +7,8 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::error::BadValue;
 use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
+use crate::planner::PlanError;
+
 /// Why a pipeline is compared with its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevisionCause {
@@ -56,13 +58,13 @@ pub trait PipelineController {
     ///
     /// # Errors
     /// If the source or the target fails, or the request is invalid.
-    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String>;
+    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, PlanError>;
 
     /// Is called before the version that [`Self::revise`] has returned last is requested.
     ///
     /// # Errors
     /// If that version must not start.
-    fn before_upgrade(&mut self) -> Result<(), String>;
+    fn before_upgrade(&mut self) -> Result<(), PlanError>;
 
     /// Whether jobs with these definitions may write the same targets. A job that is no pipeline has `null`.
     fn may_overlap(&self, definition: &Value, other: &Value) -> bool;

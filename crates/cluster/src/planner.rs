@@ -8,6 +8,7 @@ use streamkeeper_cluster_common::journal::JobJournal;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::source::SourceProgress;
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -116,6 +117,12 @@ impl From<String> for PlanError {
 impl From<&str> for PlanError {
     fn from(reason: &str) -> Self {
         reason.to_owned().into()
+    }
+}
+
+impl From<ConfigError> for PlanError {
+    fn from(error: ConfigError) -> Self {
+        CodedError::from(error).into()
     }
 }
 

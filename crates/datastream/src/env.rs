@@ -186,7 +186,7 @@ impl StreamExecutionEnvironment {
     pub fn configure(&self, arguments: impl IntoIterator<Item = String>) -> Result<Vec<String>, Error> {
         let env = self;
         if let Some(path) = file::path() {
-            for (key, value) in file::read(&path).map_err(Error::Configuration)? {
+            for (key, value) in file::read(&path).map_err(|error| Error::Configuration(error.into()))? {
                 env.set(&key, &value)?;
             }
         }
@@ -239,7 +239,7 @@ impl StreamExecutionEnvironment {
     /// Fails if the value is invalid for the key.
     pub fn set(&self, key: &str, value: &str) -> Result<(), Error> {
         let mut config = self.config.borrow_mut();
-        if let Some(warning) = config.set(key, value).map_err(Error::Configuration)? {
+        if let Some(warning) = config.set(key, value).map_err(|error| Error::Configuration(error.into()))? {
             if fallback_log::has_subscriber() {
                 relay_warning!("{warning}");
             } else {
@@ -520,7 +520,9 @@ impl StreamExecutionEnvironment {
         let graph = self.take_graph()?;
         let mut config = self.config.borrow().clone();
         if let Some(restore_path) = self.from_checkpoint.borrow_mut().take() {
-            config.set(RECOVERY_PATH, &restore_path.display().to_string()).map_err(Error::Configuration)?;
+            config
+                .set(RECOVERY_PATH, &restore_path.display().to_string())
+                .map_err(|error| Error::Configuration(error.into()))?;
         }
 
         let settings = config.job_of(&graph).0;

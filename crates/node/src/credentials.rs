@@ -100,7 +100,9 @@ pub(crate) fn generate_if_needed(
         })?;
     }
 
-    config.set(HOSTS_SECRET, &format!("file:{}", path.display())).map_err(Error::Configuration)?;
+    config
+        .set(HOSTS_SECRET, &format!("file:{}", path.display()))
+        .map_err(|error| Error::Configuration(error.into()))?;
     tracing::info!(
         "the cluster is protected by the generated secret in {}. Without users, log in as `streamkeeper user admin` says",
         path.display()

@@ -135,7 +135,7 @@ impl LiveConfig {
     /// When the snapshot is too large for a checkpoint.
     pub fn snapshot(&self) -> Result<Arc<ConfigSnapshot>, Error> {
         let snapshot = build_snapshot(&self.watcher, &self.names);
-        snapshot.check_size().map_err(Error::TooLarge)?;
+        snapshot.check_size().map_err(|error| Error::TooLarge(error.into()))?;
         Ok(Arc::new(snapshot))
     }
 

@@ -66,7 +66,7 @@ pub(crate) fn configure_credentials(config: &mut Config, directory: &Path) -> Re
     }
 
     let set = |config: &mut Config, key, value: &str| {
-        config.set(key, value).map(drop).map_err(Error::Configuration)
+        config.set(key, value).map(drop).map_err(|error| Error::Configuration(error.into()))
     };
     if !is_explicit {
         set(config, ZOOKEEPER_ACL, "creator")?;

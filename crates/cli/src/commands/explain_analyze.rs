@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::error::TriggerError;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
@@ -100,7 +101,7 @@ pub(crate) fn run_locally(
 #[derive(Default)]
 struct StateSizes {
     /// The directory and result channel of the savepoint in progress.
-    pending_savepoint: Option<(TempDir, Receiver<Result<CheckpointId, String>>)>,
+    pending_savepoint: Option<(TempDir, Receiver<Result<CheckpointId, TriggerError>>)>,
     /// State bytes by vertex and operator. Empty before the first measurement.
     bytes_by_operator: Vec<Vec<u64>>,
 }

@@ -32,6 +32,7 @@ use clap::Args;
 use serde_json::Value;
 use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_cluster::{PROTOCOL, describe_release};
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::Config;
 
 use self::cluster_facts::rest_client;
@@ -95,9 +96,9 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
 }
 
 /// Runs the checks on the cluster in a JobManager's configuration, and returns the findings as JSON.
-pub(crate) fn collect_findings_as_json(config: Config) -> Result<Value, String> {
+pub(crate) fn collect_findings_as_json(config: Config) -> Result<Value, ConfigError> {
     let facts = collect_facts(None, None, config).map_err(|failure| failure.message)?;
-    serde_json::from_str(&finding::as_json(&run_checks(&facts))).map_err(|error| error.to_string())
+    serde_json::from_str(&finding::as_json(&run_checks(&facts))).map_err(|error| error.to_string().into())
 }
 
 fn run_checks(facts: &Facts) -> Vec<Finding> {

@@ -45,7 +45,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(ZONE, Kind::Text, "", "the [zone](../operations/placement.md#zones) of a JobManager or TaskManager"),
     setting(
         ZOOKEEPER_ZONES_KEY,
-        Kind::Checked(|text| parse_zones(text).map(drop)),
+        Kind::Checked(|text| Ok(parse_zones(text).map(drop)?)),
         "",
         "the zones of the ZooKeeper servers, for `doctor`: `zk1=a,zk2=b,zk3=c`",
     )

@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
 use streamkeeper_coordination::jobs::{FileKind, JobFile};
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_files::disk;
 
 /// Maximum size of a chunk. In Base64 it fits the body of a REST request.
@@ -37,7 +38,7 @@ impl PackedFile {
     ///
     /// # Errors
     /// When they cannot be encoded.
-    pub fn modules(path: PathBuf, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, String> {
+    pub fn modules(path: PathBuf, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, ConfigError> {
         let content = postcard::to_vec(files).map_err(|error| error.to_string())?;
         Ok(Self::new(FileKind::PythonModules, path, content))
     }

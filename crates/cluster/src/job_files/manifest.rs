@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use streamkeeper_coordination::jobs::{JobFile, JobSpec};
+use streamkeeper_dataflow::base::error::DecodeError;
 
 pub(super) fn is_digest(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
@@ -14,13 +15,14 @@ pub(super) fn is_digest(name: &str) -> bool {
 ///
 /// # Errors
 /// When the list is malformed.
-pub fn files_of(spec: &JobSpec) -> Result<Vec<JobFile>, String> {
+pub fn files_of(spec: &JobSpec) -> Result<Vec<JobFile>, DecodeError> {
     let files = spec.details.files.clone().unwrap_or_default();
     match files.iter().find(|file| !file.chunks.iter().all(|chunk| is_digest(chunk))) {
         Some(file) => Err(format!(
             "the list of the job's files is malformed: a chunk of {} is not a SHA-256 digest",
             file.path.display()
-        )),
+        )
+        .into()),
         None => Ok(files),
     }
 }

@@ -166,7 +166,7 @@ impl ChunkStore {
     /// file whose chunks are missing, if any.
     pub(crate) fn check(&self, spec: &mut JobSpec) -> Result<Option<PathBuf>> {
         let invalid = |reason| Error::invalid_job(spec.name.clone(), reason);
-        let files = files_of(spec).map_err(invalid)?;
+        let files = files_of(spec).map_err(|error| invalid(String::from(error)))?;
         if files.is_empty() {
             return Ok(None);
         }

@@ -246,8 +246,9 @@ fn send_to_master(context: &LeaderContext, master: &JobHandle, command: MasterCo
             let precedes_upgrade =
                 matches!((&trigger, &purpose), (Trigger::Checkpoint, TriggerPurpose::Upgrade(..)));
             let context = context.clone();
-            let reply =
-                Reply::new(move |outcome| context.notify_dispatcher(Event::TriggerResult(purpose, outcome)));
+            let reply = Reply::new(move |outcome| {
+                context.notify_dispatcher(Event::TriggerResult(purpose, outcome.map_err(String::from)))
+            });
             if precedes_upgrade {
                 master.trigger_aligned_checkpoint(reply);
             } else {

@@ -20,7 +20,7 @@ use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::snapshot::start::Choice;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{CodedError, warn};
 
 use super::documents::desired::{
     UpgradeRequest, UpgradeState, last_upgrade, stored_upgrade_status, upgrade_request,
@@ -431,6 +431,6 @@ impl JobManagerHandle {
     }
 }
 
-fn invalid(spec: &JobSpec, reason: String) -> Error {
+fn invalid(spec: &JobSpec, reason: impl Into<CodedError>) -> Error {
     Error::invalid_job(spec.name.clone(), reason)
 }

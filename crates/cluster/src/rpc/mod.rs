@@ -32,7 +32,7 @@ pub(crate) use message::TaskProgress;
 ///
 /// # Errors
 /// When a decoded message cannot be encoded.
-pub fn reencode_frame(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+pub fn reencode_frame(bytes: &[u8]) -> std::io::Result<Vec<Vec<u8>>> {
     fn reencode<T>(mut bytes: &[u8]) -> Option<Result<Vec<u8>, String>>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
@@ -45,7 +45,7 @@ pub fn reencode_frame(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
         reencode::<message::FromLeader>(bytes),
         reencode::<message::FromTaskManager>(bytes),
     ];
-    frames.into_iter().flatten().collect()
+    frames.into_iter().flatten().map(|frame| frame.map_err(std::io::Error::other)).collect()
 }
 
 /// Decodes the message in a complete frame, for simulations.

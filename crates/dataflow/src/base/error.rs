@@ -297,6 +297,51 @@ impl Error {
     }
 }
 
+/// Declares errors that have only one kind, which their type states.
+macro_rules! single_kind_errors {
+    ($($(#[$doc:meta])+ $name:ident;)+) => {$(
+        $(#[$doc])+
+        #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+        #[error("{0}")]
+        pub struct $name(String);
+
+        impl From<String> for $name {
+            fn from(message: String) -> Self {
+                Self(message)
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(message: &str) -> Self {
+                Self(message.to_owned())
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(error: $name) -> Self {
+                error.0
+            }
+        }
+
+        impl From<$name> for CodedError {
+            fn from(error: $name) -> Self {
+                error.0.into()
+            }
+        }
+    )+};
+}
+
+single_kind_errors! {
+    /// A setting, a job id or a configuration document is invalid. The user must correct it.
+    ConfigError;
+    /// Stored bytes are corrupt, or have an unsupported format. A retry fails again.
+    DecodeError;
+    /// The pointer to the latest checkpoint cannot be read or written. A write may have taken effect.
+    PointerError;
+    /// A requested checkpoint, savepoint or stop has not completed.
+    TriggerError;
+}
+
 #[cfg(test)]
 mod tests {
     use streamkeeper_diagnostics::sql_state::SqlState;

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::error::ConfigError;
+
 /// The id of a job. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JobId(pub [u8; 16]);
@@ -24,9 +26,9 @@ impl JobId {
 }
 
 impl FromStr for JobId {
-    type Err = String;
+    type Err = ConfigError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
         let mut id = [0; 16];
         hex::decode_to_slice(text, &mut id)
             .map_err(|_| format!("`{text}` is not a job id: expected 32 hexadecimal digits"))?;

@@ -551,7 +551,7 @@ impl CheckpointCoordinator {
 
 fn push_abort_effects(pending: &InFlightCheckpoint, reason: &str, effects: &mut Vec<Effect>) {
     effects.push(Effect::Aborted(pending.barrier.checkpoint, reason.to_owned()));
-    effects.extend(pending.request.map(|request| Effect::Answered(request, Err(reason.to_owned()))));
+    effects.extend(pending.request.map(|request| Effect::Answered(request, Err(reason.into()))));
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::base::error::TriggerError;
 use crate::base::ids::{CheckpointId, Subtask};
 use crate::checkpoint::requests::{Request, RequestId};
 use crate::data::element::Barrier;
@@ -51,5 +52,5 @@ pub enum Effect {
     TooManyFailed(String),
     /// Respond to a request with the completed checkpoint or the reason for the failure. Tasks are notified
     /// first, because the requester may then shut down this coordinator.
-    Answered(RequestId, Result<CheckpointId, String>),
+    Answered(RequestId, Result<CheckpointId, TriggerError>),
 }

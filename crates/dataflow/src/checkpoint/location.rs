@@ -148,7 +148,8 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
 
     let directory = parent(&chain_directory);
     let chain_id = name(&chain_directory);
-    let pointer = CheckpointStorage::directory(&directory, &chain_id)?.load().map_err(fail)?;
+    let pointer =
+        CheckpointStorage::directory(&directory, &chain_id)?.load().map_err(|error| fail(error.into()))?;
     let checkpoint = pointer
         .and_then(|p| p.retained.last().copied())
         .ok_or_else(|| fail("the directory contains no completed checkpoint".into()))?;

@@ -16,7 +16,7 @@ use streamkeeper_files::{disk, explain};
 
 use super::lease::{self, Lease};
 use super::storage::CheckpointStorage;
-use crate::base::error::Error;
+use crate::base::error::{Error, PointerError};
 use crate::base::fault;
 use crate::base::ids::CheckpointId;
 use crate::base::sync::lock;
@@ -43,13 +43,13 @@ pub trait CheckpointStore: Send + Sync {
     ///
     /// # Errors
     /// When the pointer cannot be read. An unreadable pointer must not be treated as a missing one.
-    fn load(&self) -> Result<Option<Pointer>, String>;
+    fn load(&self) -> Result<Option<Pointer>, PointerError>;
 
     /// Durably replaces the stored [`Pointer`].
     ///
     /// # Errors
     /// When the write fails or its outcome is unknown.
-    fn publish(&self, pointer: &Pointer) -> Result<(), String>;
+    fn publish(&self, pointer: &Pointer) -> Result<(), PointerError>;
 
     /// Records the published [`Pointer`] next to the checkpoints, if it is stored elsewhere. Until this
     /// succeeds, a rollback of the pointer would go unnoticed, so no output of its checkpoint may be
@@ -57,7 +57,7 @@ pub trait CheckpointStore: Send + Sync {
     ///
     /// # Errors
     /// When the write fails. The call can be repeated.
-    fn confirm(&self) -> Result<(), String> {
+    fn confirm(&self) -> Result<(), PointerError> {
         Ok(())
     }
 }
@@ -352,11 +352,11 @@ impl CheckpointStorage {
 
 /// Stores the checkpoint pointer in the file `_latest`, beside the checkpoints.
 impl CheckpointStore for CheckpointStorage {
-    fn load(&self) -> Result<Option<Pointer>, String> {
+    fn load(&self) -> Result<Option<Pointer>, PointerError> {
         Ok(self.read_pointer()?.map(|file| file.pointer))
     }
 
-    fn publish(&self, pointer: &Pointer) -> Result<(), String> {
+    fn publish(&self, pointer: &Pointer) -> Result<(), PointerError> {
         let failed = |reason: String| format!("{}/{POINTER_FILE}: {reason}", self.location);
         if self.is_durable() {
             self.hold_lease().map_err(failed)?;

@@ -35,7 +35,7 @@ impl RequestQueue {
         if self.0.len() >= MAX_REQUESTS {
             let reason =
                 format!("{MAX_REQUESTS} savepoint and checkpoint requests are already queued; retry later");
-            return Some(Effect::Answered(request.id, Err(reason)));
+            return Some(Effect::Answered(request.id, Err(reason.into())));
         }
         self.0.push_back(request);
         None

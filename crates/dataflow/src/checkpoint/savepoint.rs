@@ -78,7 +78,7 @@ pub(super) fn exempt_from_expiry(path: &Path) -> Result<(), Error> {
 pub fn read(path: &Path) -> Result<Manifest, Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     match disk::read(&path.join(MANIFEST_FILE)) {
-        Ok(text) => Manifest::decode(text).map_err(fail),
+        Ok(text) => Manifest::decode(text).map_err(|error| fail(error.into())),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             Err(fail(format!("it is not a savepoint: the file {MANIFEST_FILE} is missing")))
         }

@@ -336,7 +336,7 @@ impl CheckpointStorage {
         let checkpoint = manifest.checkpoint;
         let fail =
             |reason: String| Error::CheckpointWrite { checkpoint, location: self.location.clone(), reason };
-        let text = manifest.encode().map_err(fail)?;
+        let text = manifest.encode().map_err(|error| fail(error.to_string()))?;
         let own = manifest.states.iter().filter(|state| state.is_written_for(checkpoint));
         let size = own.map(|state| state.length).sum::<u64>() + text.len() as u64;
         self.put_manifest(&self.object_name(checkpoint, MANIFEST_FILE), text).map_err(fail)?;

@@ -3,18 +3,20 @@
 
 use std::time::Duration;
 
+use crate::base::error::ConfigError;
+
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Parses a duration.
 ///
 /// # Errors
 /// Fails if the text is not a duration. The message lists the accepted formats.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
     let text = text.trim();
     let nanos = if text.starts_with(['P', 'p']) { parse_iso_8601(text) } else { parse_with_unit(text) };
     nanos
         .map(Duration::from_nanos)
-        .ok_or_else(|| "it must be a duration such as `10 s`, `500 ms`, `1 min` or `PT10S`".to_owned())
+        .ok_or_else(|| "it must be a duration such as `10 s`, `500 ms`, `1 min` or `PT10S`".into())
 }
 
 fn parse_with_unit(text: &str) -> Option<u64> {

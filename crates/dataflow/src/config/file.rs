@@ -7,6 +7,7 @@ use yaml_rust2::parser::Parser;
 use yaml_rust2::{Event, Yaml, YamlLoader};
 
 use super::numbers::check_number;
+use crate::base::error::ConfigError;
 
 /// Maximum size of a configuration file.
 const MAX_BYTES: u64 = 256 * 1024;
@@ -28,7 +29,7 @@ pub fn path() -> Option<PathBuf> {
 ///
 /// # Errors
 /// When it cannot be read, is larger than 256 KiB, or is not a YAML document of keys and values.
-pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
+pub fn read(path: &Path) -> Result<Vec<(String, String)>, ConfigError> {
     read_with(path, parse)
 }
 
@@ -37,7 +38,7 @@ pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_for_flink(path: &Path) -> Result<Vec<(String, String)>, String> {
+pub fn read_for_flink(path: &Path) -> Result<Vec<(String, String)>, ConfigError> {
     read_with(path, |text| parse_for(Engine::Flink, text))
 }
 
@@ -48,8 +49,8 @@ enum Engine {
     Flink,
 }
 
-fn read_with<T>(path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, String> {
-    let fail = |reason: String| format!("configuration file {}: {reason}", path.display());
+fn read_with<T>(path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
+    let fail = |reason: String| ConfigError::from(format!("configuration file {}: {reason}", path.display()));
     let text = streamkeeper_text::read_file(path, MAX_BYTES).map_err(|e| fail(e.to_string()))?;
     parse(&text).map_err(|reason| fail(missing_space_hint(&text).unwrap_or(reason)))
 }
@@ -82,21 +83,21 @@ fn check_depth(text: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// When it is not valid YAML, has no JSON equivalent, or has aliases, which can expand without bound.
-pub fn yaml_as_json(text: &str) -> Result<Value, String> {
+pub fn yaml_as_json(text: &str) -> Result<Value, ConfigError> {
     check_depth(text)?;
     let mut parser = Parser::new_from_str(text);
     loop {
         match parser.next_token().map_err(|e| e.to_string())? {
             (Event::StreamEnd, _) => break,
             (Event::Alias(_), marker) => {
-                return Err(format!("line {}: aliases are not supported", marker.line()));
+                return Err(format!("line {}: aliases are not supported", marker.line()).into());
             }
             _ => {}
         }
     }
     match YamlLoader::load_from_str(text).map_err(|e| e.to_string())?.as_slice() {
-        [document] => to_json(document),
-        documents => Err(format!("expected one document, but found {}", documents.len())),
+        [document] => Ok(to_json(document)?),
+        documents => Err(format!("expected one document, but found {}", documents.len()).into()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::Config;
 use super::setting::{Kind, Setting, setting};
+use crate::base::error::ConfigError;
 use crate::spill::limits::{DISK_LIMIT_KEY, MEMORY_LIMIT_KEY, StateLimits};
 use crate::spill::machine::part_of_machine;
 use crate::spill::memory::StateMemory;
@@ -71,7 +72,7 @@ fn is_all_in_memory(backend: &str) -> bool {
 ///
 /// # Errors
 /// Fails if the text is not a memory size. The message lists the accepted formats.
-pub fn parse_memory_size(text: &str) -> Result<u64, String> {
+pub fn parse_memory_size(text: &str) -> Result<u64, ConfigError> {
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
@@ -84,12 +85,12 @@ pub fn parse_memory_size(text: &str) -> Result<u64, String> {
         _ => 64,
     };
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1u64.checked_shl(shift)?));
-    bytes.ok_or_else(|| "it must be a size such as `512m`, `1 gb` or `1048576`".to_owned())
+    bytes.ok_or_else(|| "it must be a size such as `512m`, `1 gb` or `1048576`".into())
 }
 
-fn parse_fraction(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, ConfigError> {
     let fraction = text.trim().parse::<f64>().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
-    fraction.ok_or_else(|| "it must be a number from 0 to 1".to_owned())
+    fraction.ok_or_else(|| "it must be a number from 0 to 1".into())
 }
 
 /// The configured state memory of a process. `directory` is the default spill directory.

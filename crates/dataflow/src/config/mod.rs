@@ -28,6 +28,7 @@ pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
 pub use self::ports::parse_ports;
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
+use crate::base::error::ConfigError;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
@@ -167,7 +168,7 @@ impl Config {
     ///
     /// # Errors
     /// When the value is not of the key's type.
-    pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>, String> {
+    pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>, ConfigError> {
         let warning = match self.setting(key) {
             Some(Setting { kind: Kind::Ignored, .. }) => {
                 Some(format!("Configuration key '{key}' has no effect in Streamkeeper"))
@@ -474,7 +475,7 @@ pub fn foreign_scheme(text: &str) -> Option<&str> {
 ///
 /// # Errors
 /// Fails if the location is unsupported. The message lists the accepted formats.
-pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
+pub fn parse_directory(text: &str) -> Result<PathBuf, ConfigError> {
     let path = without_scheme(text.trim());
     if foreign_scheme(text.trim()).is_some() && !is_remote(path) {
         return Err(
@@ -500,11 +501,12 @@ mod tests {
             ("execution.checkpointing.dir", "oss://server/x"),
             ("restart-strategy.type", "sometimes"),
         ] {
-            let error = config.set(key, value).expect_err(key);
+            let error = config.set(key, value).expect_err(key).to_string();
             assert!(error.contains(key) && error.contains(value), "{error}");
         }
 
-        let error = config.set(ZOOKEEPER_DIGEST, "me:hunter2").expect_err("a literal secret is rejected");
+        let error =
+            config.set(ZOOKEEPER_DIGEST, "me:hunter2").expect_err("a literal secret is rejected").to_string();
         assert!(error.contains("env:NAME") && !error.contains("hunter2"), "{error}");
         assert!(config.entries().is_empty());
 

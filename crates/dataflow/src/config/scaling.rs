@@ -3,6 +3,7 @@
 
 use super::parse_duration;
 use super::setting::{Kind, Setting, ignored, setting};
+use crate::base::error::ConfigError;
 
 /// The adaptive scheduler's settings.
 pub const SCHEDULER: &[Setting] = &[
@@ -167,21 +168,21 @@ pub const AUTOSCALER: &[Setting] = &[
     ),
 ];
 
-fn check_fraction(value: &str) -> Result<(), String> {
+fn check_fraction(value: &str) -> Result<(), ConfigError> {
     match value.trim().parse::<f64>() {
         Ok(number) if (0.0..=1.0).contains(&number) => Ok(()),
         _ => Err("it must be a number from 0 to 1".into()),
     }
 }
 
-fn check_non_negative(value: &str) -> Result<(), String> {
+fn check_non_negative(value: &str) -> Result<(), ConfigError> {
     match value.trim().parse::<f64>() {
         Ok(number) if number >= 0.0 => Ok(()),
         _ => Err("it must be a number of at least 0".into()),
     }
 }
 
-fn check_signed_duration(value: &str) -> Result<(), String> {
+fn check_signed_duration(value: &str) -> Result<(), ConfigError> {
     let value = value.trim();
     parse_duration(value.strip_prefix('-').unwrap_or(value)).map(drop)
 }

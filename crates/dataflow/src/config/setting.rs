@@ -6,6 +6,7 @@
 use streamkeeper_diagnostics::secret_reference::SecretReference;
 
 use super::{parse_directory, parse_duration};
+use crate::base::error::ConfigError;
 
 /// The declaration of a configuration option.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +45,7 @@ pub enum Kind {
     /// One of these strings, compared case-insensitively.
     OneOf(&'static [&'static str]),
     /// A value that this function validates. It returns the reason for a rejection.
-    Checked(fn(&str) -> Result<(), String>),
+    Checked(fn(&str) -> Result<(), ConfigError>),
     /// Accepted for Flink compatibility, but has no effect.
     Ignored,
 }
@@ -98,12 +99,12 @@ impl Setting {
 }
 
 impl Kind {
-    fn check(self, value: &str) -> Result<(), String> {
+    fn check(self, value: &str) -> Result<(), ConfigError> {
         match self {
             Kind::Text | Kind::Ignored => Ok(()),
             Kind::Integer(low, high) => match value.trim().parse::<i64>() {
                 Ok(number) if (low..=high).contains(&number) => Ok(()),
-                _ => Err(format!("it must be an integer from {low} to {high}")),
+                _ => Err(format!("it must be an integer from {low} to {high}").into()),
             },
             Kind::Number => match value.trim().parse::<f64>() {
                 Ok(number) if number >= 1.0 && number.is_finite() => Ok(()),
@@ -119,7 +120,7 @@ impl Kind {
             },
             Kind::Directory => parse_directory(value).map(drop),
             Kind::OneOf(values) if values.iter().any(|v| v.eq_ignore_ascii_case(value.trim())) => Ok(()),
-            Kind::OneOf(values) => Err(format!("supported values: {}", values.join(", "))),
+            Kind::OneOf(values) => Err(format!("supported values: {}", values.join(", ")).into()),
         }
     }
 }

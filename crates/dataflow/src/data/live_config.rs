@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::error::{ConfigError, OperatorError, OperatorResult};
 
 /// Maximum total size of a job's documents, in bytes of JSON. Every checkpoint stores them.
 pub(crate) const MAX_BYTES: usize = 4 << 20;
@@ -134,12 +134,13 @@ impl ConfigSnapshot {
     ///
     /// # Errors
     /// When the snapshot is too large. The message states its size.
-    pub fn check_size(&self) -> Result<(), String> {
+    pub fn check_size(&self) -> Result<(), ConfigError> {
         let bytes = serde_json::to_vec(self).map_err(|e| e.to_string())?.len();
         if bytes > MAX_BYTES {
             return Err(format!(
                 "the job's configuration documents have {bytes} bytes in total; the limit is {MAX_BYTES}"
-            ));
+            )
+            .into());
         }
         Ok(())
     }

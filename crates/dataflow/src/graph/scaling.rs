@@ -2,6 +2,7 @@
 //!
 //! Invariant: the same graph and parallelism yield the same result in every process.
 
+use crate::base::error::ConfigError;
 use crate::graph::JobGraph;
 
 /// How a vertex's parallelism responds when its job is rescaled.
@@ -21,7 +22,7 @@ impl JobGraph {
     ///
     /// # Errors
     /// When there is no such vertex, or a vertex was planned for a fixed parallelism.
-    pub fn rescale(&mut self, parallelism: usize) -> Result<(), String> {
+    pub fn rescale(&mut self, parallelism: usize) -> Result<(), ConfigError> {
         let scalable_vertices = || self.vertices.iter().filter(|vertex| vertex.scaling == Scaling::WithJob);
         if scalable_vertices().all(|vertex| vertex.parallelism == parallelism)
             && scalable_vertices().next().is_some()
@@ -33,7 +34,8 @@ impl JobGraph {
                 "`{}` is a SQL operator, which is planned for a fixed parallelism: stop the job with \
                  a savepoint, and start the program from it with --parallelism {parallelism}",
                 planned.name
-            ));
+            )
+            .into());
         }
         if scalable_vertices().next().is_none() {
             return Err("all of its operators have an explicit parallelism (set_parallelism)".into());

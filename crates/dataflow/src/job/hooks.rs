@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::master::MasterEvent;
 use super::trigger::{Reply, Trigger};
 use super::{JobHandle, JobStatus};
-use crate::base::error::Error;
+use crate::base::error::{Error, TriggerError};
 
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs before [`JobHandle::stop`] triggers its savepoint. An error cancels the stop, and the job keeps running.
-pub type BeforeStop = Box<dyn Fn(&JobHandle) -> Result<AfterStop, String> + Send + Sync>;
+pub type BeforeStop = Box<dyn Fn(&JobHandle) -> Result<AfterStop, TriggerError> + Send + Sync>;
 
 /// Runs after a stop was attempted. Its argument is whether the job has stopped.
 pub type AfterStop = Box<dyn FnOnce(bool)>;
@@ -76,7 +76,7 @@ impl JobHandle {
             .before_stop
             .iter()
             .try_for_each(|hook| hook(self).map(|after_hook| after_hooks.push(after_hook)));
-        let result = prepared.map_err(Error::InvalidJob).and_then(|()| stop());
+        let result = prepared.map_err(|error| Error::InvalidJob(error.into())).and_then(|()| stop());
         after_hooks.into_iter().for_each(|hook| hook(result.is_ok()));
         result
     }

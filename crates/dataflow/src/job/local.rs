@@ -55,7 +55,7 @@ fn claim_chain(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<
         return Ok(());
     }
     let unreadable = |reason| Error::CheckpointRead { location: storage.path_of(checkpoint), reason };
-    if storage.load().map_err(unreadable)?.is_none() {
+    if storage.load().map_err(|error| unreadable(error.into()))?.is_none() {
         return Ok(());
     }
 

@@ -76,7 +76,7 @@ impl LocalStart<'_> {
             choice: &self.settings.choice,
             backfills: Backfills::Impossible("only a cluster can backfill it"),
         };
-        let decision = start.decide().map_err(Error::InvalidJob)?;
+        let decision = start.decide().map_err(|error| Error::InvalidJob(error.into()))?;
         match refusal(&decision.changes) {
             Some(message) => Err(Error::StartRefused(message)),
             None => Ok(decision),

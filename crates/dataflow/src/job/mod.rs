@@ -281,7 +281,7 @@ impl Reconfigurer {
     /// # Errors
     /// As [`JobHandle::reconfigure`].
     pub fn reconfigure(&self, config: Arc<ConfigSnapshot>) -> Result<(), Error> {
-        config.check_size().map_err(Error::InvalidJob)?;
+        config.check_size().map_err(|error| Error::InvalidJob(error.into()))?;
         // Ignore a send error: the job has already ended.
         let _ = self.0.send(MasterEvent::Reconfigure(config));
         Ok(())
@@ -384,7 +384,7 @@ fn start_with(
     environment: MasterEnvironment,
 ) -> Result<(Master, JobHandle), Error> {
     setup.graph.validate()?;
-    setup.config.config.check_size().map_err(Error::InvalidJob)?;
+    setup.config.config.check_size().map_err(|error| Error::InvalidJob(error.into()))?;
     let mut config = setup.config.config.clone();
     if let Some(snapshot) = setup.workers.handover().snapshot_for(&setup.graph, &setup.begin) {
         config = snapshot.config.clone();

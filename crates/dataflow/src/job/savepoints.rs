@@ -48,7 +48,7 @@ impl JobHandle {
 
         match receiver.recv() {
             Ok(Ok(_)) => Ok(savepoint),
-            Ok(Err(reason)) => Err(failed(reason)),
+            Ok(Err(reason)) => Err(failed(reason.into())),
             Err(_) => Err(failed("the job has ended".into())),
         }
     }

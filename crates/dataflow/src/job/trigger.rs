@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::base::error::TriggerError;
 use crate::base::ids::CheckpointId;
 use crate::data::element::BarrierKind;
 
@@ -50,15 +51,15 @@ impl Trigger {
 /// the job has ended.
 pub struct Reply(Option<ReplyCallback>);
 
-type ReplyCallback = Box<dyn FnOnce(Result<CheckpointId, String>) + Send>;
+type ReplyCallback = Box<dyn FnOnce(Result<CheckpointId, TriggerError>) + Send>;
 
 impl Reply {
     /// Creates a reply that passes the outcome to a callback.
-    pub fn new(callback: impl FnOnce(Result<CheckpointId, String>) + Send + 'static) -> Self {
+    pub fn new(callback: impl FnOnce(Result<CheckpointId, TriggerError>) + Send + 'static) -> Self {
         Self(Some(Box::new(callback)))
     }
 
-    pub(super) fn send(mut self, outcome: Result<CheckpointId, String>) {
+    pub(super) fn send(mut self, outcome: Result<CheckpointId, TriggerError>) {
         if let Some(callback) = self.0.take() {
             callback(outcome);
         }

@@ -11,6 +11,7 @@ use chrono::{DateTime, NaiveDateTime};
 use serde::{Deserialize, Serialize};
 
 use super::manifest::Manifest;
+use crate::base::error::ConfigError;
 use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 /// The key of the reset in [`Manifest::names`].
@@ -34,7 +35,7 @@ impl EventTimeReset {
     ///
     /// # Errors
     /// When the value is neither a boolean nor a timestamp.
-    pub fn parse(value: &str, now_ms: Timestamp) -> Result<Option<Self>, String> {
+    pub fn parse(value: &str, now_ms: Timestamp) -> Result<Option<Self>, ConfigError> {
         let value = value.trim();
         if value.eq_ignore_ascii_case("false") {
             return Ok(None);

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::state::{Frame, StateSegment};
+use crate::base::error::DecodeError;
 use crate::spill::reservation::try_buffer;
 
 /// Serializes a segment. Each frame is preceded by its key group (u16) and length (u32), both little endian.
@@ -27,7 +28,7 @@ pub(crate) fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
 ///
 /// # Errors
 /// When a frame is truncated.
-pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, String> {
+pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, DecodeError> {
     let mut frames = Vec::new();
     let mut bytes = state.as_ref();
     while !bytes.is_empty() {

@@ -16,6 +16,7 @@ use super::plan::{CanonicalState, PlanRecord};
 use super::sink_results::SinkResult;
 use super::table_identity::KnownSinks;
 use super::table_names::TableNames;
+use crate::base::error::DecodeError;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::BarrierKind;
@@ -102,12 +103,12 @@ impl Manifest {
     ///
     /// # Errors
     /// When it cannot be written as JSON.
-    pub fn encode(&self) -> Result<String, String> {
+    pub fn encode(&self) -> serde_json::Result<String> {
         let mut stored = self.clone();
         if self.v >= SHARED_FILES_VERSION {
             fingerprints::deduplicate(&mut stored.states);
         }
-        let json = serde_json::to_string(&stored).map_err(|e| e.to_string())?;
+        let json = serde_json::to_string(&stored)?;
         let crc = crc32fast::hash(json.as_bytes());
         Ok(format!("{json}\ncrc32 {crc:08x}\n"))
     }
@@ -116,7 +117,7 @@ impl Manifest {
     ///
     /// # Errors
     /// When the text is not a valid manifest. The message names the cause.
-    pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, String> {
+    pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, DecodeError> {
         if text.as_ref().starts_with(&FLINK_METADATA_MAGIC) {
             return Err(
                 "it was written by Apache Flink, and only its Kafka offsets can be read, with --from-savepoint \
@@ -133,7 +134,9 @@ impl Manifest {
 
         let actual = crc32fast::hash(json.as_bytes());
         if u32::from_str_radix(crc, 16) != Ok(actual) {
-            return Err(format!("the manifest is corrupt: its checksum is {actual:08x}, expected {crc}"));
+            return Err(
+                format!("the manifest is corrupt: its checksum is {actual:08x}, expected {crc}").into()
+            );
         }
 
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
@@ -142,7 +145,7 @@ impl Manifest {
             v => {
                 return Err(format!(
                     "the manifest has version {v:?}; this build reads versions {VERSION} to {SHARED_FILES_VERSION}"
-                ));
+                ).into());
             }
         }
 
@@ -221,6 +224,6 @@ pub(crate) mod tests {
         }
         assert!(Manifest::decode(text.replace("\"checkpoint\":3", "\"checkpoint\":4")).is_err());
         let flink_metadata = Manifest::decode(b"\x49\x60\x67\x2d\x00\x00\x00\x06\xff");
-        assert!(flink_metadata.is_err_and(|reason| reason.contains("written by Apache Flink")));
+        assert!(flink_metadata.is_err_and(|reason| reason.to_string().contains("written by Apache Flink")));
     }
 }

@@ -10,6 +10,7 @@ use super::predecessors::{Version, find_predecessors, is_same_table};
 use super::sink_change::{Remedy, SinkAction, SinkChange};
 use super::sink_results::SinkResult;
 use super::table_identity::{KnownSink, KnownSinks, SinkRows, TableIdentity};
+use crate::base::error::ConfigError;
 
 /// What the user has chosen for the sinks that would not hold their query's result.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -128,7 +129,7 @@ impl Start<'_> {
     ///
     /// # Errors
     /// When the choice names a sink that cannot be read again.
-    pub fn decide(&self) -> Result<Decision, String> {
+    pub fn decide(&self) -> Result<Decision, ConfigError> {
         assert_eq!(self.sinks.len(), self.findings.len(), "each sink has its findings");
         self.check_named_sinks()?;
 

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_dataflow::base::error::TriggerError;
 use streamkeeper_dataflow::base::ids::{CheckpointId, Subtask};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::checkpoint::coordinator::{
@@ -339,8 +340,8 @@ impl World {
     }
 
     /// Returns whether a request was rejected before its checkpoint began.
-    fn was_rejected(&self, request: RequestId, answer: &Result<CheckpointId, String>) -> bool {
-        let Err(reason) = answer else { return false };
+    fn was_rejected(&self, request: RequestId, answer: &Result<CheckpointId, TriggerError>) -> bool {
+        let Err(reason) = answer.clone().map_err(String::from) else { return false };
         let full = self.waiting.range(..request).count() >= MAX_REQUESTS && reason.contains("retry later");
         full || reason.contains("the job has finished")
     }

@@ -50,7 +50,10 @@ fn run(graph: JobGraph, settings: &JobSettings, from: Option<&Path>) -> Result<J
 
 fn checkpoint(job: &JobHandle) -> Result<CheckpointId, String> {
     let (reply, replied) = mpsc::channel();
-    job.trigger(Trigger::Checkpoint, Reply::new(move |outcome| drop(reply.send(outcome))));
+    job.trigger(
+        Trigger::Checkpoint,
+        Reply::new(move |outcome| drop(reply.send(outcome.map_err(String::from)))),
+    );
     replied.recv().expect("each request gets a response")
 }
 

@@ -55,7 +55,7 @@ fn restore_job(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> R
 
 fn trigger_and_wait(job: &JobHandle, trigger: Trigger) -> Result<CheckpointId, String> {
     let (sender, receiver) = mpsc::channel();
-    job.trigger(trigger, Reply::new(move |answer| drop(sender.send(answer))));
+    job.trigger(trigger, Reply::new(move |answer| drop(sender.send(answer.map_err(String::from)))));
     receiver.recv().expect("each request gets a response")
 }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use arrow::buffer::Buffer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::source::Source;
+use streamkeeper_dataflow::base::error::PointerError;
 use streamkeeper_dataflow::base::ids::{TaskId, WorkerId};
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::SystemClock;
@@ -501,11 +502,11 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
 struct FlakyPointer(Arc<CheckpointStorage>, AtomicU64);
 
 impl CheckpointStore for FlakyPointer {
-    fn load(&self) -> Result<Option<Pointer>, String> {
+    fn load(&self) -> Result<Option<Pointer>, PointerError> {
         self.0.load()
     }
 
-    fn publish(&self, pointer: &Pointer) -> Result<(), String> {
+    fn publish(&self, pointer: &Pointer) -> Result<(), PointerError> {
         match self.1.fetch_add(1, Ordering::SeqCst) % 5 {
             2 => Err("no space left".into()),
             _ => self.0.publish(pointer),

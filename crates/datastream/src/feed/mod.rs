@@ -188,7 +188,7 @@ impl FeedHandle {
     pub(crate) fn connect(self, job: &mut JobHandle, timeout: Duration) {
         if self.0.upgrade().is_some_and(|feed| feed.connect(job)) {
             job.before_stop(Box::new(move |job| match self.0.upgrade() {
-                Some(feed) => feed.drain(job, timeout),
+                Some(feed) => Ok(feed.drain(job, timeout)?),
                 None => Ok(Box::new(|_| ())),
             }));
         }

@@ -12,6 +12,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::delegation::{Delegate, SchemaRequest, SchemaResponse, set_delegate};
 use streamkeeper_connectors::connections::read_schema;
 use streamkeeper_connectors::secrets::is_secret_in;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_sql_parser::parser::{ColumnKind, Statement, parse_statement};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -99,11 +100,11 @@ struct RemoteDelegate<F> {
 }
 
 /// Makes this process's sessions delegate to a cluster. `send` posts a request to its JobManager.
-pub fn delegate_to(send: impl Fn(&Value) -> std::result::Result<Value, String> + Send + Sync + 'static) {
+pub fn delegate_to(send: impl Fn(&Value) -> std::result::Result<Value, CodedError> + Send + Sync + 'static) {
     set_delegate(Arc::new(RemoteDelegate { send, comparisons: Mutex::default() }));
 }
 
-impl<F: Fn(&Value) -> std::result::Result<Value, String> + Send + Sync> Delegate for RemoteDelegate<F> {
+impl<F: Fn(&Value) -> std::result::Result<Value, CodedError> + Send + Sync> Delegate for RemoteDelegate<F> {
     fn read_schema(&self, options: &OptionMap, request: SchemaRequest<'_>) -> Result<SchemaResponse> {
         let mut body = match request {
             SchemaRequest::Infer => json!({ "operation": "infer" }),
@@ -116,7 +117,7 @@ impl<F: Fn(&Value) -> std::result::Result<Value, String> + Send + Sync> Delegate
         };
         body["options"] = json!(options);
 
-        let response = (self.send)(&body).map_err(ConnectorError::invalid)?;
+        let response = (self.send)(&body).map_err(|error| ConnectorError::invalid(error.message))?;
         let table = match &response["table"] {
             Value::Null => None,
             table => Some(table_from_json(table).ok_or_else(|| malformed("table"))?),
@@ -133,7 +134,7 @@ impl<F: Fn(&Value) -> std::result::Result<Value, String> + Send + Sync> Delegate
         }
 
         let request = json!({ "operation": "compare", "one": one, "other": other });
-        let response = (self.send)(&request).map_err(ConnectorError::invalid)?;
+        let response = (self.send)(&request).map_err(|error| ConnectorError::invalid(error.message))?;
         let is_same = response["is_same"].as_bool().ok_or_else(|| malformed("is_same"))?;
         comparisons.insert(pair, is_same);
         Ok(is_same)

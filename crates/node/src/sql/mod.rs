@@ -40,6 +40,7 @@ pub mod statements;
 mod table_inputs;
 
 use serde_json::Value;
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::Config;
 
 pub use self::planner::SqlPlanner;
@@ -47,4 +48,4 @@ pub use self::planner::SqlPlanner;
 /// Runs the checks of `streamkeeper doctor` on the configured cluster, and returns the findings as JSON for
 /// the web UI. The command-line program supplies this function, because the checks act as a client of the
 /// cluster.
-pub type Doctor = fn(Config) -> Result<Value, String>;
+pub type Doctor = fn(Config) -> Result<Value, ConfigError>;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::pipeline::{PipelineAction, PipelineController, PipelineJob, RevisionCause};
-use streamkeeper_cluster::{open_definition, seal_statement};
+use streamkeeper_cluster::{PlanError, open_definition, seal_statement};
 use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
@@ -75,13 +75,13 @@ pub trait VersionObserver: Send + Sync {
     ///
     /// # Errors
     /// If the version must not start.
-    fn before_version(&self, state: &State, changes: &[String]) -> Result<(), String>;
+    fn before_version(&self, state: &State, changes: &[String]) -> Result<(), PlanError>;
 
     /// Is called once or more after the version with this state has completed a checkpoint.
     ///
     /// # Errors
     /// If the state cannot be stored.
-    fn on_checkpoint(&self, state: &State) -> Result<(), String>;
+    fn on_checkpoint(&self, state: &State) -> Result<(), PlanError>;
 }
 
 #[derive(Default)]
@@ -119,7 +119,7 @@ impl MirrorController {
         Self { observer, ..Self::default() }
     }
 
-    fn controller_for(&mut self, job: &PipelineJob<'_>) -> Result<&mut Controller, String> {
+    fn controller_for(&mut self, job: &PipelineJob<'_>) -> Result<&mut Controller, PlanError> {
         let controller = match self.current.take() {
             Some((controller, definition)) if definition == job.definition => controller,
             _ => {
@@ -136,7 +136,7 @@ impl MirrorController {
 }
 
 impl PipelineController for MirrorController {
-    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, String> {
+    fn revise(&mut self, job: &PipelineJob<'_>, cause: RevisionCause) -> Result<PipelineAction, PlanError> {
         let state = stored_state(job.spec)?.ok_or("cannot read the stored pipeline: it has no state")?;
         if let Some(observer) = self.observer.as_ref().filter(|_| job.has_checkpoint) {
             observer.on_checkpoint(&state)?;
@@ -172,7 +172,10 @@ impl PipelineController for MirrorController {
             Err(error) if error.kind == ErrorKind::SchemaChanged => {
                 return Ok(PipelineAction::Fail(error.message));
             }
-            Err(error) => return Err(error.message),
+            Err(error) => {
+                let may_pass = error.kind == ErrorKind::Unavailable;
+                return Err(PlanError { may_pass, ..error.message.into() });
+            }
         };
 
         let mut spec = job.spec.clone();
@@ -187,7 +190,7 @@ impl PipelineController for MirrorController {
         Ok(PipelineAction::Upgrade(Box::new(spec), reason))
     }
 
-    fn before_upgrade(&mut self) -> Result<(), String> {
+    fn before_upgrade(&mut self) -> Result<(), PlanError> {
         match self.observer.as_ref().zip(self.next_version.take()) {
             Some((observer, (state, changes))) => observer.before_version(&state, &changes),
             None => Ok(()),

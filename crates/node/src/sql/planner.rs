@@ -258,7 +258,7 @@ impl Planner for SqlPlanner {
     }
 
     fn local_files(&self, spec: &JobSpec) -> Result<Vec<PackedFile>, String> {
-        collect(spec, self.max_file_bytes())
+        Ok(collect(spec, self.max_file_bytes())?)
     }
 
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {

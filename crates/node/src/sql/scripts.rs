@@ -19,6 +19,7 @@ use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::results::Results;
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::DEFAULT_CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::data::batch::Batch;
@@ -134,7 +135,7 @@ impl SqlConsole for ScriptPlanner {
         redaction::redacted(script)
     }
 
-    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, String> {
+    fn lineage(&self, catalog: &Catalog, database: &str, name: &str) -> Result<Option<Lineage>, ConfigError> {
         let Some(object) = catalog.get(database, name) else { return Ok(None) };
         let (config, directory) = initial_config_and_directory(&self.config)?;
         let mut session = Session::new(config);
@@ -149,7 +150,7 @@ impl SqlConsole for ScriptPlanner {
         lineage::connector_of(statement)
     }
 
-    fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {
+    fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, ConfigError> {
         let (config, directory) = initial_config_and_directory(&self.config)?;
         Ok(Box::new(ClientSession::new(config, settings, directory)?))
     }
@@ -194,7 +195,7 @@ impl SqlConsole for ScriptPlanner {
         shown_script(&script)
     }
 
-    fn doctor(&self) -> Result<Value, String> {
+    fn doctor(&self) -> Result<Value, ConfigError> {
         (self.doctor)(self.config.clone())
     }
 

@@ -115,7 +115,7 @@ impl Target for ServerScript<'_> {
     }
 
     fn wait(&mut self, job: &str) -> Result<(), ScriptError> {
-        Ok(self.host.wait(job)?)
+        self.host.wait(job)
     }
 
     fn is_cancelled(&self) -> bool {

@@ -47,7 +47,7 @@ pub(crate) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
             let message = format!("table `{}`: '{key}' = '{value}': {reason}", table.name());
             SqlError::new(ErrorKind::Configuration, message)
         };
-        let duration = || parse_duration(value).map_err(|e| invalid(&e));
+        let duration = || parse_duration(value).map_err(|error| invalid(&error.to_string()));
         match name {
             "emit.strategy" => {
                 options.on_event = match value.to_ascii_lowercase().as_str() {

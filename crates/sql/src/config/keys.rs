@@ -86,7 +86,7 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(
 TIME_ZONE,
-        Kind::Checked(check_time_zone),
+        Kind::Checked(|value| Ok(check_time_zone(value)?)),
         "UTC",
         "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](../sql/sql-types.md#time-zones), such as \
          `Europe/Berlin` or `GMT+08:00`, or `default` for the host's",
@@ -197,7 +197,7 @@ setting(
         .otherwise("the state TTL"),
     setting(
         DISABLED_RULES,
-        Kind::Checked(check_rule_names),
+        Kind::Checked(|value| Ok(check_rule_names(value)?)),
         "",
         "the [optimizer rules](../sql/sql-optimizer.md#rules) to switch off, separated by `;`, or `all`",
     ),
@@ -221,7 +221,7 @@ setting(
     ),
     setting(
         COLUMN_EXPANSION,
-        Kind::Checked(check_column_expansion),
+        Kind::Checked(|value| Ok(check_column_expansion(value)?)),
         "",
         "columns of a table that `*` omits: `EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS`, \
          `EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS` (those with `FROM`), or both, separated by `;`",

@@ -51,7 +51,7 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
     let client = Mutex::new(client.clone());
     delegate_to(move |request| {
         let client = client.lock().unwrap_or_else(PoisonError::into_inner);
-        client.post(INSPECT_PATH, request).map_err(|failure| failure.message)
+        client.post(INSPECT_PATH, request).map_err(|failure| failure.message.into())
     });
 
     let databases =

@@ -1,5 +1,6 @@
 //! Resolves a job on the command line: its name, its id, or a unique prefix of its id.
 
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::client::Client;
@@ -13,7 +14,7 @@ const JOB_ID_DIGITS: usize = 32;
 const MAX_LISTED_JOBS: usize = 5;
 
 /// Parses the full id of a new job.
-pub(super) fn parse_full_id(text: &str) -> Result<String, String> {
+pub(super) fn parse_full_id(text: &str) -> Result<String, ConfigError> {
     text.parse::<JobId>().map(|id| id.to_string())
 }
 

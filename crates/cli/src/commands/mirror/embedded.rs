@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster::job_files::MAX_SIZE_KEY;
-use streamkeeper_cluster::{JobManagerHandle, Planner};
+use streamkeeper_cluster::{JobManagerHandle, PlanError, Planner};
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -41,14 +41,14 @@ struct LocalMirror {
 }
 
 impl VersionObserver for LocalMirror {
-    fn before_version(&self, state: &State, changes: &[String]) -> Result<(), String> {
+    fn before_version(&self, state: &State, changes: &[String]) -> Result<(), PlanError> {
         self.directory.store(state)?;
         changes.iter().for_each(|change| self.print(change));
         Ok(())
     }
 
-    fn on_checkpoint(&self, state: &State) -> Result<(), String> {
-        self.directory.complete_rereads(state)
+    fn on_checkpoint(&self, state: &State) -> Result<(), PlanError> {
+        Ok(self.directory.complete_rereads(state)?)
     }
 }
 

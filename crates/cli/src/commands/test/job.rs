@@ -127,7 +127,7 @@ impl SteppedJob {
                 return Ok(());
             }
             if let Ok(checkpoint) = outcome.try_recv() {
-                return checkpoint.map(|_| ());
+                return checkpoint.map(drop).map_err(String::from);
             }
             if Instant::now() > deadline {
                 return Err(format!("it made no progress for {} s", STALL_TIMEOUT.as_secs()));

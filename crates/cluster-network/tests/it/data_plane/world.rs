@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::error::TriggerError;
 use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId};
 use streamkeeper_dataflow::base::monotonic;
 use streamkeeper_dataflow::base::time::{Clock, ManualClock};
@@ -74,7 +75,7 @@ pub(crate) struct World {
     /// The round in which the next leader is elected.
     failover_round: Option<usize>,
     /// Receives the outcome of the checkpoint that a pending rescale has triggered.
-    rescale: Option<mpsc::Receiver<Result<CheckpointId, String>>>,
+    rescale: Option<mpsc::Receiver<Result<CheckpointId, TriggerError>>>,
     verified_checkpoints: BTreeSet<CheckpointId>,
     last_checkpoint_ms: i64,
     last_fault_ms: i64,

@@ -93,7 +93,7 @@ impl JobManagerHandle {
             choice: &plan.settings.choice,
             backfills: Backfills::Impossible("the job has no state"),
         };
-        let mut decision = start.decide().map_err(|reason| invalid(spec, reason))?;
+        let mut decision = start.decide().map_err(|reason| invalid(spec, reason.into()))?;
 
         // The rerun of a job without a checkpoint finds that job's rows.
         for (name, first) in known_sinks(spec) {

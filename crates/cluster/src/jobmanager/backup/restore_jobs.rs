@@ -104,7 +104,11 @@ impl JobManagerHandle {
         request: &RestoreRequest,
     ) -> Result<RestoredJob> {
         let invalid = |reason: String| Error::invalid_job(saved.spec.name.clone(), reason);
-        for name in files_of(&saved.spec).map_err(invalid)?.into_iter().flat_map(|file| file.chunks) {
+        for name in files_of(&saved.spec)
+            .map_err(|error| invalid(error.into()))?
+            .into_iter()
+            .flat_map(|file| file.chunks)
+        {
             let chunk = disk::read(&chunks_directory(&request.directory).join(name));
             self.files()
                 .restore(&chunk.map_err(|error| invalid(format!("cannot read its files: {error}")))?)?;

@@ -239,7 +239,11 @@ impl JobManagerHandle {
         }
 
         if let Some(store) = store_of(&job.spec) {
-            for name in files_of(&job.spec).map_err(fail)?.into_iter().flat_map(|file| file.chunks) {
+            for name in files_of(&job.spec)
+                .map_err(|error| fail(String::from(error)))?
+                .into_iter()
+                .flat_map(|file| file.chunks)
+            {
                 disk::read(&store.join(&name))
                     .and_then(|chunk| write_file(&chunks_directory(directory), &name, chunk))
                     .map_err(|error| fail(format!("cannot copy its files: {error}")))?;

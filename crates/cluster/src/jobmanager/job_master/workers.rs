@@ -11,6 +11,7 @@ use streamkeeper_cluster_common::lock::lock;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
 use streamkeeper_dataflow::api::source::SourceProgress;
+use streamkeeper_dataflow::base::error::PointerError;
 use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId, VertexId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::notice::{self, NoticeListener};
@@ -352,13 +353,13 @@ pub(super) struct PointerInZooKeeper {
 }
 
 impl CheckpointStore for PointerInZooKeeper {
-    fn load(&self) -> Result<Option<Pointer>, String> {
+    fn load(&self) -> Result<Option<Pointer>, PointerError> {
         let CheckpointPointer { retained, kept, .. } = self.initial_pointer.clone();
         Ok((!retained.is_empty()).then_some(Pointer { v: 1, retained, kept }))
     }
 
     /// Writes the checkpoint pointer to ZooKeeper. Blocks until the outcome is known or leadership is lost.
-    fn publish(&self, pointer: &Pointer) -> Result<(), String> {
+    fn publish(&self, pointer: &Pointer) -> Result<(), PointerError> {
         let new_pointer = CheckpointPointer {
             chain_id: self.location.chain_id.clone(),
             directory: self.location.directory.display().to_string(),
@@ -377,11 +378,11 @@ impl CheckpointStore for PointerInZooKeeper {
                 self.fence.wait();
                 Err("another JobManager is the leader".into())
             }
-            Err(StoreError::Refused(error)) => Err(error.to_string()),
+            Err(StoreError::Refused(error)) => Err(error.to_string().into()),
         }
     }
 
-    fn confirm(&self) -> Result<(), String> {
+    fn confirm(&self) -> Result<(), PointerError> {
         // Release the lock before writing, because the write may hang on a dead mount.
         let Some(marker) = lock(&self.unwritten_marker).clone() else { return Ok(()) };
         marker.write(&self.storage)?;

@@ -146,11 +146,15 @@ struct Host<'a> {
 }
 
 impl ScriptHost for Host<'_> {
-    fn catalog(&self) -> Result<Arc<Catalog>, String> {
-        self.api.handle.catalog().map_err(|error| RestError::from(error).message)
+    fn catalog(&self) -> Result<Arc<Catalog>, ScriptError> {
+        self.api.handle.catalog().map_err(|error| RestError::from(error).message.into())
     }
 
-    fn execute(&mut self, outcome: StatementOutcome, changes: Vec<Change>) -> Result<Option<String>, String> {
+    fn execute(
+        &mut self,
+        outcome: StatementOutcome,
+        changes: Vec<Change>,
+    ) -> Result<Option<String>, ScriptError> {
         self.problems.clear();
         let executed = match outcome {
             StatementOutcome::Text(text) if changes.is_empty() => {
@@ -163,12 +167,12 @@ impl ScriptHost for Host<'_> {
             }
             outcome => self.run_operation(outcome, changes),
         };
-        executed.map_err(|error| error.message)
+        executed.map_err(|error| error.message.into())
     }
 
-    fn wait(&mut self, job: &str) -> Result<(), String> {
+    fn wait(&mut self, job: &str) -> Result<(), ScriptError> {
         self.report(ScriptEvent::Waiting { jobid: job.to_owned() });
-        self.wait_for_job(job.parse()?).map_err(|error| error.message)
+        self.wait_for_job(job.parse().map_err(String::from)?).map_err(|error| error.message.into())
     }
 
     fn is_cancelled(&self) -> bool {

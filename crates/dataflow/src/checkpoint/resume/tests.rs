@@ -121,7 +121,7 @@ fn an_owner_that_lost_its_lease_is_fenced() {
         new.publish(&pointer(&[4])).expect("the storage is the owner");
 
         let is_fenced = |error: String| error.contains("another process");
-        assert!(old.publish(&pointer(&[3])).is_err_and(is_fenced));
+        assert!(old.publish(&pointer(&[3])).is_err_and(|error| is_fenced(error.into())));
         assert!(write(&old, 4, "old").is_err_and(|error| is_fenced(error.to_string())));
         assert!(old.manifest(2).is_err_and(|error| is_fenced(error.to_string())));
         old.delete_but_for(&[1], [2].into_iter(), true);

@@ -261,7 +261,7 @@ impl CheckpointStorage {
             file.set_local(content);
             return Ok(file_segment(entry, attributes, file));
         }
-        let frames = decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason))?;
+        let frames = decode_frames(&bytes).map_err(|error| self.state_error(entry, error.into()))?;
         Ok(StateSegment { frames, ..empty_segment(entry) })
     }
 }

@@ -16,7 +16,7 @@ use streamkeeper_diagnostics::WarningKind;
 use super::checkpoints::WriteOutcome;
 use super::lost_commits::min_retained;
 use super::{Master, StopReason};
-use crate::base::error::Error;
+use crate::base::error::{Error, PointerError};
 use crate::base::ids::CheckpointId;
 use crate::base::notice::Notices;
 use crate::base::sync::lock;
@@ -56,11 +56,11 @@ impl Completion {
         self.pointer.publish(&latest).map_err(|reason| Error::CheckpointWrite {
             checkpoint,
             location: "pointer".into(),
-            reason,
+            reason: reason.into(),
         })?;
         let confirmed = if manifest.kind.ends_job() { self.confirm_last() } else { self.pointer.confirm() };
         if let Err(reason) = confirmed {
-            return Ok(WriteOutcome::Unconfirmed { retained: all, reason });
+            return Ok(WriteOutcome::Unconfirmed { retained: all, reason: reason.into() });
         }
 
         let expired = expired.iter().copied().filter(|old| !self.pinned_checkpoints.contains(old)).collect();
@@ -70,7 +70,7 @@ impl Completion {
 
     /// Confirms a job's last checkpoint. No later checkpoint can make up for a failure, so this retries until
     /// the master stops.
-    fn confirm_last(&self) -> Result<(), String> {
+    fn confirm_last(&self) -> Result<(), PointerError> {
         loop {
             match self.pointer.confirm() {
                 Err(reason) if !lock(&self.observed).is_stopping => {
@@ -111,7 +111,7 @@ impl Master {
     /// an unreadable checkpoint.
     pub(super) fn confirm_before_restore(&self, latest: CheckpointId) -> Result<(), Error> {
         let location = self.storage.path_of(latest);
-        self.pointer.confirm().map_err(|reason| Error::CheckpointRead { location, reason })
+        self.pointer.confirm().map_err(|reason| Error::CheckpointRead { location, reason: reason.into() })
     }
 
     /// Confirms the latest checkpoint of a job that ends, and returns whether its output may be committed. A

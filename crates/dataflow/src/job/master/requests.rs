@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{Master, StopReason};
-use crate::base::error::Error;
+use crate::base::error::{Error, TriggerError};
 use crate::base::ids::CheckpointId;
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::requests::{Request, RequestId};
@@ -44,7 +44,7 @@ impl Master {
         self.step_coordinator(Event::Requested(request))
     }
 
-    pub(super) fn respond(&mut self, request: RequestId, response: Result<CheckpointId, String>) {
+    pub(super) fn respond(&mut self, request: RequestId, response: Result<CheckpointId, TriggerError>) {
         match (self.requests.waiting.remove(&request), response) {
             (Some((Trigger::Stop { .. }, reply)), Ok(checkpoint)) => {
                 self.requests.completed_stop = Some((checkpoint, reply));
@@ -60,7 +60,7 @@ impl Master {
         if let Some((checkpoint, reply)) = self.requests.completed_stop.take() {
             match result {
                 Ok(JobStatus::Finished) => reply.send(Ok(checkpoint)),
-                Err(error) => reply.send(Err(error.to_string())),
+                Err(error) => reply.send(Err(error.to_string().into())),
                 Ok(_) => drop(reply),
             }
         }

@@ -66,7 +66,7 @@ impl Master {
         let pointer = self.pointer.clone();
         self.check_latest_checkpoint(move |storage, latest| {
             storage.check_readable(latest).map_err(|error| error.to_string())?;
-            pointer.confirm()
+            Ok(pointer.confirm()?)
         })
     }
 

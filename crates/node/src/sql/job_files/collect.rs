@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_cluster::job_files::{PackedFile, too_large};
 use streamkeeper_coordination::jobs::{FileKind, JobSpec};
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_sql_parser::parser::{Statement, parse_script};
 use streamkeeper_sql_parser::planning::bounded;
 
@@ -88,7 +89,7 @@ pub fn set_script_directory(spec: &mut JobSpec, directory: Option<&Path>) {
 ///
 /// # Errors
 /// When a file cannot be read, or the total size exceeds `max_bytes`.
-pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String> {
+pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, ConfigError> {
     let UdfDependencies { mut jars, has_java, python_modules } = UdfDependencies::from_spec(spec);
     let mut reader = BoundedReader { remaining_bytes: max_bytes, max_bytes };
     let mut files = Vec::new();

@@ -96,7 +96,7 @@ impl LocalCopies {
                 may_pass: true,
             })
         };
-        files_of(spec)?.into_iter().map(copy).collect::<Result<_, _>>().map(Self)
+        files_of(spec).map_err(String::from)?.into_iter().map(copy).collect::<Result<_, _>>().map(Self)
     }
 
     /// Configures the job to use the local copies. They are prepended to Python's module path, and they
@@ -130,7 +130,8 @@ impl LocalCopies {
         let mut jars = configured_jars(spec);
         jars.iter_mut().for_each(|jar| self.replace_jar(spec, jar));
         let quoted: Vec<String> = jars.iter().map(|jar| format!("\"{jar}\"")).collect();
-        config.set(JARS_KEY, &quoted.join(";")).map(drop)
+        config.set(JARS_KEY, &quoted.join(";"))?;
+        Ok(())
     }
 
     /// Replaces the JAR paths in a statement with the paths of their local copies.
