@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_pg_catalog::{Error, quote_identifier};
 use streamkeeper_sql_parser::parser::check_supported;
 
@@ -275,5 +276,5 @@ fn parse_fetch_timeout(tokens: &mut Cursor<'_, '_>) -> Result<Duration> {
         _ => return Err(tokens.unexpected_token_error()),
     };
     let message = || format!("invalid FETCH timeout \"{text}\": use a duration such as '500ms' or '2s'");
-    settings::parse_duration(&text).ok_or_else(|| Error { code: "22023", message: message() })
+    parse_duration(&text).map_err(|_| Error { code: "22023", message: message() })
 }

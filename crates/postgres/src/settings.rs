@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_types::zone::Zone;
 
 use crate::client_encoding::ClientEncoding;
@@ -197,7 +198,7 @@ impl Settings {
             }
             (TIME_ZONE, _) if convert_zone_notation(value).parse::<Zone>().is_err() => return invalid(""),
             (TIME_ZONE, _) if value.eq_ignore_ascii_case("utc") => "UTC",
-            ("statement_timeout" | PREVIEW_TIMEOUT, _) if parse_duration(value).is_none() => {
+            ("statement_timeout" | PREVIEW_TIMEOUT, _) if parse_duration(value).is_err() => {
                 return invalid("");
             }
             _ => value,
@@ -223,12 +224,12 @@ impl Settings {
     pub(crate) fn statement_timeout(&self) -> Option<Duration> {
         self.0
             .get("statement_timeout")
-            .and_then(|value| parse_duration(value))
+            .and_then(|value| parse_duration(value).ok())
             .filter(|timeout| !timeout.is_zero())
     }
 
     pub(crate) fn preview_timeout(&self) -> Duration {
-        self.get(PREVIEW_TIMEOUT).and_then(parse_duration).unwrap_or_default()
+        self.get(PREVIEW_TIMEOUT).and_then(|value| parse_duration(value).ok()).unwrap_or_default()
     }
 
     /// The time zone, in Flink's notation.
@@ -271,12 +272,4 @@ fn convert_zone_notation(value: &str) -> String {
 pub(crate) fn time_zone_setting(zone: Zone) -> String {
     // `convert_zone_notation` flips the sign of the offset, so it converts in both directions.
     convert_zone_notation(&zone.to_string())
-}
-
-pub(crate) fn parse_duration(value: &str) -> Option<Duration> {
-    let (number, unit) =
-        value.split_at(value.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(value.len()));
-    let units = [("", 1), ("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let unit_ms = units.iter().find(|(name, _)| *name == unit.trim())?.1;
-    Some(Duration::from_millis(u64::from(number.parse::<u32>().ok()?) * unit_ms))
 }
