@@ -60,6 +60,10 @@ SHAPES = {
     "partitions": Shape(PARTITIONED, {"table-name": "t[0-9]+"}),
     "partitions via their root": Shape(PARTITIONED + VIA_ROOT, {"table-name": "t1"}, error="Name that table in 'table-name'"),
     "row filter": Shape(PLAIN + "CREATE PUBLICATION dbz_publication FOR TABLE t WHERE (id > 1);", error="has a row filter", since=15),
+    "row filter without a snapshot": Shape(PLAIN + "CREATE PUBLICATION dbz_publication FOR TABLE t WHERE (id > 1);", {"scan.startup.mode": "latest-offset"},
+                                           error="resume with 'scan.divergence.mode' = 'warn'", since=15),
+    "accepted row filter": Shape(PLAIN + "CREATE PUBLICATION dbz_publication FOR TABLE t WHERE (id > 0);", {"scan.divergence.mode": "warn"},
+                                 warning="has a row filter", since=15),
 }
 
 

@@ -51,6 +51,7 @@ opt_ins! {
     PartitionColumn = "scan.partition.column", default "none";
     PartitionDiscovery = "scan.topic-partition-discovery.interval", default "5 min";
     Partitioner = "sink.partitioner", default "default";
+    StartSnapshot = "start-snapshot-id", default "none";
     StartupMode = "scan.startup.mode", default "initial";
 
     AdminServerAddress = "admin.serverAddress", default "127.0.0.1";

@@ -76,10 +76,6 @@ pub enum KnownFault {
     OffsetReset,
     /// A cluster's znodes are open, unless it has a shared secret or ZooKeeper credentials.
     OpenZnodes,
-    /// An existing PostgreSQL publication omits some operations or rows.
-    PartialPublication,
-    /// An incremental read of an Iceberg table skips the snapshots that change rows.
-    SkippedOverwrite,
     /// A job that has moved to another ZooKeeper ignores lower revisions of its configuration.
     StaleConfigRevision,
     /// Ports beyond loopback require credentials, but no TLS.

@@ -5,7 +5,7 @@
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::{KnownFault, WarningKind};
+use streamkeeper_diagnostics::{OptIn, WarningKind};
 
 use super::super::format::metadata::{Metadata, Snapshot};
 use super::super::table::{Table, is_compaction};
@@ -79,7 +79,7 @@ pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     if is_overwrite(snapshot) {
         notice::warn(
-            WarningKind::Fault(KnownFault::SkippedOverwrite),
+            WarningKind::Chosen(OptIn::StartSnapshot),
             format_args!(
                 "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
              skipped, including the rows that they add: only appends are read",

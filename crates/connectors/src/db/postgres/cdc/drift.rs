@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_diagnostics::{KnownFault, WarningKind};
+use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
 use super::catalog::{Catalog, ColumnDefinition, TableDefinition};
@@ -76,9 +76,10 @@ impl Settings {
         };
         let omitted = Vec::from_iter(current.omitted.iter().cloned()).join(", ");
         let Some(before) = &stored.publication else {
+            // The job fails once the statistics show an omitted change.
             if !omitted.is_empty() {
                 notice::warn(
-                    WarningKind::Fault(KnownFault::PartialPublication),
+                    WarningKind::NoEffect,
                     format_args!(
                         "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
                      'debezium.publication.name' if the tables have any"

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{KnownFault, WarningKind, warn};
+use streamkeeper_diagnostics::warn;
 
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
@@ -130,7 +129,7 @@ impl Settings {
         }
     }
 
-    /// Reports a publication row filter, because the snapshot would contain rows whose changes never arrive.
+    /// Reports a publication row filter, because the changes of the other rows never arrive.
     pub(super) fn check_row_filter(&self, table: &TableDefinition) -> OperatorResult<()> {
         if !table.entries.iter().any(|entry| entry.has_row_filter) {
             return Ok(());
@@ -140,10 +139,6 @@ impl Settings {
              capture all rows)",
             self.publication
         );
-        if self.spec.skips_snapshot {
-            notice::warn(WarningKind::Fault(KnownFault::PartialPublication), cause);
-            return Ok(());
-        }
         self.report_divergence(cause)
     }
 
