@@ -62,7 +62,9 @@ pub fn latest_checkpoint(directory: &Path) -> Result<Option<CheckpointLocation>,
 fn resume_checkpoint(directory: &Path, chain_id: &str) -> Result<Option<CheckpointId>, Error> {
     let storage = CheckpointStorage::directory(directory, chain_id)?;
     let location = directory.join(chain_id).display().to_string();
-    if let Some(pointer) = storage.load().map_err(|reason| Error::CheckpointRead { location, reason })? {
+    if let Some(pointer) =
+        storage.load().map_err(|reason| Error::CheckpointRead { location, reason: reason.into() })?
+    {
         return Ok(pointer.retained.last().copied());
     }
 

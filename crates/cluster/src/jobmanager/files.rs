@@ -27,7 +27,8 @@ impl JobManagerHandle {
                 Vec::new()
             });
             self.files().add(&local)?;
-            let inherited = previous.map(files_of).transpose().map_err(|reason| invalid(spec, reason))?;
+            let inherited =
+                previous.map(files_of).transpose().map_err(|error| invalid(spec, String::from(error)))?;
             let files = merge_files(inherited.unwrap_or_default(), &local);
             if !files.is_empty() {
                 set_files(spec, &files);

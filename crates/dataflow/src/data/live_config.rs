@@ -228,6 +228,6 @@ mod tests {
         assert!(snapshot(&[("a", 1)]).check_size().is_ok());
         let data = json!("x".repeat(MAX_BYTES));
         let large = ConfigSnapshot::from_iter([("a".to_owned(), ConfigDocument { revision: 1, data })]);
-        assert!(large.check_size().expect_err("too large").contains("the limit is 4194304"));
+        assert!(large.check_size().expect_err("too large").to_string().contains("the limit is 4194304"));
     }
 }

@@ -162,9 +162,7 @@ impl JobManagerHandle {
         let Some(table) = &saved.table else {
             // The id shows a repeated restore that the job exists, even if it has no name.
             let hash = xxhash_rust::xxh3::xxh3_128(format!("{} {}", manifest.id, saved.id).as_bytes());
-            let job = format!("{hash:032x}")
-                .parse()
-                .map_err(|reason: String| backup_error(&request.directory, reason))?;
+            let job = JobId(hash.to_be_bytes());
             return match self.read_job_documents(job)? {
                 Some(_) => Ok(RestoredJob::earlier(saved, job)),
                 None => self.start_saved_job(job, saved, request),
