@@ -18,7 +18,7 @@ use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
+use streamkeeper_diagnostics::{KnownFault, WarningKind};
 use streamkeeper_sql_expr::batch_size::array_bytes;
 use streamkeeper_sql_expr::expr::budget::{Slicer, charge_growth};
 use streamkeeper_sql_expr::expr::live_config::{bind_config, missing};
@@ -27,7 +27,6 @@ use streamkeeper_sql_expr::expr::subset::select_rows;
 use streamkeeper_sql_expr::expr::watermark::{bind_watermark, reads_watermark};
 use streamkeeper_sql_expr::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 use streamkeeper_sql_expr::spec::CalcSpec;
-use streamkeeper_sql_expr::udf::task_failure;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_types::schema::Field;
 
@@ -113,7 +112,9 @@ impl Calc {
         let (Some(live), Some(reported)) = (&self.spec.live, &mut self.warnings) else { return };
         let expressions = live.projection.iter().flatten().chain(&live.filter);
         let current: BTreeSet<String> = expressions.flat_map(|expr| missing(expr, &self.config)).collect();
-        current.difference(reported).for_each(|text| notice::warn(WarningKind::Chosen("CONFIG"), text));
+        current
+            .difference(reported)
+            .for_each(|text| notice::warn(WarningKind::Fault(KnownFault::MissingConfigKey), text));
         *reported = current;
     }
 
@@ -255,7 +256,7 @@ pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult
 }
 
 pub(crate) fn to_operator_error(error: EvalError) -> OperatorError {
-    task_failure(error)
+    error.into_task_failure()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::snapshot::predecessors::{Version, find_predecessors, is_same_table};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
@@ -117,7 +118,7 @@ impl Start<'_> {
     ///
     /// # Errors
     /// When the choice names a sink that cannot be read again.
-    pub fn decide(&self) -> Result<Decision, String> {
+    pub fn decide(&self) -> Result<Decision, ConfigError> {
         assert_eq!(self.sinks.len(), self.findings.len(), "each sink has its findings");
         self.check_named_sinks()?;
 

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobHandle, check_not_drained, job_config, open, start};
 use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::local_decision::LocalStart;
 use crate::decision::Decision;
@@ -111,7 +111,7 @@ pub fn launch_with_reset(
         if let Some(warning) =
             storage.event_time_warning(manifest.checkpoint, Some(reset), SystemClock.now_ms())?
         {
-            warn!(Chosen("--reset-event-time"), "{warning}");
+            warn!(Chosen(OptIn::ResetEventTime), "{warning}");
         }
         storage.reset_event_time(manifest.checkpoint, reset)?;
     }
@@ -177,7 +177,7 @@ fn resume_or_fork(
     let fork_directory =
         settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.chain_id));
     warn!(
-        Chosen("--from-checkpoint"),
+        Chosen(OptIn::FromCheckpoint),
         "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
         path.display(),
         fork_directory.map_or_else(|| "memory".into(), |directory| directory.display().to_string())

@@ -29,7 +29,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 pub use self::local::start;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{OptIn, warn};
 
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
@@ -316,7 +316,7 @@ impl Reconfigurer {
     /// # Errors
     /// As [`JobHandle::reconfigure`].
     pub fn reconfigure(&self, config: Arc<ConfigSnapshot>) -> Result<(), Error> {
-        config.check_size().map_err(Error::InvalidJob)?;
+        config.check_size().map_err(|error| Error::InvalidJob(error.into()))?;
         // Ignore a send error: the job has already ended.
         let _ = self.0.send(MasterEvent::Reconfigure(config));
         Ok(())
@@ -419,7 +419,7 @@ fn start_with(
     environment: MasterEnvironment,
 ) -> Result<(Master, JobHandle), Error> {
     setup.graph.validate()?;
-    setup.config.config.check_size().map_err(Error::InvalidJob)?;
+    setup.config.config.check_size().map_err(|error| Error::InvalidJob(error.into()))?;
     let mut config = setup.config.config.clone();
     if let Some(snapshot) = setup.workers.handover().snapshot_for(&setup.graph, &setup.begin) {
         config = snapshot.config.clone();
@@ -630,7 +630,7 @@ fn check_compatible(
     let reasons = reasons.join("; ");
     if !empty.tolerated.is_empty() && (reasons.is_empty() || allow_non_restored_state) {
         warn!(
-            Chosen("--from-now"),
+            Chosen(OptIn::FromNow),
             "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
             empty.tolerated.join("; ")
         );
@@ -640,7 +640,7 @@ fn check_compatible(
     }
     if allow_non_restored_state {
         warn!(
-            Chosen("--allow-non-restored-state"),
+            Chosen(OptIn::AllowNonRestoredState),
             "{location} does not fully match the job, which continues with the remaining state: {reasons}"
         );
         return Ok(());

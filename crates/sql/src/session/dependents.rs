@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use sqlparser::ast::{ObjectName, Query, Spanned};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
@@ -160,7 +160,7 @@ impl Session {
         let is_plain =
             matches!(self.catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
         if object_kind == Some(DependentKind::MaterializedTable) || is_plain {
-            self.warn(WarningKind::Chosen("DROP"), format!(
+            self.warn(WarningKind::Limit(Limit::DroppedTable), format!(
                 "materialized tables that depend on `{}` become stale: {}. They keep their rows, but are not \
                  updated until they can read it again",
                 path.object,

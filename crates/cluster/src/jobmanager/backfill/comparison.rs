@@ -192,7 +192,7 @@ impl Comparer {
         let documents = self.handle.read_job_documents(job).map_err(OperatorError::recoverable)?;
         let Some(documents) = documents else { return Ok(None) };
         let view = self.handle.job(job).map_err(OperatorError::recoverable)?;
-        let audit = view.and_then(|view| find_audit(view.notices.plan.as_ref()?, sink));
+        let audit = view.and_then(|view| find_audit(view.plan.as_deref()?, sink));
 
         let first_shard = audit.as_ref().map_or(0, |audit| audit.first_shard());
         match (self.handle.directory().locate_slots(job, &documents, first_shard), audit) {

@@ -28,9 +28,8 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{CodedError, KnownFault, warn};
 use streamkeeper_net::scram::Verifier;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
@@ -81,7 +80,7 @@ pub fn serve(
             )));
         }
         (false, _, None) => warn!(
-            Chosen("sql.postgres.bind-address"),
+            Fault(KnownFault::UnencryptedLogin),
             "the PostgreSQL protocol is served on {address} without TLS: anyone on the network path \
              can read rows and alter statements"
         ),

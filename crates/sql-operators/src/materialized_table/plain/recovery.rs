@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::warn;
+use streamkeeper_diagnostics::{Limit, warn};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_queryable::writes::{DecidingWrite, WriteRequest, WriteResponse};
 use streamkeeper_queryable::{ShardError, directory};
@@ -69,7 +69,7 @@ impl PreparedWrite {
                 }
                 Err(error) => {
                     warn!(
-                        Chosen("DROP TABLE"),
+                        Limit(Limit::DroppedTable),
                         "an interrupted transaction has lost its table `{table}`: {error}"
                     );
                     false
