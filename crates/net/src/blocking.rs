@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::future::Future;
 use std::io::{self, ErrorKind};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
@@ -56,6 +57,8 @@ pub fn begin<T: Send + 'static>(
 pub fn spawn<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
+    // Tokio instantiates its whole task machinery for each type of future.
+    let request: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(request);
     Ok(runtime()?.spawn(request))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The session task holds no handle. When the last handle is dropped, the task closes the session.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -210,6 +211,8 @@ async fn on_runtime<T: Send + 'static>(
     operation: &str,
     future: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
+    // Tokio instantiates its whole task machinery for each type of future.
+    let future: Pin<Box<dyn Future<Output = Result<T, Error>> + Send>> = Box::pin(future);
     match runtime()?.spawn(future).await {
         Ok(result) => result,
         Err(error) => {
