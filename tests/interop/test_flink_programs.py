@@ -273,8 +273,9 @@ def test_only_an_unnamed_and_absent_cluster_is_replaced(binary, directory):
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(status)
-            self.send_header("Content-Length", "0")
+            self.send_header("Content-Length", "2")
             self.end_headers()
+            self.wfile.write(b"[]")
 
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     Path(directory, "app.jar").touch()

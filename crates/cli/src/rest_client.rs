@@ -4,11 +4,14 @@
 //! Invariant: no command-line argument contains a password, which other users of the machine could see. The
 //! configuration names an environment variable or a file instead.
 
+use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamkeeper_cluster::config::{ClusterConfig, LOGIN};
 use streamkeeper_cluster::peer::slow_requests;
@@ -35,6 +38,42 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of redirects. A standby may redirect to the leader, and a proxy to the HTTPS address.
 const MAX_REDIRECTS: usize = 5;
+
+/// A response's parsed body. It displays as the JSON that the server has sent, which is what `--json` prints.
+pub struct Response<T> {
+    pub body: T,
+    pub(crate) json: Value,
+}
+
+impl<T: DeserializeOwned> Response<T> {
+    /// Parses a body. All bodies are parsed here, so that each type is compiled for one deserializer.
+    pub fn parse(json: Value) -> Result<Self, Failure> {
+        Ok(Self { body: T::deserialize(&json).map_err(invalid_response_error)?, json })
+    }
+}
+
+/// Parses the body of a response from Flink, or returns `None` if it has another format.
+pub(crate) fn parse_text<T: DeserializeOwned>(text: &str) -> Option<T> {
+    Some(Response::parse(text.parse().ok()?).ok()?.body)
+}
+
+fn invalid_response_error(error: serde_json::Error) -> Failure {
+    Failure::job(format!("cannot parse the JobManager's response: {error}"))
+}
+
+impl<T> Deref for Response<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.body
+    }
+}
+
+impl<T> fmt::Display for Response<T> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.json.fmt(formatter)
+    }
+}
 
 /// An HTTP client for JobManagers.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Value, json};
 
 use super::settings::WebhookFormat;
-use super::state::{Alert, AlertChange, AlertMessage, AlertPhase};
+use super::state::{AlertChange, AlertMessage, AlertPhase};
 
 /// Maximum number of alerts that a human-readable message lists individually.
 const MAX_LISTED_ALERTS: usize = 15;
@@ -55,40 +55,23 @@ fn dedup_key(sender: &ClusterIdentity, change: &AlertChange) -> String {
     format!("{}:{}:{}:{}", sender.cluster, change.alert.rule, change.alert.subject, change.alert.since_ms)
 }
 
-/// An alert as JSON: the fields that notifications and the REST API share, followed by `extra`.
-/// `consequences` counts, by rule, the alerts that this one has caused.
-pub fn alert_json(
-    alert: &Alert,
-    consequences: &BTreeMap<String, u32>,
-    extra: impl IntoIterator<Item = (&'static str, Value)>,
-) -> Value {
-    let rule = alert.rule();
-    let mut object = json!({
-        "rule": alert.rule,
-        "severity": alert.severity().name(),
-        "subject": alert.subject,
-        "text": alert.text,
-        "means": rule.map_or("", |rule| rule.means),
-        "change": alert.remedy().unwrap_or_default(),
-        "brings": consequences,
-    });
-    for (name, value) in extra {
-        object[name] = value;
-    }
-    object
-}
-
 /// Renders a message in Streamkeeper's JSON format, for webhooks and commands.
 pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     let alerts = message.changes.iter().map(|change| {
         let alert = &change.alert;
-        let notification = [
-            ("status", json!(phase_name(change.phase))),
-            ("since", json!(format_timestamp(alert.since_ms))),
-            ("ended", json!((change.phase == AlertPhase::Resolved).then(|| format_timestamp(change.at_ms)))),
-            ("key", json!(dedup_key(sender, change))),
-        ];
-        alert_json(alert, &change.brings, notification)
+        json!({
+            "rule": alert.rule,
+            "severity": alert.severity().name(),
+            "subject": alert.subject,
+            "text": alert.text,
+            "means": alert.rule().map_or("", |rule| rule.means),
+            "change": alert.remedy().unwrap_or_default(),
+            "brings": change.brings,
+            "status": phase_name(change.phase),
+            "since": format_timestamp(alert.since_ms),
+            "ended": (change.phase == AlertPhase::Resolved).then(|| format_timestamp(change.at_ms)),
+            "key": dedup_key(sender, change),
+        })
     });
 
     json!({

@@ -72,7 +72,7 @@ impl Alert {
     }
 
     /// The rule's remedy, whose commands name this alert's job.
-    pub(super) fn remedy(&self) -> Option<String> {
+    pub fn remedy(&self) -> Option<String> {
         Some(self.rule()?.change.replace("JOB", &self.subject))
     }
 

@@ -71,7 +71,7 @@ MUTATIONS = [
     ("a number is a text", "rest/checkpoints.rs", '"num_acknowledged_subtasks": count,', '"num_acknowledged_subtasks": count.to_string(),'),
     ("our own answer is not as described", "rest/extensions.rs", '"already": outcome == SubmitOutcome::AlreadyThere', '"already": "false"'),
     ("any file is a log", "../../cluster-common/src/logs/read.rs", "!self.list().iter().any(|file| file.name == name)", "!self.directory.join(name).exists()"),
-    ("secrets are shown", "rest/configuration.rs", "shown(key, value) }", "value }"),
+    ("secrets are shown", "rest/configuration.rs", "value: shown(key, value)", "value: value.clone()"),
     ("jobs that have ended are forgotten", "jobmanager/dispatcher/end.rs", "            self.archive.insert(id, job);", "            drop(job);"),
     ("a checkpoint completes twice", "jobmanager/view/checkpoint_stats.rs", "find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)", "find(|c| c.id == id)"),
     ("rates never fall", "jobmanager/job/execution.rs", "if now.saturating_sub(*at) > IDLE_TIMEOUT_MS { now } else { *at }", "*at"),

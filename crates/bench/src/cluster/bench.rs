@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use streamkeeper_cli::Failure;
+use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
+use streamkeeper_coordination::jobs::JobState;
 
 use super::jobs::{self, Sink};
 use super::measure::{self, Measurement, MeasurementWindow};
@@ -73,18 +75,11 @@ impl Drop for Bench {
             // Ignore a failed cancellation: the job may have ended, or the cluster may be unreachable.
             let _ = self.rest.cancel(job);
             let deadline = Instant::now() + DRAIN_TIMEOUT;
-            while Instant::now() < deadline
-                && self.rest.job_state(job).is_ok_and(|(state, _)| !is_terminal_state(&state))
-            {
+            while Instant::now() < deadline && self.rest.job(job).is_ok_and(|job| !job.state.is_terminal()) {
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
     }
-}
-
-/// Whether a job state is terminal.
-pub(super) fn is_terminal_state(state: &str) -> bool {
-    matches!(state, "CANCELED" | "FAILED" | "FINISHED")
 }
 
 /// A running job that generates load.
@@ -151,7 +146,7 @@ impl Bench {
         })?;
         self.check_health()?;
         if arrived.is_none() {
-            let (state, error) = self.rest.job_state(&job).map_err(Failure::job)?;
+            let JobDetails { state, error, .. } = self.rest.job(&job).map_err(Failure::job)?;
             let reason = error.map_or_else(String::new, |error| format!(", {error}"));
             return Err(Failure::job(format!(
                 "no row of job {job} reached its sink within {} s: the job is {state}{reason}. It \
@@ -171,13 +166,12 @@ impl Bench {
         self.progress.poll_until(DRAIN_TIMEOUT * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
         let ended = self.progress.poll_until(DRAIN_TIMEOUT * 2, || {
             // Keep polling after an error, because a new leader may not have recovered the job yet.
-            let state = self.rest.job_state(&load.job).map_or_else(|_| String::new(), |(state, _)| state);
-            Ok(is_terminal_state(&state).then_some(state))
+            Ok(self.rest.job(&load.job).ok().map(|job| job.state).filter(|state| state.is_terminal()))
         })?;
         self.running_job_ids.retain(|job| *job != load.job);
 
-        match ended.as_deref() {
-            Some("CANCELED") => {}
+        match ended {
+            Some(JobState::Canceled) => {}
             Some(state) => {
                 return Err(Failure::job(format!("the job of load {} ended as {state}", load.name)));
             }

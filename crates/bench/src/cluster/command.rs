@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::Value;
 use streamkeeper_cli::Failure;
 use streamkeeper_cli::output::print;
+use streamkeeper_cluster::rest::bodies::cluster::ConfigEntry;
 
 use super::bench::{Bench, BenchParameters};
 use super::compare::compare;
@@ -208,11 +208,10 @@ fn run_benchmark(
     let servers = match &args.jobmanager {
         None => Some(start_cluster(args, &mut bench)?),
         Some(address) => {
-            zookeeper_quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?)
+            zookeeper_quorum(bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?)
         }
     };
-    let task_managers = bench.rest.get("/taskmanagers").map_err(Failure::job)?;
-    let task_managers = task_managers.get("taskmanagers").and_then(Value::as_array).map(Vec::len);
+    let task_managers = Some(bench.rest.task_manager_count().map_err(Failure::job)?);
 
     let zookeeper = match &servers {
         Some(servers) => {
@@ -319,9 +318,7 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
         if let Some(message) = cluster.as_mut().and_then(Processes::unexpected_exit) {
             return Err(Failure::job(message));
         }
-        let response = rest.get("/taskmanagers").ok();
-        let count = response.and_then(|response| Some(response.get("taskmanagers")?.as_array()?.len()));
-        Ok((count == Some(expected)).then_some(()))
+        Ok((rest.task_manager_count() == Ok(expected)).then_some(()))
     })?;
     started.map(|()| servers).ok_or_else(|| {
         Failure::job(format!(
@@ -332,13 +329,8 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
 }
 
 /// The ZooKeeper connect string in a JobManager's configuration.
-fn zookeeper_quorum(configuration: &Value) -> Option<String> {
-    let entries = configuration.as_array()?;
-    let text = |entry: &Value, key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);
-    let found = entries
-        .iter()
-        .find(|entry| text(entry, "key").as_deref() == Some("high-availability.zookeeper.quorum"))?;
-    text(found, "value")
+fn zookeeper_quorum(configuration: Vec<ConfigEntry>) -> Option<String> {
+    Some(configuration.into_iter().find(|entry| entry.key == "high-availability.zookeeper.quorum")?.value)
 }
 
 /// The resource usage of the benchmark process itself.

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use streamkeeper_cli::Failure;
+use streamkeeper_coordination::jobs::JobState;
 
-use super::bench::{Bench, DRAIN_TIMEOUT, is_terminal_state};
+use super::bench::{Bench, DRAIN_TIMEOUT};
 use super::consistency::{self, RowConsistency};
 use super::jobs;
 use super::measure::{self, Measurement, MeasurementWindow};
@@ -204,12 +205,16 @@ impl Bench {
     ) -> Result<Result<RowConsistency, String>, Failure> {
         self.progress.set_stage("comparing the output with an undisturbed run");
         let ended = self.progress.poll_until(VERIFIED_JOB_TIMEOUT, || {
-            let (state, error) = self.rest.job_state(job).unwrap_or_default();
-            Ok(is_terminal_state(&state).then_some((state, error)))
+            Ok(self
+                .rest
+                .job(job)
+                .ok()
+                .filter(|job| job.state.is_terminal())
+                .map(|job| (job.state, job.error)))
         })?;
         self.running_job_ids.retain(|id| id != job || ended.is_none());
         match ended {
-            Some((state, _)) if state == "FINISHED" => {}
+            Some((JobState::Finished, _)) => {}
             Some((state, error)) => {
                 return Ok(Err(format!("the job ended as {state}: {}", error.unwrap_or_default())));
             }

@@ -6,8 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamkeeper_cli::{Failure, rest_client};
+use streamkeeper_cluster::rest::bodies::cluster::{JobManagerStatus, TaskManagerList};
+use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::Method;
 
@@ -35,8 +38,8 @@ impl BenchClient {
     }
 
     /// Sends a GET to one JobManager.
-    pub(super) fn get_from(&self, address: &str, path: &str) -> Result<Value, String> {
-        self.send(&Method::GET, address, path)
+    pub(super) fn get_from<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<T, String> {
+        parse(self.send(&Method::GET, address, path)?)
     }
 
     fn send(&self, method: &Method, address: &str, path: &str) -> Result<Value, String> {
@@ -54,8 +57,12 @@ impl BenchClient {
     }
 
     /// Sends a GET to the JobManagers until one responds.
-    pub(super) fn get(&self, path: &str) -> Result<Value, String> {
-        self.try_each_address(|address| self.get_from(address, path))
+    fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
+        parse(self.try_each_address(|address| self.send(&Method::GET, address, path))?)
+    }
+
+    pub(super) fn task_manager_count(&self) -> Result<usize, String> {
+        Ok(self.get::<TaskManagerList>("/taskmanagers")?.taskmanagers.len())
     }
 
     /// Cancels a job.
@@ -76,26 +83,19 @@ impl BenchClient {
         Err(last_error)
     }
 
-    /// The state of a job, and its last error.
-    pub(super) fn job_state(&self, job: &str) -> Result<(String, Option<String>), String> {
-        let details = self.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
-        let text = |key: &str| details.get(key).and_then(Value::as_str).map(str::to_owned);
-        Ok((text("state").unwrap_or_default(), text("error")))
+    pub(super) fn job(&self, job: &str) -> Result<JobDetails, String> {
+        self.get(&format!("/v1/streamkeeper/jobs/{job}"))
     }
 
     /// The attempt number of each task of a job.
     pub(super) fn task_attempts(&self, job: &str) -> Option<Vec<u64>> {
-        let details = self.get(&format!("/v1/streamkeeper/jobs/{job}")).ok()?;
-        let vertices = details.get("vertices")?.as_array()?.iter();
-        let subtasks = vertices.filter_map(|vertex| vertex.get("subtasks")?.as_array()).flatten();
-        subtasks.map(|subtask| subtask.get("attempt")?.as_u64()).collect()
+        Some(self.job(job).ok()?.subtasks().map(|subtask| subtask.attempt.into()).collect())
     }
 
     /// The leader's epoch and RPC address, according to the JobManager at `address`.
     pub(super) fn leader(&self, address: &str) -> Option<(u64, String)> {
-        let response = self.get_from(address, "/v1/streamkeeper/leader").ok()?;
-        let leader = response.get("leader")?;
-        Some((leader.get("epoch")?.as_u64()?, leader.get("rpc_address")?.as_str()?.to_owned()))
+        let leader = self.get_from::<JobManagerStatus>(address, "/v1/streamkeeper/leader").ok()?.leader?;
+        Some((leader.epoch, leader.rpc_address))
     }
 
     /// Submits a script with one job, and returns the job id.
@@ -127,6 +127,10 @@ impl BenchClient {
         }
         Err(format!("cannot submit the job: {last_error}"))
     }
+}
+
+fn parse<T: DeserializeOwned>(json: Value) -> Result<T, String> {
+    Ok(rest_client::Response::parse(json).map_err(|failure| failure.message)?.body)
 }
 
 /// A command that runs this executable without the user's configuration. The child has its own process group,

@@ -3,7 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use streamkeeper_cluster::rest::bodies::alerts::{AlertList, FiringAlert};
+use streamkeeper_cluster::rest::bodies::catalog::TableList;
+use streamkeeper_cluster::rest::bodies::cluster::{
+    ClusterOverview, ConfigEntry, ErrorResponse, JobManagerStatus,
+};
+use streamkeeper_cluster_alerts::rules::Severity;
 use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::disk::check_remote;
@@ -13,7 +20,7 @@ use streamkeeper_net::blocking::Method;
 use super::facts::{AlertFacts, ClusterFacts, Facts};
 use super::processes::S3;
 use crate::Failure;
-use crate::rest_client::RestClient;
+use crate::rest_client::{Response, RestClient};
 
 /// Timeout of a request to a JobManager.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,36 +46,35 @@ fn get(rest: &RestClient, address: &str, path: &str) -> Result<(Value, Option<i6
     let value: Value = serde_json::from_slice(&response.body)
         .map_err(|_| "the server is not a JobManager's REST API".to_owned())?;
     if !response.status.is_success() {
-        let reason = value["errors"][0].as_str().map_or_else(|| response.status.to_string(), str::to_owned);
-        return Err(reason);
+        let ErrorResponse { errors, .. } = Response::parse(value).map(|error| error.body).unwrap_or_default();
+        return Err(errors.into_iter().next().unwrap_or_else(|| response.status.to_string()));
     }
     Ok((value, date))
 }
 
+fn fetch<T: DeserializeOwned>(rest: &RestClient, address: &str, path: &str) -> Result<T, String> {
+    let (json, _) = get(rest, address, path).map_err(|error| format!("{address}: {error}"))?;
+    Ok(Response::parse(json).map_err(|failure| format!("{address}: {}", failure.reason()))?.body)
+}
+
 /// Collects the cluster's facts from a JobManager.
 pub(super) fn collect_cluster_facts(rest: &RestClient, address: &str) -> Result<ClusterFacts, String> {
-    let fetch = |path| {
-        get(rest, address, path).map(|(value, _)| value).map_err(|error| format!("{address}: {error}"))
-    };
-    let entries = fetch("/jobmanager/config")?;
-    let entry =
-        |entry: &Value| Some((entry["key"].as_str()?.to_owned(), entry["value"].as_str()?.to_owned()));
-    let overview = fetch("/overview")?;
-    let number = |key: &str| overview[key].as_i64().unwrap_or_default();
+    let entries: Vec<ConfigEntry> = fetch(rest, address, "/jobmanager/config")?;
+    let overview: ClusterOverview = fetch(rest, address, "/overview")?;
+    // Ignore errors, so that the other checks still run.
+    let alerts = fetch::<AlertList>(rest, address, "/v1/streamkeeper/alerts").ok();
+    let tables = fetch::<TableList>(rest, address, "/v1/streamkeeper/tables").ok();
 
     let mut facts = ClusterFacts {
         address: address.to_owned(),
-        configuration: entries.as_array().into_iter().flatten().filter_map(entry).collect(),
-        slots: number("slots-total"),
-        free_slots: number("slots-available"),
-        running_jobs: number("jobs-running"),
+        configuration: entries.into_iter().map(|entry| (entry.key, entry.value)).collect(),
+        slots: overview.slots_total,
+        free_slots: overview.slots_available,
+        running_jobs: overview.jobs_running,
         checkpoint_file_system: None,
         checkpoint_problem: None,
-        // Ignore errors, so that the other checks still run.
-        alerts: fetch("/v1/streamkeeper/alerts").ok().and_then(|response| parse_alerts(&response)),
-        tables: fetch("/v1/streamkeeper/tables")
-            .map(|response| crate::commands::cluster::tables::parse_reports(&response))
-            .unwrap_or_default(),
+        alerts: alerts.map(|list| list.causes.into_iter().map(alert_facts).collect()),
+        tables: tables.map(|list| list.tables).unwrap_or_default(),
     };
 
     facts.checkpoint_file_system = facts.checkpoint_directory().and_then(file_system);
@@ -79,27 +85,14 @@ pub(super) fn collect_cluster_facts(rest: &RestClient, address: &str) -> Result<
     Ok(facts)
 }
 
-/// Parses the root-cause alerts and their consequences.
-fn parse_alerts(response: &Value) -> Option<Vec<AlertFacts>> {
-    Some(response["causes"].as_array()?.iter().map(parse_alert).collect())
-}
-
-fn parse_alert(alert: &Value) -> AlertFacts {
-    let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
-    let consequences = alert["brings"].as_object().into_iter().flatten();
-    let consequences: Vec<String> = consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
-    let suffix = if consequences.is_empty() {
-        String::new()
-    } else {
-        format!("; also causing {}", consequences.join(", "))
-    };
-
+fn alert_facts(alert: FiringAlert) -> AlertFacts {
+    let suffix = alert.describe_consequences().map(|text| format!("; also causing {text}"));
     AlertFacts {
-        rule: text("rule"),
-        is_error: alert["severity"] == "error",
-        text: text("text") + &suffix,
-        impact: text("means"),
-        remedy: text("change"),
+        rule: alert.rule,
+        is_error: alert.severity == Severity::Error,
+        text: alert.text + &suffix.unwrap_or_default(),
+        impact: alert.means,
+        remedy: alert.change,
     }
 }
 
@@ -112,9 +105,11 @@ pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
             Ok((value, date)) => {
                 let version = streamkeeper_cluster::describe_release(&value);
                 manager.version = Some(Ok(version.unwrap_or_else(|| "an unknown version".into())));
-                manager.zone = value["zone"].as_str().map(str::to_owned);
-                manager.problem = value["problem"].as_str().map(str::to_owned);
-                manager.warnings = serde_json::from_value(value["warnings"].clone()).unwrap_or_default();
+                let status: JobManagerStatus =
+                    Response::parse(value).map(|status| status.body).unwrap_or_default();
+                manager.zone = status.zone;
+                manager.problem = status.problem;
+                manager.warnings = status.warnings;
                 manager.clock_skew_ms = date.map(|date| date - now);
             }
             Err(reason) => manager.version = Some(Err(reason)),

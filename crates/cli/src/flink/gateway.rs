@@ -10,13 +10,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::gateway::{
+    ApiVersions, ExecuteStatementRequest, ExecuteStatementResponse, OpenSessionRequest, OpenSessionResponse,
+    SessionConfig,
+};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 
 use super::http::FlinkHttpClient;
 use super::response::{self, ResponseError, ResultPage, RootCause, parse_page};
 use crate::Failure;
+use crate::rest_client::parse_text;
 
 /// The delay before a result is polled again.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 250);
@@ -85,24 +91,24 @@ impl GatewaySession {
         interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Error> {
         let mut gateway = Self { http, session: String::new(), properties: BTreeMap::new(), interrupted };
-        let versions = match gateway.request_json(Method::GET, "/api_versions", None) {
+        let ApiVersions { versions } = match gateway.request_json(Method::GET, "/api_versions", None) {
             // A server that rejects this request is not a SQL Gateway. It may be a Flink JobManager.
             Err(Error::Rejected(_)) => return Err(gateway.not_a_gateway_error()),
             versions => versions?,
         };
-        let is_offered = |version: &&&str| {
-            versions["versions"].as_array().into_iter().flatten().any(|offered| offered == **version)
-        };
+        let is_offered = |version: &&&str| versions.iter().any(|offered| offered == **version);
         let version =
             API_VERSIONS.iter().find(is_offered).ok_or_else(|| gateway.not_a_gateway_error())?.to_lowercase();
 
-        let body = json!({ "sessionName": "streamkeeper", "properties": properties });
-        let opened = gateway.request_json(Method::POST, &format!("/{version}/sessions"), Some(&body))?;
-        gateway.session =
-            format!("/{version}/sessions/{}", gateway.extract_handle(&opened, "sessionHandle")?);
-        let session_config = gateway.request_json(Method::GET, &gateway.session, None)?;
-        gateway.properties = serde_json::from_value(session_config["properties"].clone())
-            .map_err(|_| gateway.not_a_gateway_error())?;
+        let request = OpenSessionRequest {
+            session_name: Some("streamkeeper".into()),
+            properties: Some(properties.clone()),
+        };
+        let OpenSessionResponse { session_handle } =
+            gateway.request_json(Method::POST, &format!("/{version}/sessions"), Some(&json!(request)))?;
+        gateway.session = format!("/{version}/sessions/{}", gateway.check_handle(session_handle)?);
+        gateway.properties =
+            gateway.request_json::<SessionConfig>(Method::GET, &gateway.session, None)?.properties;
         gateway.use_utc_instants()?;
         Ok(gateway)
     }
@@ -123,11 +129,14 @@ impl GatewaySession {
         statement: &str,
         settings: &BTreeMap<String, String>,
     ) -> Result<Operation<'_>, Error> {
-        let body = json!({ "statement": statement, "executionConfig": settings });
-        let response =
-            self.request_json(Method::POST, &format!("{}/statements", self.session), Some(&body))?;
-        let path =
-            format!("{}/operations/{}", self.session, self.extract_handle(&response, "operationHandle")?);
+        let request = ExecuteStatementRequest {
+            statement: statement.to_owned(),
+            execution_config: Some(settings.clone()),
+            ..Default::default()
+        };
+        let ExecuteStatementResponse { operation_handle } =
+            self.request_json(Method::POST, &format!("{}/statements", self.session), Some(&json!(request)))?;
+        let path = format!("{}/operations/{}", self.session, self.check_handle(operation_handle)?);
         Ok(Operation { gateway: self, path })
     }
 
@@ -153,17 +162,20 @@ impl GatewaySession {
         ))
     }
 
-    /// Extracts a handle from a response, and checks that it is safe in a URL path.
-    fn extract_handle(&self, response: &Value, name: &str) -> Result<String, Error> {
-        let is_handle = |handle: &&str| {
-            !handle.is_empty() && handle.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-        };
-        let handle = response[name].as_str().filter(is_handle);
-        handle.map(str::to_owned).ok_or_else(|| self.not_a_gateway_error())
+    /// Checks that a handle is safe in a URL path.
+    fn check_handle(&self, handle: String) -> Result<String, Error> {
+        let is_safe =
+            !handle.is_empty() && handle.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        if is_safe { Ok(handle) } else { Err(self.not_a_gateway_error()) }
     }
 
-    fn request_json(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        serde_json::from_str(&self.request(method, path, body)?).map_err(|_| self.not_a_gateway_error())
+    fn request_json<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, Error> {
+        parse_text(&self.request(method, path, body)?).ok_or_else(|| self.not_a_gateway_error())
     }
 
     fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<String, Error> {

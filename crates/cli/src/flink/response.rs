@@ -7,9 +7,12 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
+use streamkeeper_cluster::rest::bodies::cluster::ErrorResponse;
 use streamkeeper_formats::decode::RowDecoder;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+
+use crate::rest_client::parse_text;
 
 /// Flink's names of the row kinds, indexed by Streamkeeper's row kind number.
 const ROW_KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
@@ -183,8 +186,7 @@ pub(super) struct RootCause {
 
 /// Extracts the root cause from an error response.
 pub(super) fn parse_root_cause(text: &str) -> Option<RootCause> {
-    let response: Value = serde_json::from_str(text).ok()?;
-    let errors: Vec<&str> = response["errors"].as_array()?.iter().filter_map(Value::as_str).collect();
+    let ErrorResponse { errors, .. } = parse_text(text)?;
     let trace = errors.iter().rfind(|error| error.contains("\n\tat ")).or(errors.last())?;
     Some(innermost_cause(trace))
 }

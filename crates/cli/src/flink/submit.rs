@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::rest::bodies::jobs::JobExceptions;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_sql::config::{RUNTIME_MODE, is_batch, time_zone};
@@ -21,6 +22,7 @@ use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::results::{Format, Results, Settings, grid, terminal};
+use crate::rest_client::parse_text;
 
 /// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -300,11 +302,9 @@ fn failure_cause(submission: &Submission<'_>, remote: &FlinkSession, job: &str) 
 
     let result = FlinkHttpClient::new(&address, &submission.config)
         .and_then(|http| http.request(Method::GET, &format!("/jobs/{job}/exceptions"), None));
-    let response: Option<Value> = result.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
-    let trace = response
-        .as_ref()
-        .and_then(|response| response["exceptionHistory"]["entries"][0]["stacktrace"].as_str());
-    trace.map_or(fallback_message, |trace| innermost_cause(trace).message)
+    let exceptions = result.ok().and_then(|(_, text)| parse_text::<JobExceptions>(&text));
+    let latest = exceptions.as_ref().and_then(|exceptions| exceptions.exception_history.entries.first());
+    latest.map_or(fallback_message, |latest| innermost_cause(&latest.stacktrace).message)
 }
 
 #[cfg(test)]

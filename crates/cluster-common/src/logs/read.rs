@@ -31,6 +31,7 @@ pub struct LogFile {
     /// The size in bytes.
     pub size: u64,
     /// The modification time, in milliseconds since 1970.
+    #[serde(rename = "mtime")]
     pub modified_ms: u64,
 }
 

@@ -6,18 +6,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use streamkeeper_cluster_alerts::message::alert_json;
 use streamkeeper_cluster_alerts::rules::{self, ALL_RULES, Rule, RuleTiming};
 use streamkeeper_cluster_alerts::settings::{ConfiguredDuration, Receiver, Settings, merge};
-use streamkeeper_cluster_alerts::state::{ActionAuthor, Alert, AlertSelector, Silence, kept};
+use streamkeeper_cluster_alerts::state::{ActionAuthor, Alert, AlertSelector, RootCause, Silence, kept};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, now};
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::alerts::{
+    Acknowledgement, ActiveSilence, AffectedAlert, AlertActionRequest, AlertActionResponse, AlertCause,
+    AlertList, AlertSettingsRequest, FiringAlert, ReceiverStatus, ReceiverTest, ReceiverTestRequest,
+    ReceiverTests, RuleStatus, SettingsRevision,
+};
 use super::documents::store;
 use crate::alerts::{AlertAction, Alerts, AlertsSnapshot, DeliveryStatus};
 
@@ -33,25 +36,22 @@ fn alerting(api: &ApiState) -> Result<&Alerts, RestError> {
 /// `GET /v1/streamkeeper/alerts`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let snapshot = alerting(api)?.shown();
-    let firing: Vec<Value> =
-        snapshot.firing.iter().map(|alert| firing_alert_json(alert, &snapshot)).collect();
-    let causes: Vec<&Value> = firing.iter().filter(|alert| alert["follows"].is_null()).collect();
+    let firing = || snapshot.firing.iter().map(|alert| firing_alert(alert, &snapshot));
     let receivers = snapshot.settings.receivers.iter();
-    Ok(json!({
-        "revision": snapshot.revision,
-        "problem": snapshot.problem,
-        "causes": causes,
-        "firing": firing,
-        "silences": snapshot.silences.iter().map(silence_json).collect::<Vec<_>>(),
-        "rules": ALL_RULES.iter().map(|rule| rule_json(rule, &snapshot)).collect::<Vec<_>>(),
-        "receivers": receivers.map(|(name, receiver)| receiver_json(name, receiver, &snapshot)).collect::<Vec<_>>(),
-        "repeat_ms": snapshot.settings.repeat_ms(),
-        "settle_ms": snapshot.settings.settle_ms(),
-    })
-    .into())
+    Ok(Reply::ok(&AlertList {
+        revision: snapshot.revision,
+        problem: snapshot.problem.clone(),
+        causes: firing().filter(|alert| alert.follows.is_none()).collect(),
+        firing: firing().collect(),
+        silences: snapshot.silences.iter().cloned().map(active_silence).collect(),
+        rules: ALL_RULES.iter().map(|rule| rule_status(rule, &snapshot)).collect(),
+        receivers: receivers.map(|(name, receiver)| receiver_status(name, receiver, &snapshot)).collect(),
+        repeat_ms: snapshot.settings.repeat_ms(),
+        settle_ms: snapshot.settings.settle_ms(),
+    }))
 }
 
-fn firing_alert_json(alert: &Alert, snapshot: &AlertsSnapshot) -> Value {
+fn firing_alert(alert: &Alert, snapshot: &AlertsSnapshot) -> FiringAlert {
     let is_dependent = |other: &&Alert| {
         other.follows.as_ref().is_some_and(|cause| cause.rule == alert.rule && cause.subject == alert.subject)
     };
@@ -61,86 +61,61 @@ fn firing_alert_json(alert: &Alert, snapshot: &AlertsSnapshot) -> Value {
     }
 
     let silence = snapshot.silences.iter().filter(|silence| silence.chosen.has(alert));
-    let cause = alert
-        .follows
-        .as_ref()
-        .map(|cause| json!({ "rule": cause.rule, "subject": cause.subject, "ended_ms": cause.ended_ms }));
-    let status = [
-        ("since_ms", json!(alert.since_ms)),
-        ("follows", json!(cause)),
-        ("acknowledged", json!(alert.acknowledged.as_ref().map(author_json))),
-        ("silent_until_ms", json!(silence.map(|silence| silence.until_ms).max())),
-    ];
-    alert_json(alert, &consequences, status)
+    let cause = |RootCause { rule, subject, ended_ms }| AlertCause { rule, subject, ended_ms };
+    let acknowledgement =
+        |ActionAuthor { name, at_ms, comment }| Acknowledgement { by: name, at_ms, comment };
+    FiringAlert {
+        rule: alert.rule.clone(),
+        severity: alert.severity(),
+        subject: alert.subject.clone(),
+        text: alert.text.clone(),
+        means: alert.rule().map_or("", |rule| rule.means).to_owned(),
+        change: alert.remedy().unwrap_or_default(),
+        brings: consequences,
+        since_ms: alert.since_ms,
+        follows: alert.follows.clone().map(cause),
+        acknowledged: alert.acknowledged.clone().map(acknowledgement),
+        silent_until_ms: silence.map(|silence| silence.until_ms).max(),
+    }
 }
 
-fn author_json(author: &ActionAuthor) -> Value {
-    json!({ "by": author.name, "at_ms": author.at_ms, "comment": author.comment })
+fn active_silence(Silence { chosen, until_ms, by }: Silence) -> ActiveSilence {
+    ActiveSilence { rule: chosen.rule, subject: chosen.subject, until_ms, by: by.name, comment: by.comment }
 }
 
-fn silence_json(silence: &Silence) -> Value {
-    let Silence { chosen: selector, until_ms, by } = silence;
-    json!({ "rule": selector.rule, "subject": selector.subject, "until_ms": until_ms, "by": by.name, "comment": by.comment })
-}
-
-fn rule_json(rule: &Rule, snapshot: &AlertsSnapshot) -> Value {
+fn rule_status(rule: &Rule, snapshot: &AlertsSnapshot) -> RuleStatus {
     let settings = &snapshot.settings;
-    let firing = snapshot.firing.iter().filter(|alert| alert.rule == rule.name).count();
-    json!({
-        "name": rule.name,
-        "severity": rule.severity.name(),
-        "when": rule.when,
-        "enabled": settings.is_enabled(rule),
-        "threshold": rule.threshold.map(|_| settings.threshold(rule)),
-        "default_threshold": rule.threshold.map(|threshold| threshold.default),
-        "unit": rule.threshold.map(|threshold| threshold.unit),
-        "time": if matches!(rule.time, RuleTiming::For(_)) { "for" } else { "within" },
-        "time_ms": settings.time_ms(rule),
-        "default_time_ms": rule.time.ms(),
-        "means": rule.means,
-        "change": rule.change,
-        "firing": firing,
-    })
+    RuleStatus {
+        name: rule.name.to_owned(),
+        severity: rule.severity,
+        when: rule.when.to_owned(),
+        enabled: settings.is_enabled(rule),
+        threshold: rule.threshold.map(|_| settings.threshold(rule)),
+        default_threshold: rule.threshold.map(|threshold| threshold.default),
+        unit: rule.threshold.map(|threshold| threshold.unit.to_owned()),
+        time: if matches!(rule.time, RuleTiming::For(_)) { "for" } else { "within" }.to_owned(),
+        time_ms: settings.time_ms(rule),
+        default_time_ms: rule.time.ms(),
+        means: rule.means.to_owned(),
+        change: rule.change.to_owned(),
+        firing: snapshot.firing.iter().filter(|alert| alert.rule == rule.name).count(),
+    }
 }
 
-fn receiver_json(name: &str, receiver: &Receiver, snapshot: &AlertsSnapshot) -> Value {
+fn receiver_status(name: &str, receiver: &Receiver, snapshot: &AlertsSnapshot) -> ReceiverStatus {
     let DeliveryStatus { waiting, error } = snapshot.receivers.get(name).cloned().unwrap_or_default();
     let kind = match (&receiver.webhook, &receiver.email) {
         (Some(_), _) => "webhook",
         (_, Some(_)) => "email",
         _ => "command",
     };
-    json!({
-        "name": name,
-        "kind": kind,
-        "to": receiver.describe(),
-        "severity": receiver.severity,
-        "waiting": waiting,
-        "error": error,
-    })
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct AlertSettingsRequest {
-    /// A JSON merge patch (RFC 7396).
-    change: Value,
-    #[serde(default)]
-    comment: String,
-    #[serde(default)]
-    author: Option<String>,
-    #[serde(default)]
-    expected_revision: Option<u64>,
-    /// Whether the change is rejected if one of its receivers exists, instead of being merged into it.
-    #[serde(default)]
-    create_only: bool,
+    let to = receiver.describe();
+    ReceiverStatus { name: name.into(), kind: kind.into(), to, severity: receiver.severity, waiting, error }
 }
 
 /// The revision and the content of the settings in ZooKeeper.
 fn stored_settings(api: &ApiState) -> Result<(u64, Value), RestError> {
-    let found = block_on(store(api).find(&Scope::Alerts))
-        .map_err(streamkeeper_cluster_common::error::Error::from)?
-        .followed();
+    let found = block_on(store(api).find(&Scope::Alerts))?.followed();
     Ok(match found.in_force() {
         Some(document) => (document.revision, document.data.clone()),
         None => (0, json!({})),
@@ -159,9 +134,7 @@ fn check_receivers_are_new(stored: &Value, change: &Value) -> Result<(), RestErr
 /// `POST /v1/streamkeeper/alerts`: changes a part of the settings.
 pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let AlertSettingsRequest { change, comment, author, expected_revision, create_only } =
-        serde_json::from_slice(&request.body).map_err(|e| {
-            RestError::bad_request(format!("invalid request body for an alert settings change: {e}"))
-        })?;
+        request.parse_body("an alert settings change")?;
     if !change.is_object() {
         return Err(RestError::bad_request("`change` must be an object with the settings to change"));
     }
@@ -185,26 +158,13 @@ pub(super) fn change(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         };
 
         match block_on(store.write(&Scope::Alerts, edit, &BTreeSet::new())) {
-            Ok(written) => return Ok(json!({ "revision": written.document.revision }).into()),
+            Ok(written) => return Ok(Reply::ok(&SettingsRevision { revision: written.document.revision })),
             Err(streamkeeper_coordination::Error::Conflict { .. })
                 if expected_revision.is_none() && attempt < MAX_ATTEMPTS => {}
-            Err(error) => return Err(streamkeeper_cluster_common::error::Error::from(error).into()),
+            Err(error) => return Err(error.into()),
         }
     }
     Err(RestError::new(StatusCode::CONFLICT, "the alert settings are being modified concurrently; try again"))
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct AlertActionRequest {
-    /// Selects alerts by rule and subject prefix. If both are empty, all alerts are selected.
-    rule: String,
-    subject: String,
-    /// The duration of a silence; `0 s` ends it.
-    #[serde(rename = "for")]
-    time: Option<String>,
-    author: Option<String>,
-    comment: String,
 }
 
 /// `POST /v1/streamkeeper/alerts/acknowledge`: acknowledges alerts.
@@ -235,9 +195,8 @@ fn apply_action(
     request: &RestRequest,
     to_action: impl FnOnce(Option<ConfiguredDuration>) -> Result<AlertAction, &'static str>,
 ) -> Result<Reply, RestError> {
-    let body: &[u8] = if request.body.is_empty() { b"{}" } else { &request.body };
-    let AlertActionRequest { rule: name, subject, time, author, comment } = serde_json::from_slice(body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for an alert action: {e}")))?;
+    let AlertActionRequest { rule: name, subject, time, author, comment } =
+        request.parse_body("an alert action")?;
     if !name.is_empty() && rules::rule(&name).is_none() {
         return Err(RestError::not_found(format!(
             "unknown rule {name}: `streamkeeper alerts list` shows the rules"
@@ -259,25 +218,15 @@ fn apply_action(
         ));
     }
 
-    let alerts = affected
-        .iter()
-        .map(|alert| json!({ "rule": alert.rule, "subject": alert.subject, "text": alert.text }));
-    let until = if let AlertAction::Silence(until @ 1..) = action { Some(until) } else { None };
-    Ok(json!({ "alerts": alerts.collect::<Vec<_>>(), "until_ms": until }).into())
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TestReceiverRequest {
-    #[serde(default)]
-    receiver: Option<String>,
+    let alerts =
+        affected.into_iter().map(|Alert { rule, subject, text, .. }| AffectedAlert { rule, subject, text });
+    let until_ms = if let AlertAction::Silence(until @ 1..) = action { Some(until) } else { None };
+    Ok(Reply::ok(&AlertActionResponse { alerts: alerts.collect(), until_ms }))
 }
 
 /// `POST /v1/streamkeeper/alerts/test`: sends a message to a receiver, or to all.
 pub(super) fn test_receivers(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let body: &[u8] = if request.body.is_empty() { b"{}" } else { &request.body };
-    let TestReceiverRequest { receiver } = serde_json::from_slice(body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a receiver test: {e}")))?;
+    let ReceiverTestRequest { receiver } = request.parse_body("a receiver test")?;
     // The alerting thread may not have loaded a receiver that the client has just added.
     let (_, data) = stored_settings(api)?;
     let settings = Settings::read(&data).map_err(RestError::bad_request)?;
@@ -285,6 +234,6 @@ pub(super) fn test_receivers(api: &ApiState, request: &RestRequest) -> Result<Re
         return Err(RestError::not_found(format!("unknown receiver {name}")));
     }
     let outcomes = alerting(api)?.test(&settings, receiver.as_deref()).into_iter();
-    let outcomes = outcomes.map(|(name, sent)| json!({ "name": name, "error": sent.err() }));
-    Ok(json!({ "receivers": outcomes.collect::<Vec<_>>() }).into())
+    let receivers = outcomes.map(|(name, sent)| ReceiverTest { name, error: sent.err() }).collect();
+    Ok(Reply::ok(&ReceiverTests { receivers }))
 }

@@ -12,6 +12,7 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamkeeper_cluster_access::Role;
 use streamkeeper_cluster_access::audit::AuditLogWriter;
@@ -189,6 +190,24 @@ impl RestRequest {
         std::mem::take(&mut self.objects.0.lock())
     }
 
+    /// Parses the body of a request for this `operation`, such as "a backup".
+    pub(super) fn parse_body<T: DeserializeOwned>(&self, operation: &str) -> Result<T, RestError> {
+        serde_json::from_slice(self.json_text())
+            .map_err(|error| RestError::bad_request(format!("invalid request body for {operation}: {error}")))
+    }
+
+    /// Like [`Self::parse_body`], with the error message of Flink's routes.
+    pub(super) fn parse_flink_body<T: DeserializeOwned>(&self) -> Result<T, RestError> {
+        serde_json::from_slice(self.json_text()).map_err(|error| {
+            RestError::bad_request(format!("Request did not match expected format: {error}"))
+        })
+    }
+
+    /// The body. A client may omit an object without fields.
+    fn json_text(&self) -> &[u8] {
+        if self.body.is_empty() { b"{}" } else { &self.body }
+    }
+
     /// A path parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
@@ -235,6 +254,22 @@ impl RestRequest {
     /// A query parameter.
     pub(super) fn query(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Parses a typed query parameter.
+    pub(super) fn parse_query<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, RestError> {
+        let parse = |text: &str| text.parse().map_err(|_| invalid_parameter("query", name, text));
+        self.query(name).map(parse).transpose()
+    }
+
+    /// Parses a query parameter that must be between 1 and `max`.
+    pub(super) fn parse_count(&self, name: &str, max: usize) -> Result<Option<usize>, RestError> {
+        match self.parse_query(name)? {
+            Some(count) if !(1..=max).contains(&count) => {
+                Err(invalid_parameter("query", name, &count.to_string()))
+            }
+            count => Ok(count),
+        }
     }
 
     /// A list-valued query parameter, which may be comma-separated or repeated.

@@ -1,6 +1,5 @@
 //! REST handlers for a job's checkpoint statistics and settings.
 //!
-//! `persisted_data` is the size of an unaligned checkpoint's in-flight rows.
 //! Flink's `processed_data` is always 0.
 
 use serde_json::{Map, Value, json};
@@ -9,7 +8,8 @@ use streamkeeper_dataflow::base::ids::Subtask;
 use streamkeeper_dataflow::data::element::BarrierKind;
 use streamkeeper_files::path::uri;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::checkpoints::{CheckpointList, CheckpointStatistics, CheckpointStatus};
 use super::jobs::saturating_i64;
 use super::statistics::summary;
 use super::vertices::requested_vertex;
@@ -38,7 +38,7 @@ pub(super) fn statistics(api: &ApiState, request: &RestRequest) -> Result<Reply,
         })
     });
 
-    Ok(json!({
+    let flink_fields = json!({
         "counts": {
             "restored": history.restored,
             "total": history.completed + history.failed + in_progress,
@@ -55,14 +55,14 @@ pub(super) fn statistics(api: &ApiState, request: &RestRequest) -> Result<Reply,
             "persisted_data": summary(completed().map(|c| persisted_bytes(&job, c, |_| true))),
         },
         "latest": {
-            "completed": history.latest_completed().map(|c| checkpoint_json(&job, c, false)),
-            "savepoint": history.latest_savepoint().map(|c| checkpoint_json(&job, c, false)),
-            "failed": failed.map(|c| checkpoint_json(&job, c, false)),
+            "completed": history.latest_completed().map(|c| checkpoint_statistics(&job, c, false)),
+            "savepoint": history.latest_savepoint().map(|c| checkpoint_statistics(&job, c, false)),
+            "failed": failed.map(|c| checkpoint_statistics(&job, c, false)),
             "restored": restored,
         },
-        "history": history.checkpoints.iter().rev().map(|c| checkpoint_json(&job, c, false)).collect::<Vec<_>>(),
-    })
-    .into())
+    });
+    let history = history.checkpoints.iter().rev().map(|c| checkpoint_statistics(&job, c, false)).collect();
+    Ok(Reply::ok(&CheckpointList { flink_fields, history }))
 }
 
 /// `GET /jobs/:jobid/checkpoints/config`.
@@ -103,7 +103,7 @@ pub(super) fn config(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid`.
 pub(super) fn details(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    Ok(checkpoint_json(&job, requested_checkpoint(&job, request)?, true).into())
+    Ok(Reply::ok(&checkpoint_statistics(&job, requested_checkpoint(&job, request)?, true)))
 }
 
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid/subtasks/:vertexid`.
@@ -125,22 +125,19 @@ pub(super) fn subtasks(api: &ApiState, request: &RestRequest) -> Result<Reply, R
         acknowledged_subtasks.clone().map(|s| checkpoint.times((index, s), now_ms())).collect();
     let time = |measure: fn(&CheckpointTimings) -> i64| summary(times.iter().map(measure));
 
-    details.insert(
-        "summary".into(),
-        json!({
-            "checkpointed_size": size(|state| state.written),
-            "state_size": size(|state| state.bytes),
-            "end_to_end_duration": summary(acknowledged().map(|task| task.at_ms - checkpoint.triggered_ms)),
-            "checkpoint_duration": { "sync": time(|times| times.captured), "async": time(|times| times.written) },
-            "alignment": {
-                "buffered": zero(),
-                "processed": zero(),
-                "persisted": summary(acknowledged_subtasks.map(persisted_by)),
-                "duration": time(|times| times.aligned),
-            },
-            "start_delay": time(|times| times.waited),
-        }),
-    );
+    details["summary"] = json!({
+        "checkpointed_size": size(|state| state.written),
+        "state_size": size(|state| state.bytes),
+        "end_to_end_duration": summary(acknowledged().map(|task| task.at_ms - checkpoint.triggered_ms)),
+        "checkpoint_duration": { "sync": time(|times| times.captured), "async": time(|times| times.written) },
+        "alignment": {
+            "buffered": zero(),
+            "processed": zero(),
+            "persisted": summary(acknowledged_subtasks.map(persisted_by)),
+            "duration": time(|times| times.aligned),
+        },
+        "start_delay": time(|times| times.waited),
+    });
 
     let subtask = |subtask| match checkpoint.acknowledged.get(&(index, subtask)) {
         Some(task) => {
@@ -163,16 +160,15 @@ pub(super) fn subtasks(api: &ApiState, request: &RestRequest) -> Result<Reply, R
         }
         None => json!({ "className": "pending_or_failed", "index": subtask, "status": "pending_or_failed" }),
     };
-    details.insert("subtasks".into(), (0..vertex.subtasks.len()).map(subtask).collect());
-    Ok(Value::Object(details).into())
+    details["subtasks"] = (0..vertex.subtasks.len()).map(subtask).collect();
+    Ok(details.into())
 }
 
 fn requested_checkpoint<'a>(
     job: &'a JobView,
     request: &RestRequest,
 ) -> Result<&'a CheckpointView, RestError> {
-    let text = request.param("checkpointid");
-    let id = text.parse().map_err(|_| invalid_parameter("path", "checkpointid", text))?;
+    let id = request.parse("checkpointid")?;
     let missing =
         || RestError::not_found(format!("Could not find checkpointing statistics for checkpoint {id}."));
     job.history.checkpoint(id).ok_or_else(missing)
@@ -188,44 +184,35 @@ fn persisted_bytes(job: &JobView, checkpoint: &CheckpointView, is_selected: impl
     saturating_i64(job.history.unaligned.persisted_bytes(checkpoint.id, is_selected))
 }
 
-fn status_name(outcome: &CheckpointOutcome) -> &'static str {
+fn status_of(outcome: &CheckpointOutcome) -> CheckpointStatus {
     match outcome {
-        CheckpointOutcome::InProgress => "IN_PROGRESS",
-        CheckpointOutcome::Completed(_) => "COMPLETED",
-        CheckpointOutcome::Failed(..) => "FAILED",
+        CheckpointOutcome::InProgress => CheckpointStatus::InProgress,
+        CheckpointOutcome::Completed(_) => CheckpointStatus::Completed,
+        CheckpointOutcome::Failed(..) => CheckpointStatus::Failed,
     }
 }
 
-/// A checkpoint as JSON. Only a request for a single checkpoint includes the per-vertex statistics.
-fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> Value {
-    let tasks = if with_tasks {
-        let vertices = job.vertices.iter().enumerate();
-        vertices
-            .map(|(v, vertex)| {
-                (vertex.shape.id.clone(), vertex_statistics(job, checkpoint, v, vertex).into())
-            })
-            .collect()
-    } else {
-        Map::new()
-    };
+/// A checkpoint's statistics. Only a request for a single checkpoint includes those of each vertex.
+fn checkpoint_statistics(
+    job: &JobView,
+    checkpoint: &CheckpointView,
+    with_tasks: bool,
+) -> CheckpointStatistics {
+    let vertices = job.vertices.iter().enumerate().filter(|_| with_tasks);
+    let tasks: Map<String, Value> = vertices
+        .map(|(v, vertex)| (vertex.shape.id.clone(), vertex_statistics(job, checkpoint, v, vertex)))
+        .collect();
 
     let persisted_data = persisted_bytes(job, checkpoint, |_| true);
     let mut object = json!({
-        "className": status_name(&checkpoint.outcome).to_lowercase(),
-        "id": checkpoint.id,
-        "status": status_name(&checkpoint.outcome),
-        "is_savepoint": checkpoint.savepoint.is_some(),
+        "className": "in_progress",
         "savepointFormat": checkpoint.savepoint.is_some().then_some("CANONICAL"),
         "trigger_timestamp": checkpoint.triggered_ms,
         "latest_ack_timestamp": checkpoint.latest_ack_ms(),
         "checkpointed_size": checkpoint.written(),
-        "state_size": checkpoint.bytes(),
         "end_to_end_duration": checkpoint.duration_ms(),
         "alignment_buffered": 0,
         "processed_data": 0,
-        "persisted_data": persisted_data,
-        "num_subtasks": job.vertices.iter().map(|v| v.subtasks.len()).sum::<usize>(),
-        "num_acknowledged_subtasks": checkpoint.acknowledged.len(),
         "checkpoint_type": match checkpoint.kind {
             BarrierKind::Savepoint => "SAVEPOINT",
             BarrierKind::Stop { .. } => "SYNC_SAVEPOINT",
@@ -240,37 +227,41 @@ fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool)
     match &checkpoint.outcome {
         CheckpointOutcome::InProgress => {}
         CheckpointOutcome::Completed(_) => {
+            object["className"] = "completed".into();
             let savepoint = checkpoint.savepoint.as_ref().map(|path| uri(path));
             object["external_path"] = savepoint.unwrap_or_else(|| checkpoint_path(job, checkpoint.id)).into();
             let is_retained = checkpoint.savepoint.is_some() || job.checkpoints.contains(&checkpoint.id);
             object["discarded"] = (!is_retained).into();
         }
         CheckpointOutcome::Failed(at, reason) => {
+            object["className"] = "failed".into();
             object["failure_timestamp"] = (*at).into();
             object["failure_message"] = reason.as_str().into();
         }
     }
-    object
+    CheckpointStatistics {
+        id: checkpoint.id,
+        status: status_of(&checkpoint.outcome),
+        is_savepoint: checkpoint.savepoint.is_some(),
+        state_size: checkpoint.bytes(),
+        persisted_data,
+        num_subtasks: job.vertices.iter().map(|vertex| vertex.subtasks.len()).sum(),
+        num_acknowledged_subtasks: checkpoint.acknowledged.len(),
+        flink_fields: object,
+    }
 }
 
-fn vertex_statistics(
-    job: &JobView,
-    checkpoint: &CheckpointView,
-    index: usize,
-    vertex: &VertexView,
-) -> Map<String, Value> {
+fn vertex_statistics(job: &JobView, checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> Value {
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| checkpoint.acknowledged.get(&(index, s)));
     let bytes =
         |measure: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| measure(&task.state)).sum::<u64>();
     let latest = acknowledged().map(|task| task.at_ms).max();
     let count = acknowledged().count();
 
-    let status = match status_name(&checkpoint.outcome) {
-        _ if count == vertex.subtasks.len() => "COMPLETED",
-        other => other,
-    };
+    let is_complete = count == vertex.subtasks.len();
+    let status = if is_complete { CheckpointStatus::Completed } else { status_of(&checkpoint.outcome) };
 
-    let fields = json!({
+    json!({
         "id": checkpoint.id,
         "status": status,
         "latest_ack_timestamp": latest.unwrap_or(-1),
@@ -282,10 +273,5 @@ fn vertex_statistics(
         "persisted_data": persisted_bytes(job, checkpoint, |(v, _)| v == index),
         "num_subtasks": vertex.subtasks.len(),
         "num_acknowledged_subtasks": count,
-    });
-
-    match fields {
-        Value::Object(fields) => fields,
-        _ => Map::new(),
-    }
+    })
 }

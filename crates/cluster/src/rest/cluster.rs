@@ -4,6 +4,7 @@ use serde_json::json;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::ClusterOverview;
 
 /// The Flink version whose REST API is implemented. Clients choose their protocol by it.
 pub(super) const FLINK_VERSION: &str = "2.3.0";
@@ -15,19 +16,19 @@ const REVISION: &str = concat!("streamkeeper-", env!("CARGO_PKG_VERSION"));
 pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let ended = |state| view.jobs.iter().filter(|job| job.state == state).count();
-    let running = view.jobs.iter().filter(|job| !job.state.is_terminal()).count();
-    Ok(json!({
-        "taskmanagers": view.task_managers.len(),
-        "slots-total": view.task_managers.iter().map(|t| t.slots).sum::<usize>(),
-        "slots-available": view.task_managers.iter().map(|t| t.free_slots).sum::<usize>(),
-        "jobs-running": running,
-        "jobs-finished": ended(JobState::Finished),
-        "jobs-cancelled": ended(JobState::Canceled),
-        "jobs-failed": ended(JobState::Failed),
-        "flink-version": FLINK_VERSION,
-        "flink-commit": REVISION,
-    })
-    .into())
+    Ok(Reply::ok(&ClusterOverview {
+        slots_total: view.task_managers.iter().map(|t| t.slots as i64).sum(),
+        slots_available: view.task_managers.iter().map(|t| t.free_slots as i64).sum(),
+        jobs_running: view.jobs.iter().filter(|job| !job.state.is_terminal()).count() as i64,
+        flink_fields: json!({
+            "taskmanagers": view.task_managers.len(),
+            "jobs-finished": ended(JobState::Finished),
+            "jobs-cancelled": ended(JobState::Canceled),
+            "jobs-failed": ended(JobState::Failed),
+            "flink-version": FLINK_VERSION,
+            "flink-commit": REVISION,
+        }),
+    }))
 }
 
 /// `GET /config`.

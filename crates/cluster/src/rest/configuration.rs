@@ -1,10 +1,11 @@
 //! REST handlers for the JobManager's configuration and environment.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_dataflow::config::{Config, DEFAULT_CHECKPOINT_INTERVAL};
 use streamkeeper_diagnostics::secret::shown;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::ConfigEntry;
 
 /// `GET /jobmanager/config`, and `GET /jobs/:jobid/jobmanager/config`.
 pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
@@ -13,8 +14,9 @@ pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError
     let default_interval = Config::default().get(DEFAULT_CHECKPOINT_INTERVAL).unwrap_or_default().to_owned();
     entries.entry(DEFAULT_CHECKPOINT_INTERVAL.to_owned()).or_insert(default_interval);
 
-    let entries = entries.iter().map(|(key, value)| json!({ "key": key, "value": shown(key, value) }));
-    Ok(Value::Array(entries.collect()).into())
+    let entries =
+        entries.iter().map(|(key, value)| ConfigEntry { key: key.clone(), value: shown(key, value) });
+    Ok(Reply::ok(&Vec::from_iter(entries)))
 }
 
 /// The JobManager's configuration, after checking that the job exists.

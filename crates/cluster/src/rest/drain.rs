@@ -4,40 +4,26 @@
 //! which also covers later processes.
 
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
-use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_cluster_scheduler::placement::options::DEFAULT_RESOURCE_ID;
 use streamkeeper_coordination::drains::{DrainRequest, Drains};
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::{DrainOptions, DrainResponse};
 use crate::jobmanager::view::placement::{PlacementView, TaskManagerPlacement};
 
 /// A drain request for a process that no longer exists is removed by the next update once it is this old.
 const STALE_REQUEST_MS: u64 = 24 * 3_600_000;
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct DrainBody {
-    force: bool,
-}
-
 /// `GET /v1/streamkeeper/taskmanagers`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(json!(placement_view(api)?).into())
+    Ok(Reply::ok(&placement_view(api)?))
 }
 
 /// `POST /v1/streamkeeper/taskmanagers/:taskmanagerid/drain`.
 pub(super) fn drain(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let body = if request.body.is_empty() {
-        Ok(DrainBody::default())
-    } else {
-        serde_json::from_slice(&request.body)
-    };
-    let DrainBody { force } =
-        body.map_err(|error| RestError::bad_request(format!("invalid request body for a drain: {error}")))?;
+    let DrainOptions { force } = request.parse_body("a drain")?;
     let view = placement_view(api)?;
     let name = request.param("taskmanagerid");
     let matching = matching_task_managers(&view, name);
@@ -62,7 +48,7 @@ pub(super) fn drain(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
         let new_request = || DrainRequest { since_ms, author: request.author(None), force };
         drains.taskmanagers.entry(key.to_owned()).or_insert_with(new_request).force = force;
     })?;
-    Ok(Reply::Json(StatusCode::ACCEPTED, affected_json(&matching)))
+    Ok(Reply::new(StatusCode::ACCEPTED, &drain_response(&matching)))
 }
 
 /// `POST /v1/streamkeeper/taskmanagers/:taskmanagerid/undrain`.
@@ -75,7 +61,7 @@ pub(super) fn undrain(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     if matching.is_empty() && !has_changed {
         return Err(not_found(&view, name));
     }
-    Ok(affected_json(&matching).into())
+    Ok(Reply::ok(&drain_response(&matching)))
 }
 
 fn placement_view(api: &ApiState) -> Result<PlacementView, RestError> {
@@ -85,7 +71,7 @@ fn placement_view(api: &ApiState) -> Result<PlacementView, RestError> {
 }
 
 fn update_drains(api: &ApiState, change: impl Fn(&mut Drains)) -> Result<bool, RestError> {
-    Ok(block_on(api.handle.cluster().update_drains(change)).map_err(Error::from)?)
+    Ok(block_on(api.handle.cluster().update_drains(change))?)
 }
 
 fn is_named(task_manager: &TaskManagerPlacement, name: &str) -> bool {
@@ -101,8 +87,8 @@ fn is_process_id(name: &str) -> bool {
     name.rsplit_once('-').is_some_and(|(_, end)| end.len() == 8 && end.bytes().all(|c| c.is_ascii_hexdigit()))
 }
 
-fn affected_json(matching: &[&TaskManagerPlacement]) -> serde_json::Value {
-    json!({ "taskmanagers": matching.iter().map(|task_manager| &task_manager.id).collect::<Vec<_>>() })
+fn drain_response(matching: &[&TaskManagerPlacement]) -> DrainResponse {
+    DrainResponse { taskmanagers: matching.iter().map(|task_manager| task_manager.id.clone()).collect() }
 }
 
 fn list_ids(view: &PlacementView) -> String {

@@ -6,14 +6,13 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::json;
 use streamkeeper_cluster_common::journal::{ClusterEvent, EventFilter, MAX_EVENTS, merge};
 use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::{State, block_on};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::{EventList, MissingJournal};
 use crate::peer::PeerClient;
 
 /// The path of this endpoint.
@@ -30,11 +29,6 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Timeout of requests to ZooKeeper and to other JobManagers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-
-#[derive(Deserialize)]
-struct EventsResponse {
-    events: Vec<ClusterEvent>,
-}
 
 /// `GET /v1/streamkeeper/events`.
 pub(super) fn events(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
@@ -53,36 +47,23 @@ pub(super) fn events(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
                             responders.push(id);
                             journals.push(events);
                         }
-                        Err(reason) => missing.push(json!({ "jobmanager": id, "reason": reason })),
+                        Err(reason) => missing.push(MissingJournal { jobmanager: Some(id), reason }),
                     }
                 }
             }
-            Err(reason) => missing.push(json!({ "jobmanager": null, "reason": reason })),
+            Err(reason) => missing.push(MissingJournal { jobmanager: None, reason }),
         }
     }
     let events = merge(journals, query.limit);
-    Ok(json!({ "events": events, "jobmanagers": responders, "missing": missing }).into())
+    Ok(Reply::ok(&EventList { events, jobmanagers: responders, missing }))
 }
 
 fn parse_filter(request: &RestRequest) -> Result<EventFilter, RestError> {
-    let job = request
-        .query("job")
-        .map(|text| text.parse::<JobId>().map_err(|_| invalid_parameter("query", "job", text)));
-    let number = |name: &str| {
-        request
-            .query(name)
-            .map(|text| text.parse::<i64>().map_err(|_| invalid_parameter("query", name, text)))
-            .transpose()
-    };
-    let limit = match number("limit")? {
-        None => DEFAULT_LIMIT,
-        Some(limit) => usize::try_from(limit)
-            .ok()
-            .filter(|limit| (1..=MAX_EVENTS).contains(limit))
-            .ok_or_else(|| invalid_parameter("query", "limit", request.query("limit").unwrap_or_default()))?,
-    };
-    let job = job.transpose()?.map(|job| job.to_string());
-    Ok(EventFilter { job, since_ms: number("since")?.unwrap_or(i64::MIN), limit })
+    Ok(EventFilter {
+        job: request.parse_query::<JobId>("job")?.map(|job| job.to_string()),
+        since_ms: request.parse_query("since")?.unwrap_or(i64::MIN),
+        limit: request.parse_count("limit", MAX_EVENTS)?.unwrap_or(DEFAULT_LIMIT),
+    })
 }
 
 /// The request path that sends this query to another JobManager.
@@ -137,6 +118,6 @@ fn query_peers(
 }
 
 fn parse_events(text: &[u8]) -> Result<Vec<ClusterEvent>, String> {
-    let response = serde_json::from_slice::<EventsResponse>(text);
+    let response = serde_json::from_slice::<EventList>(text);
     response.map(|response| response.events).map_err(|e| format!("invalid response: {e}"))
 }

@@ -27,10 +27,9 @@ pub(super) fn vertex_flame_graph(api: &ApiState, request: &RestRequest) -> Resul
         "OFF_CPU" => (false, true),
         _ => return Err(invalid_parameter("query", "type", &kind)),
     };
-    let vertex = match request.query("subtaskindex") {
+    let vertex = match request.parse_query("subtaskindex")? {
         None => vertex.clone(),
         Some(index) => {
-            let index = index.parse().map_err(|_| invalid_parameter("query", "subtaskindex", index))?;
             let subtask = subtask_by_index(vertex, index)?;
             VertexView { shape: vertex.shape.clone(), subtasks: vec![subtask.clone()] }
         }

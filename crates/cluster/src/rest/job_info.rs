@@ -8,6 +8,7 @@ use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_diagnostics::secret::shown;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::jobs::{ExceptionHistory, ExceptionInfo, JobExceptions};
 use super::jobs::{duration_ms, end_time_ms, plan_json, saturating_i64};
 use crate::jobmanager::view::{Failure, JobView};
 
@@ -60,13 +61,8 @@ fn parallelism(job: &JobView) -> usize {
 /// `GET /jobs/:jobid/exceptions`: at most `maxExceptions` failures, the latest first.
 pub(super) fn exceptions(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let limit = match request.query("maxExceptions") {
-        Some(text) => {
-            text.parse().map_err(|_| super::api::invalid_parameter("query", "maxExceptions", text))?
-        }
-        None => usize::MAX,
-    };
-    let mut entries: Vec<Value> = job.failures.entries.iter().rev().map(exception_json).collect();
+    let limit = request.parse_query("maxExceptions")?.unwrap_or(usize::MAX);
+    let mut entries: Vec<_> = job.failures.entries.iter().rev().map(exception_info).collect();
     if let Some(error) = job.error.as_ref()
         && job.state == JobState::Failed
     {
@@ -78,31 +74,31 @@ pub(super) fn exceptions(api: &ApiState, request: &RestRequest) -> Result<Reply,
             task: None,
             worker: String::new(),
         };
-        entries.insert(0, exception_json(&failed));
+        entries.insert(0, exception_info(&failed));
     }
 
     let truncated = job.failures.truncated || entries.len() > limit;
     entries.truncate(limit);
-    Ok(json!({ "exceptionHistory": { "entries": entries, "truncated": truncated } }).into())
+    Ok(Reply::ok(&JobExceptions { exception_history: ExceptionHistory { entries, truncated } }))
 }
 
-fn exception_json(failure: &Failure) -> Value {
+fn exception_info(failure: &Failure) -> ExceptionInfo {
     let task = failure.task.as_ref();
     let name = match task {
         Some(_) => "TaskFailure",
         None if !failure.worker.is_empty() => "TaskManagerLost",
         None => "JobFailure",
     };
-    json!({
+    let flink_fields = json!({
         "exceptionName": name,
-        "stacktrace": failure.message,
         "timestamp": failure.at_ms,
         "failureLabels": {},
         "taskName": task.map(|(name, subtask, attempt)| format!("{name} ({}) - attempt {attempt}", subtask + 1)),
         "endpoint": Some(&failure.worker).filter(|worker| !worker.is_empty()),
         "taskManagerId": Some(&failure.worker).filter(|worker| !worker.is_empty()),
         "concurrentExceptions": [],
-    })
+    });
+    ExceptionInfo { stacktrace: failure.message.clone(), flink_fields }
 }
 
 /// `GET /jobs/:jobid/accumulators`: there are none.

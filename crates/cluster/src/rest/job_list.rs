@@ -11,7 +11,7 @@ use streamkeeper_cluster_alerts::rules::Severity;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter, parse_choice};
+use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
 use crate::jobmanager::view::{ClusterView, JobView, SubtaskView, VertexView};
 use crate::trends::Trends;
 
@@ -100,11 +100,7 @@ pub(super) fn list(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
     let show = parse_choice(request, "show", &FILTERS)?;
     let sort = parse_choice(request, "sort", &SORTS)?;
     let is_reversed = parse_choice(request, "reverse", &[("false", false), ("true", true)])?;
-    let limit = request.query("limit").map(|text| {
-        let limit = text.parse::<usize>().ok().filter(|limit| (1..=MAX_LIMIT).contains(limit));
-        limit.ok_or_else(|| invalid_parameter("query", "limit", text))
-    });
-    let limit = limit.transpose()?.unwrap_or(DEFAULT_LIMIT);
+    let limit = request.parse_count("limit", MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
 
     let view = api.handle.view()?;
     let reasons = attention_reasons(api, &view);

@@ -9,6 +9,7 @@ use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::bodies::jobs::{JobIdWithStatus, JobList, JobOverview, JobStatusInfo};
 use super::rescaling::requested_job_scaling;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 
@@ -44,19 +45,19 @@ const JOB_STATES: [&str; 11] = [
 /// `GET /jobs`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    let jobs: Vec<_> = view.jobs.iter().map(|job| json!({ "id": job.id, "status": job.state })).collect();
-    Ok(json!({ "jobs": jobs }).into())
+    let jobs = view.jobs.iter().map(|job| JobIdWithStatus { id: job.id.clone(), status: job.state });
+    Ok(Reply::ok(&JobList { jobs: jobs.collect() }))
 }
 
 /// `GET /jobs/overview`.
 pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let now = now_ms();
-    Ok(json!({ "jobs": view.jobs.iter().map(|job| overview_entry(job, now)).collect::<Vec<_>>() }).into())
+    Ok(Reply::ok(&JobList { jobs: view.jobs.iter().map(|job| overview_entry(job, now)).collect() }))
 }
 
 /// A job's entry in `GET /jobs/overview`.
-fn overview_entry(job: &JobView, now: i64) -> Value {
+fn overview_entry(job: &JobView, now: i64) -> JobOverview {
     let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     let mut tasks = Map::new();
     tasks.insert("total".into(), subtasks().count().into());
@@ -64,24 +65,26 @@ fn overview_entry(job: &JobView, now: i64) -> Value {
         tasks.insert(state.to_lowercase(), count);
     }
 
-    json!({
-        "jid": job.id,
-        "name": job.name,
+    let flink_fields = json!({
         "jobType": "STREAMING",
         "schedulerType": scheduler_type(job),
-        "start-time": job.submitted_ms,
         "end-time": end_time_ms(job),
         "duration": duration_ms(job, now),
-        "state": job.state,
         "last-modification": job.since_ms.max(job.ended_ms).max(job.submitted_ms),
         "tasks": tasks,
         "pending-operators": 0,
-    })
+    });
+    job_overview(job, flink_fields)
+}
+
+fn job_overview(job: &JobView, flink_fields: Value) -> JobOverview {
+    let start_time = saturating_i64(job.submitted_ms);
+    JobOverview { jid: job.id.clone(), name: job.name.clone(), state: job.state, start_time, flink_fields }
 }
 
 /// `GET /jobs/:jobid/status`.
 pub(super) fn status(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    Ok(json!({ "status": api.job(request)?.state }).into())
+    Ok(Reply::ok(&JobStatusInfo { status: api.job(request)?.state }))
 }
 
 /// `PATCH /jobs/:jobid?mode=cancel`.
@@ -125,15 +128,11 @@ pub(super) fn details(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         requested_job_scaling(api, request)?.and_then(|scaling| scaling.scalable).unwrap_or_default();
     let vertices = job.vertices.iter().enumerate();
     let vertices = vertices.map(|(index, v)| vertex_json(v, &job, scalable.get(index) == Some(&false), now));
-    Ok(json!({
-        "jid": job.id,
+    let flink_fields = json!({
         "application-id": job.id,
-        "name": job.name,
         "isStoppable": false,
-        "state": job.state,
         "job-type": "STREAMING",
         "schedulerType": scheduler_type(&job),
-        "start-time": job.submitted_ms,
         "end-time": end_time_ms(&job),
         "duration": duration_ms(&job, now),
         "maxParallelism": -1,
@@ -143,8 +142,8 @@ pub(super) fn details(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         "status-counts": task_state_counts(subtasks),
         "plan": plan_json(&job),
         "pending-operators": 0,
-    })
-    .into())
+    });
+    Ok(Reply::ok(&job_overview(&job, flink_fields)))
 }
 
 fn scheduler_type(job: &JobView) -> &'static str {

@@ -5,7 +5,8 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::pipelines::table_json;
+use super::bodies::job_details::SourceTable;
+use super::job_details::source_table;
 use super::scripts::console;
 use crate::jobmanager::pipeline_status::source_tables;
 use crate::jobmanager::view::JobView;
@@ -20,7 +21,7 @@ pub(super) fn of_object(api: &ApiState, request: &RestRequest) -> Result<Reply, 
         console(api)?.lineage(&*api.handle.catalog()?, database, name).map_err(RestError::bad_request)?;
     let missing =
         || RestError::not_found(format!("There is no table or view `{name}` in database `{database}`."));
-    Ok(json!(lineage.ok_or_else(missing)?).into())
+    Ok(Reply::ok(&lineage.ok_or_else(missing)?))
 }
 
 /// `GET /v1/streamkeeper/lineage/overview`: the catalog's tables and views, and the flows of the live jobs. It
@@ -70,7 +71,7 @@ fn job_json(job: &JobView, is_mirror: bool) -> Value {
     let cdc_tables = source_tables(job);
     let input_json = |input: &FlowRelation| {
         let status = cdc_tables.iter().find(|status| status.table == input.sql_name);
-        relation_json(input, status.map(table_json))
+        relation_json(input, status.cloned().map(source_table))
     };
     let flow_json = |flow: &Flow| {
         json!({
@@ -93,7 +94,7 @@ fn job_json(job: &JobView, is_mirror: bool) -> Value {
     })
 }
 
-fn relation_json(relation: &FlowRelation, cdc_status: Option<Value>) -> Value {
+fn relation_json(relation: &FlowRelation, cdc_status: Option<SourceTable>) -> Value {
     let FlowRelation { database, name, connector, .. } = relation;
     json!({ "database": database, "name": name, "connector": connector, "cdc": cdc_status })
 }

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use serde_json::json;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::LogList;
 use super::task_managers::find;
 use crate::rpc::message::{LogName, LogReply, LogRequest};
 use axum::http::StatusCode;
@@ -86,13 +86,12 @@ fn task_manager_log_reader(
 }
 
 fn file_list_reply(reply: LogReply) -> Result<Reply, RestError> {
-    let files = match reply {
+    let logs = match reply {
         LogReply::Files(files) => files,
         // As in Flink, having no log files is not an error.
         LogReply::Missing(_) | LogReply::Piece(_) => Vec::new(),
     };
-    let entry = |file: &streamkeeper_cluster_common::logs::LogFile| json!({ "name": file.name, "size": file.size, "mtime": file.modified_ms });
-    Ok(json!({ "logs": files.iter().map(entry).collect::<Vec<_>>() }).into())
+    Ok(Reply::ok(&LogList { logs }))
 }
 
 fn file_contents_reply(
@@ -100,9 +99,6 @@ fn file_contents_reply(
     name: &LogName,
     read_log: impl Fn(LogRequest) -> Result<LogReply, RestError>,
 ) -> Result<Reply, RestError> {
-    let from = request
-        .query("from")
-        .map(|text| text.parse::<u64>().map_err(|_| invalid_parameter("query", "from", text)));
     let chunk = |offset| match read_log(LogRequest::Read(name.clone(), offset))? {
         LogReply::Piece(chunk) => Ok(chunk),
         LogReply::Missing(reason) => Err(RestError::not_found(format!("Unable to load the log: {reason}."))),
@@ -111,7 +107,7 @@ fn file_contents_reply(
 
     // Get the file's size by reading past its end.
     let size = chunk(u64::MAX)?.size;
-    let mut offset = from.transpose()?.unwrap_or_else(|| size.saturating_sub(MAX_LOG_BYTES));
+    let mut offset = request.parse_query("from")?.unwrap_or_else(|| size.saturating_sub(MAX_LOG_BYTES));
     let end = size.min(offset.saturating_add(MAX_LOG_BYTES));
     let mut bytes = Vec::new();
     while offset < end {

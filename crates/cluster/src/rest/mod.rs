@@ -6,11 +6,11 @@
 //! status code that Flink uses.
 //!
 //! - `login`: authentication and authorization; `forward`: forwarding to the leader; `origin_check`: cross-origin protection
-//! - `api`: requests; `reply`: responses and errors; `options`: server settings; `routes`: the route
-//!   table
+//! - `api`: requests; `reply`: responses and errors; [`bodies`]: their JSON, shared with clients; `options`: server
+//!   settings; `routes`: the route table
 //! - `cluster`, `configuration`, `task_managers`, `jobs`, `job_info`, `vertices`, `checkpoints`, `savepoints`,
-//!   `rescaling`, `metrics`, `logs`: Flink's endpoints, with `statistics`; `extensions`, `upgrade`, `documents`,
-//!   `zookeeper`: extensions, described by `openapi.json`
+//!   `rescaling`, `metrics`, `logs`: Flink's endpoints, with `statistics`; `extensions`, `job_details`,
+//!   `upgrade`, `documents`, `zookeeper`: extensions, described by `openapi.json`
 //! - `alerts`: alerts, rules and receivers; `job_list`: the web UI's job list; `drain`: draining TaskManagers
 //! - `results`: query results, restricted by `ownership`; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager
 //! - `writes`: writes to plain tables; `executions`: runs and tracks them, and scripts
@@ -23,6 +23,7 @@
 mod alerts;
 mod api;
 mod backup;
+pub mod bodies;
 mod checkpoints;
 mod cluster;
 mod configuration;
@@ -36,6 +37,7 @@ mod flame_graph;
 mod forward;
 mod gateway;
 mod health;
+mod job_details;
 mod job_info;
 mod job_list;
 mod jobs;

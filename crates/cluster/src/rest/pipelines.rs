@@ -1,10 +1,9 @@
-//! REST handlers that change a [pipeline job](crate::pipeline), and the status of a job's CDC tables.
+//! REST handlers that change a [pipeline job](crate::pipeline).
 
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::upgrade::await_visibility;
@@ -74,9 +73,4 @@ fn revise(
     }
     let body = json!({ "id": id, "jobid": if has_ended { &id } else { &job.id }, "already": !is_new });
     Ok(Reply::Json(StatusCode::ACCEPTED, body))
-}
-
-pub(super) fn table_json(status: &TableStatus) -> Value {
-    let TableStatus { table, phase, rows, lag_ms, position } = status;
-    json!({ "table": table, "phase": phase.name(), "rows": rows, "lag_ms": lag_ms, "position": position })
 }

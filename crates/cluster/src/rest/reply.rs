@@ -5,9 +5,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use serde::Serialize;
 use serde_json::{Value, json};
 use streamkeeper_cluster_common::error::Error;
+use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_diagnostics::secret::hidden;
+
+use super::bodies::cluster::ErrorResponse;
 
 /// The `Content-Type` of JSON responses, as Flink writes it.
 pub(super) const JSON: &str = "application/json; charset=UTF-8";
@@ -25,6 +29,16 @@ pub(super) enum Reply {
     File(&'static str, &'static str),
     /// A response that is sent after a delay, without blocking a thread.
     Delayed(Duration, Box<Reply>),
+}
+
+impl Reply {
+    pub(super) fn new(status: StatusCode, body: &impl Serialize) -> Self {
+        Self::Json(status, json!(body))
+    }
+
+    pub(super) fn ok(body: &impl Serialize) -> Self {
+        Self::new(StatusCode::OK, body)
+    }
 }
 
 impl From<Value> for Reply {
@@ -78,7 +92,6 @@ impl RestError {
 
 impl From<Error> for RestError {
     fn from(error: Error) -> Self {
-        use streamkeeper_coordination::Error as CoordinationError;
         let status = match &error {
             Error::InvalidJob { .. }
             | Error::InvalidObject { .. }
@@ -113,8 +126,14 @@ impl From<Error> for RestError {
     }
 }
 
+impl From<CoordinationError> for RestError {
+    fn from(error: CoordinationError) -> Self {
+        Error::from(error).into()
+    }
+}
+
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        Reply::Json(self.status, json!({ "errors": [self.message] })).into_response()
+        Reply::new(self.status, &ErrorResponse { errors: vec![self.message], code: None }).into_response()
     }
 }

@@ -6,29 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster_scheduler::scaling::settings::ScalingSettings;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::jobs::{ParallelismBounds, ResourceRequirements, VertexRequirement};
 use crate::jobmanager::view::scaling::JobScalingView;
 use crate::jobmanager::view::{JobView, VertexDescription};
 
 /// As a bound, this selects the default: 1 for the lower one, and the maximum parallelism for the upper one.
 const DEFAULT_BOUND: i64 = -1;
-
-#[derive(Deserialize)]
-struct Requirement {
-    parallelism: ParallelismBounds,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ParallelismBounds {
-    #[serde(default)]
-    lower_bound: Option<i64>,
-    upper_bound: i64,
-}
 
 /// `GET /v1/streamkeeper/scaling`.
 pub(super) fn scaling(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
@@ -39,7 +26,7 @@ pub(super) fn scaling(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
             "this JobManager is not the leader; retry",
         )
     })?;
-    Ok(json!(view).into())
+    Ok(Reply::ok(&view))
 }
 
 /// `GET /jobs/:jobid/resource-requirements`.
@@ -54,16 +41,17 @@ pub(super) fn requirements(api: &ApiState, request: &RestRequest) -> Result<Repl
             }
             _ => (1, u32::try_from(shape.parallelism).unwrap_or(u32::MAX)),
         };
-        (shape.id.clone(), json!({ "parallelism": { "lowerBound": lower, "upperBound": upper } }))
+        let parallelism = ParallelismBounds { lower_bound: Some(lower.into()), upper_bound: upper.into() };
+        (shape.id.clone(), VertexRequirement { parallelism })
     };
-    Ok(Value::Object(vertices_with_scalability(&job, scaling.as_ref()).map(vertex_entry).collect()).into())
+    let vertices = vertices_with_scalability(&job, scaling.as_ref());
+    Ok(Reply::ok(&ResourceRequirements::from_iter(vertices.map(vertex_entry))))
 }
 
 /// `PUT /jobs/:jobid/resource-requirements`.
 pub(super) fn update_requirements(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let requested: BTreeMap<String, Requirement> = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))?;
+    let requested: ResourceRequirements = request.parse_flink_body()?;
     let bounds = scalable_bounds(&job, requested_job_scaling(api, request)?.as_ref(), &requested)
         .map_err(RestError::bad_request)?;
     let upper = bounds.values().map(|(_, upper)| *upper).max();
@@ -98,7 +86,7 @@ fn vertices_with_scalability<'a>(
 fn scalable_bounds(
     job: &JobView,
     scaling: Option<&JobScalingView>,
-    requested: &BTreeMap<String, Requirement>,
+    requested: &ResourceRequirements,
 ) -> Result<BTreeMap<String, (u32, u32)>, String> {
     if let Some(unknown) = requested.keys().find(|id| job.vertices.iter().all(|v| v.shape.id != **id)) {
         return Err(format!("the job has no vertex {unknown}"));
@@ -110,7 +98,7 @@ fn scalable_bounds(
     };
     let mut bounds = BTreeMap::new();
     for (shape, is_scalable) in vertices_with_scalability(job, scaling) {
-        let Some(Requirement { parallelism }) = requested.get(&shape.id) else {
+        let Some(VertexRequirement { parallelism }) = requested.get(&shape.id) else {
             return Err(format!("the requirements of vertex {} ({}) are missing", shape.id, shape.name));
         };
         let lower = bound(parallelism.lower_bound.unwrap_or(DEFAULT_BOUND), 1);

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use streamkeeper_cluster_common::journal::{EventFilter, Kind};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::checkpoints::NeededCheckpointList;
 use crate::gc::{RestorePoint, needs, restorable};
 
 /// Maximum number of entries in a response.
@@ -17,7 +18,7 @@ const MAX_LISTED: usize = 50;
 
 /// Lists the checkpoints that jobs need, by checkpoint chain.
 pub(super) fn list_needed_checkpoints(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(json!({ "needed": needs(api.handle.cluster())? }).into())
+    Ok(Reply::ok(&NeededCheckpointList { needed: needs(api.handle.cluster())? }))
 }
 
 /// The savepoints that users have taken into any directory: those of stopped jobs, and the latest of the journal.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::api::results::{Reply as Rows, Request};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
+use super::bodies::queries::QueryResults;
 use super::{ownership, scripts};
 use crate::jobmanager::view::JobView;
 
@@ -39,65 +39,41 @@ pub(super) fn wait_reasons(job: &JobView) -> Vec<String> {
 
 /// Returns the available rows from a position, without waiting. The request acknowledges all earlier rows.
 pub(super) fn fetch(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let number = |name: &str| {
-        let parse = |text: &str| text.parse::<u64>().map_err(|_| invalid_parameter("query", name, text));
-        request.query(name).map(parse).transpose()
-    };
-    let attempt = number("attempt")?.map(u32::try_from).transpose();
     let fetch_request = Request {
-        attempt: attempt.map_err(|_| {
-            invalid_parameter("query", "attempt", request.query("attempt").unwrap_or_default())
-        })?,
-        from: number("from")?.unwrap_or(0),
-        max_bytes: number("max-bytes")?.unwrap_or(DEFAULT_BYTES),
+        attempt: request.parse_query("attempt")?,
+        from: request.parse_query("from")?.unwrap_or(0),
+        max_bytes: request.parse_query("max-bytes")?.unwrap_or(DEFAULT_BYTES),
     };
-    let as_text = match request.query("form") {
-        None | Some("arrow") => false,
-        Some("text") => true,
-        Some(other) => return Err(invalid_parameter("query", "form", other)),
-    };
+    let as_text = parse_choice(request, "form", &[("arrow", false), ("text", true)])?;
     ownership::check(api, request, request.job()?)?;
     match api.handle.fetch(request.job()?, fetch_request, FETCH_TIMEOUT)? {
         Some(Rows::Frames(attempt, frames)) => {
-            let has_end = frames.last().is_some_and(Vec::is_empty);
-            let next = fetch_request.from + frames.len() as u64;
+            let mut results = QueryResults {
+                state: JobState::Running,
+                attempt: Some(attempt),
+                next: fetch_request.from + frames.len() as u64,
+                ended: frames.last().is_some_and(Vec::is_empty),
+                ..QueryResults::default()
+            };
             let batches: Vec<Vec<u8>> = frames.into_iter().filter(|frame| !frame.is_empty()).collect();
-            let rows = match as_text && !batches.is_empty() {
-                true => scripts::render_rows(api, &request.job()?.to_string(), &batches)?,
-                false => json!([]),
-            };
-            let encoded: Vec<String> = if as_text {
-                Vec::new()
+            if as_text && !batches.is_empty() {
+                results.rows = scripts::render_rows(api, &request.job()?.to_string(), &batches)?;
             } else {
-                batches.iter().map(|batch| STANDARD.encode(batch)).collect()
-            };
-
-            Ok(json!({
-                "state": JobState::Running,
-                "attempt": attempt,
-                "batches": encoded,
-                "rows": rows,
-                "next": next,
-                "ended": has_end,
-                "error": Value::Null,
-                "problems": [],
-            })
-            .into())
+                results.batches = batches.iter().map(|batch| STANDARD.encode(batch)).collect();
+            }
+            Ok(Reply::ok(&results))
         }
         Some(Rows::Refused(why)) => Err(RestError::new(StatusCode::CONFLICT, why)),
         Some(Rows::NotYet) | None => {
             let job = api.job(request)?;
-            Ok(json!({
-                "state": job.state,
-                "attempt": fetch_request.attempt,
-                "batches": [],
-                "rows": [],
-                "next": fetch_request.from,
-                "ended": false,
-                "error": job.error.as_ref().map(ToString::to_string),
-                "problems": wait_reasons(&job),
-            })
-            .into())
+            Ok(Reply::ok(&QueryResults {
+                state: job.state,
+                attempt: fetch_request.attempt,
+                next: fetch_request.from,
+                error: job.error.as_ref().map(ToString::to_string),
+                problems: wait_reasons(&job),
+                ..QueryResults::default()
+            }))
         }
     }
 }

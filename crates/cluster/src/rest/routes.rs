@@ -15,9 +15,9 @@ use streamkeeper_cluster_access::Role;
 use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
     alerts, backup, checkpoints, cluster, configuration, documents, drain, events, extensions, files,
-    flame_graph, forward, gateway, health, job_info, job_list, jobs, lineage, login, logs, metrics,
-    origin_check, page, pipelines, projects, prometheus, rerun, rescaling, restorable, results, savepoints,
-    scripts, task_managers, trend, upgrade, vertices, writes, zookeeper,
+    flame_graph, forward, gateway, health, job_details, job_info, job_list, jobs, lineage, login, logs,
+    metrics, origin_check, page, pipelines, projects, prometheus, rerun, rescaling, restorable, results,
+    savepoints, scripts, task_managers, trend, upgrade, vertices, writes, zookeeper,
 };
 use crate::peer::{self, forward_signature};
 
@@ -131,7 +131,7 @@ const FLINK_ROUTES: Routes = &[
 const EXTENSION_ROUTES: Routes = &[
     (POST, OPERATE, "/v1/streamkeeper/jobs", extensions::submit),
     (GET, SEE, "/v1/streamkeeper/jobs", extensions::jobs),
-    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}", extensions::job),
+    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}", job_details::job),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/rerun", rerun::rerun),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/reread", pipelines::reread),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/pipeline", pipelines::edit),

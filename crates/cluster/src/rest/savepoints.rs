@@ -7,15 +7,17 @@
 use std::path::PathBuf;
 
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::parse_directory;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_files::path::{is_absolute, uri};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::bodies::checkpoints::{
+    CheckpointRequest, DisposalRequest, FailureCause, OperationResult, OperationStatus, SavepointRequest,
+    StopRequest, TriggerResponse,
+};
 use super::throwable;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{Operation, OperationKind};
@@ -23,62 +25,10 @@ use crate::jobmanager::{Operation, OperationKind};
 /// The exception class under which Flink's clients see a failure.
 const EXCEPTION_CLASS: &str = "org.apache.flink.runtime.checkpoint.CheckpointException";
 
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "kebab-case")]
-struct SavepointRequest {
-    target_directory: Option<String>,
-    cancel_job: bool,
-    #[serde(alias = "formatType")]
-    format_type: SavepointFormat,
-    #[serde(alias = "triggerId")]
-    trigger_id: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "camelCase")]
-struct StopRequest {
-    target_directory: Option<String>,
-    drain: bool,
-    format_type: SavepointFormat,
-    trigger_id: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "camelCase")]
-struct CheckpointRequest {
-    checkpoint_type: CheckpointType,
-    trigger_id: Option<String>,
-}
-
-/// Flink's checkpoint types. All of them are handled alike here, as a full checkpoint.
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum CheckpointType {
-    #[default]
-    Configured,
-    Full,
-    Incremental,
-}
-
-/// Flink's savepoint formats. Both are handled alike here.
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum SavepointFormat {
-    #[default]
-    Canonical,
-    Native,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct DisposalRequest {
-    savepoint_path: String,
-}
-
 /// `POST /jobs/:jobid/savepoints`.
 pub(super) fn trigger_savepoint(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let SavepointRequest { target_directory, cancel_job, trigger_id, format_type: _ } = parse_body(request)?;
+    let SavepointRequest { target_directory, cancel_job, trigger_id, .. } = request.parse_flink_body()?;
     let savepoint = new_savepoint_path(api, &job, target_directory, "target-directory")?;
     let trigger =
         if cancel_job { Trigger::Stop { savepoint, drain: false } } else { Trigger::Savepoint(savepoint) };
@@ -88,7 +38,7 @@ pub(super) fn trigger_savepoint(api: &ApiState, request: &RestRequest) -> Result
 /// `POST /jobs/:jobid/stop`.
 pub(super) fn stop(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let StopRequest { target_directory, drain, trigger_id, format_type: _ } = parse_body(request)?;
+    let StopRequest { target_directory, drain, trigger_id, .. } = request.parse_flink_body()?;
     let savepoint = new_savepoint_path(api, &job, target_directory, "targetDirectory")?;
     start_operation(api, request, trigger_id, Trigger::Stop { savepoint, drain })
 }
@@ -96,7 +46,7 @@ pub(super) fn stop(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 /// `POST /jobs/:jobid/checkpoints`.
 pub(super) fn trigger_checkpoint(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     api.job(request)?;
-    let CheckpointRequest { trigger_id, checkpoint_type: _ } = parse_body(request)?;
+    let CheckpointRequest { trigger_id, .. } = request.parse_flink_body()?;
     start_operation(api, request, trigger_id, Trigger::Checkpoint)
 }
 
@@ -106,7 +56,10 @@ pub(super) fn savepoint_status(api: &ApiState, request: &RestRequest) -> Result<
     let Some(path) = trigger.savepoint() else { return Err(unknown_operation_error(request, "savepoint")) };
     // A job that was stopped at its last checkpoint leaves no savepoint if it had no checkpoint.
     let location = |checkpoint| if checkpoint == 0 { String::new() } else { uri(&path.to_string_lossy()) };
-    Ok(status_reply(&outcome, |checkpoint| json!({ "location": location(checkpoint) })))
+    Ok(status_reply(outcome, |checkpoint| OperationResult {
+        location: Some(location(checkpoint)),
+        ..Default::default()
+    }))
 }
 
 /// `GET /jobs/:jobid/checkpoints/:triggerid`.
@@ -115,26 +68,25 @@ pub(super) fn checkpoint_status(api: &ApiState, request: &RestRequest) -> Result
     if trigger.savepoint().is_some() {
         return Err(unknown_operation_error(request, "checkpoint"));
     }
-    Ok(status_reply(&outcome, |checkpoint| json!({ "checkpointId": checkpoint })))
+    Ok(status_reply(outcome, |id| OperationResult { checkpoint_id: Some(id), ..Default::default() }))
 }
 
 /// `POST /savepoint-disposal`.
 pub(super) fn dispose(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let DisposalRequest { savepoint_path } =
-        serde_json::from_slice(&request.body).map_err(malformed_body_error)?;
+    let DisposalRequest { savepoint_path } = request.parse_flink_body()?;
     let path = parse_absolute_path(&savepoint_path, "savepoint-path")?;
     let id = random_id();
     if !api.handle.dispose(&id, &path)? {
         return Err(busy_error());
     }
-    Ok(json!({ "request-id": id }).into())
+    Ok(Reply::ok(&TriggerResponse { request_id: id }))
 }
 
 /// `GET /savepoint-disposal/:triggerid`.
 pub(super) fn disposal_status(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     match api.handle.operation(&request.trigger_id()?)? {
         Some(Operation { asked: OperationKind::Disposal, outcome, .. }) => {
-            Ok(status_reply(&outcome, |_| json!({})))
+            Ok(status_reply(outcome, |_| OperationResult::default()))
         }
         _ => Err(unknown_operation_error(request, "savepoint disposal")),
     }
@@ -163,7 +115,7 @@ fn start_operation(
             false => return Err(busy_error()),
         }
     }
-    Ok(Reply::Json(StatusCode::ACCEPTED, json!({ "request-id": id })))
+    Ok(Reply::new(StatusCode::ACCEPTED, &TriggerResponse { request_id: id }))
 }
 
 /// An operation's result: a checkpoint id or an error. `None` while it is in progress.
@@ -187,20 +139,15 @@ fn find_job_operation(
 }
 
 /// Builds an operation's status response in Flink's format.
-fn status_reply(outcome: &OperationOutcome, success_json: impl FnOnce(u64) -> Value) -> Reply {
-    let (id, operation) = match outcome {
-        None => ("IN_PROGRESS", Value::Null),
-        Some(Ok(checkpoint)) => ("COMPLETED", success_json(*checkpoint)),
-        Some(Err(reason)) => {
-            let cause = json!({
-                "class": EXCEPTION_CLASS,
-                "stack-trace": reason,
-                "serialized-throwable": throwable::serialize_base64(EXCEPTION_CLASS, reason),
-            });
-            ("COMPLETED", json!({ "failure-cause": cause }))
-        }
+fn status_reply(outcome: OperationOutcome, on_success: impl FnOnce(u64) -> OperationResult) -> Reply {
+    let on_failure = |reason: String| {
+        let serialized_throwable = throwable::serialize_base64(EXCEPTION_CLASS, &reason);
+        let cause = FailureCause { class: EXCEPTION_CLASS.into(), stack_trace: reason, serialized_throwable };
+        OperationResult { failure_cause: Some(cause), ..Default::default() }
     };
-    json!({ "status": { "id": id }, "operation": operation }).into()
+    let status = if outcome.is_some() { "COMPLETED" } else { "IN_PROGRESS" };
+    let operation = outcome.map(|outcome| outcome.map_or_else(on_failure, on_success));
+    Reply::ok(&OperationStatus { operation, flink_fields: json!({ "status": { "id": status } }) })
 }
 
 /// The target directory for a job's savepoints.
@@ -248,20 +195,6 @@ pub(super) fn parse_absolute_path(text: &str, property: &str) -> Result<PathBuf,
         return Err(RestError::bad_request(message));
     }
     Ok(path)
-}
-
-/// Parses an optional request body.
-fn parse_body<T: DeserializeOwned + Default>(request: &RestRequest) -> Result<T, RestError> {
-    if request.body.is_empty() {
-        Ok(T::default())
-    } else {
-        serde_json::from_slice(&request.body).map_err(malformed_body_error)
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn malformed_body_error(error: serde_json::Error) -> RestError {
-    RestError::bad_request(format!("Request did not match expected format: {error}"))
 }
 
 fn busy_error() -> RestError {

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster_access::Role;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
 use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
-use crate::console::{ScriptError, ScriptOptions, SqlConsole};
+use super::bodies::jobs::{JobSql, SlotLocation};
+use crate::console::{Row, ScriptError, ScriptOptions, SqlConsole};
 use crate::jobmanager::pipelines::is_pipeline;
 
 /// The route that redacts a script. It changes nothing, so it is neither journaled nor audited.
@@ -35,8 +36,7 @@ pub(super) fn console(api: &ApiState) -> Result<&Arc<dyn SqlConsole>, RestError>
 /// `POST /v1/streamkeeper/sql`: plans a script. It has no side effects without `execute-ddl`.
 pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
-    let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
+    let PlanScriptRequest { script } = request.parse_body("a script")?;
 
     let dialects = [("default", None), ("flink", Some("flink")), ("postgres", Some("postgres"))];
     let options = ScriptOptions {
@@ -62,8 +62,7 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 /// `POST /v1/streamkeeper/redact`: a script without its secrets, which a browser may store.
 pub(super) fn redact(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
-    let PlanScriptRequest { script } = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
+    let PlanScriptRequest { script } = request.parse_body("a script")?;
     Ok(json!({ "script": console.redact(&script) }).into())
 }
 
@@ -84,35 +83,33 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
     } else {
         script.map(|script| hidden(&script).into_owned())
     };
-    let mut body = json!({ "script": script });
-    if spec.as_ref().is_some_and(is_pipeline) {
-        body["is_pipeline"] = true.into();
-    }
+    let mut body = JobSql { script, is_pipeline: spec.as_ref().is_some_and(is_pipeline), slots: None };
     // The script does not show the slots that a plan has chosen. A job that cannot be planned reports that itself.
     if lists_slots
         && let Some(spec) = spec.filter(crate::plan_version::chooses_slots)
         && let Ok(slots) = api.handle.slots_of(&spec)
     {
-        body["slots"] = slots.iter().map(|slot| json!({ "name": slot.name, "place": slot.place })).collect();
+        let slots = slots.into_iter().map(|slot| SlotLocation { name: slot.name, place: slot.place });
+        body.slots = Some(slots.collect());
     }
-    Ok(body.into())
+    Ok(Reply::ok(&body))
 }
 
 /// The job's spec; `None` if the job has ended.
 pub(super) fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
-    let documents = block_on(store.get(job)).map_err(streamkeeper_cluster_common::error::Error::from)?;
+    let documents = block_on(store.get(job))?;
     Ok(documents.spec.map(|spec| spec.value))
 }
 
 /// Returns the rows of a query's job as text.
-pub(super) fn render_rows(api: &ApiState, job: &str, batches: &[Vec<u8>]) -> Result<Value, RestError> {
+pub(super) fn render_rows(api: &ApiState, job: &str, batches: &[Vec<u8>]) -> Result<Vec<Row>, RestError> {
     let load_spec = || match read_spec(api, job) {
         Ok(found) => found.ok_or_else(|| format!("job {job} has ended")),
         Err(error) => Err(error.message),
     };
     let rows = console(api)?.rows(job, &load_spec, batches);
-    rows.map(|rows| json!(rows)).map_err(|reason| RestError::new(StatusCode::CONFLICT, reason))
+    rows.map_err(|reason| RestError::new(StatusCode::CONFLICT, reason))
 }
 
 /// `GET /v1/streamkeeper/doctor`: what is wrong with the cluster, and what to change.

@@ -2,31 +2,32 @@
 //!
 //! Flink's memory pool sizes are reported as 0 where no such pool exists: a process has a single heap here.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::cluster::{TaskManagerInfo, TaskManagerList};
 use crate::jobmanager::view::{ClusterView, TaskManagerView};
 
 /// `GET /taskmanagers`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    let all: Vec<_> = view.task_managers.iter().map(|t| Value::Object(task_manager_json(t, &view))).collect();
-    Ok(json!({ "taskmanagers": all }).into())
+    let taskmanagers = view.task_managers.iter().map(|t| task_manager_info(t, &view)).collect();
+    Ok(Reply::ok(&TaskManagerList { taskmanagers }))
 }
 
 /// `GET /taskmanagers/:taskmanagerid`.
 pub(super) fn details(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let task_manager = find(&view, request)?;
-    let mut details = task_manager_json(task_manager, &view);
+    let mut details = task_manager_info(task_manager, &view);
     let slots: Vec<_> = task_counts_by_job(&view, &task_manager.id)
         .filter(|(_, tasks)| *tasks > 0)
         .map(|(job, tasks)| json!({ "jobId": job, "resource": resource_profile(1), "assignedTasks": tasks }))
         .collect();
-    details.insert("allocatedSlots".into(), slots.into());
-    details.insert("metrics".into(), metrics(&task_manager.process));
-    Ok(Value::Object(details).into())
+    details.flink_fields["allocatedSlots"] = slots.into();
+    details.flink_fields["metrics"] = metrics(&task_manager.process);
+    Ok(Reply::ok(&details))
 }
 
 /// The TaskManager that a request is about.
@@ -48,11 +49,10 @@ fn task_counts_by_job<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterat
     })
 }
 
-fn task_manager_json(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Value> {
+fn task_manager_info(task_manager: &TaskManagerView, view: &ClusterView) -> TaskManagerInfo {
     let port = task_manager.exchange_address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
     let assigned: usize = task_counts_by_job(view, &task_manager.id).map(|(_, tasks)| tasks).sum();
-    let entry = json!({
-        "id": task_manager.id,
+    let flink_fields = json!({
         "path": format!("streamkeeper://{}/{}", task_manager.exchange_address, task_manager.id),
         "dataPort": port.unwrap_or(0),
         "jmxPort": -1,
@@ -81,11 +81,7 @@ fn task_manager_json(task_manager: &TaskManagerView, view: &ClusterView) -> Map<
             "totalProcessMemory": task_manager.process.resident_bytes,
         },
     });
-
-    match entry {
-        Value::Object(fields) => fields,
-        _ => Map::new(),
-    }
+    TaskManagerInfo { id: task_manager.id.clone(), flink_fields }
 }
 
 /// Flink's resource profile for this many slots, with one core each.

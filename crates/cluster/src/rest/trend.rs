@@ -3,18 +3,15 @@
 use serde_json::{Map, Value, json};
 use streamkeeper_cluster_common::time::ClockReading;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::trends::TrendSubject;
 
 /// Maximum time range of a request. It exceeds the retained history.
-const MAX_MINUTES: u32 = 7 * 24 * 60;
+const MAX_MINUTES: usize = 7 * 24 * 60;
 
 /// Returns the last `minutes` (default 15) of the metrics of a job, a TaskManager, or else the cluster.
 pub(super) fn trends(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let minutes = request.query("minutes").unwrap_or("15");
-    let minutes = minutes.parse().ok().filter(|minutes| (1..=MAX_MINUTES).contains(minutes));
-    let minutes = minutes
-        .ok_or_else(|| invalid_parameter("query", "minutes", request.query("minutes").unwrap_or_default()))?;
+    let minutes = request.parse_count("minutes", MAX_MINUTES)?.unwrap_or(15) as u32;
     let subject = match (request.query("job"), request.query("taskmanager")) {
         (Some(job), _) => TrendSubject::Job(job.to_owned()),
         (None, Some(worker)) => TrendSubject::TaskManager(worker.to_owned()),

@@ -15,8 +15,8 @@ use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
 use streamkeeper_start::sink_change::SinkAction;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::bodies::upgrades::{BackfillStatus, UpgradeReport};
 use super::{ownership, savepoints, scripts};
-use crate::jobmanager::backfill::BackfillStatus;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 use crate::spec_details::event_time_reset;
@@ -235,9 +235,8 @@ pub(super) fn last_status(api: &ApiState, request: &RestRequest) -> Result<Reply
     let job = api.job(request)?;
     let not_upgraded = || RestError::not_found(format!("Job {} has not been upgraded.", job.id));
     let backfill = api.handle.backfill_status(&job)?;
-    let mut status = last_upgrade_json(&job, backfill.as_ref()).ok_or_else(not_upgraded)?;
-    status["backfill"] = json!(backfill);
-    Ok(status.into())
+    let report = last_upgrade(&job, backfill.as_ref()).ok_or_else(not_upgraded)?;
+    Ok(Reply::ok(&UpgradeReport { backfill: Some(backfill), ..report }))
 }
 
 /// `DELETE /v1/streamkeeper/jobs/:jobid/upgrade`: cancels the job's backfill.
@@ -261,15 +260,10 @@ pub(super) fn confirm_backfill(api: &ApiState, request: &RestRequest) -> Result<
 }
 
 /// The status of a job's last upgrade. A backfill counts as one upgrade.
-pub(super) fn last_upgrade_json(job: &JobView, backfill: Option<&BackfillStatus>) -> Option<Value> {
-    match backfill {
-        Some(backfill) if backfill.is_last_upgrade => Some(status_json(&backfill.upgrade)),
-        _ => job.upgrade.as_ref().map(status_json),
-    }
-}
-
-/// An upgrade's status as JSON.
-pub(super) fn status_json(status: &UpgradeStatus) -> Value {
-    let UpgradeStatus { id, state, savepoint, restored, reason } = status;
-    json!({ "id": id, "state": state, "savepoint": savepoint, "restored": restored, "reason": reason })
+pub(super) fn last_upgrade(job: &JobView, backfill: Option<&BackfillStatus>) -> Option<UpgradeReport> {
+    let UpgradeStatus { id, state, savepoint, restored, reason } = match backfill {
+        Some(backfill) if backfill.is_last_upgrade => backfill.upgrade.clone(),
+        _ => job.upgrade.clone()?,
+    };
+    Some(UpgradeReport { id, state, savepoint, restored, reason, backfill: None })
 }

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde_json::json;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::bodies::queries::{WriteRequest, WriteStatus};
 use super::executions::{RESPONSE_DELAY, Write};
 
 /// Registers the write to a plain table that a spec describes.
@@ -25,29 +24,19 @@ pub(super) fn register(
 }
 
 fn status_reply(id: &str, write: &Write) -> Result<Reply, RestError> {
-    Ok(json!({ "writeid": id, "result": write.poll(RESPONSE_DELAY)? }).into())
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WriteRequest {
-    spec: JobSpec,
-    /// Whether the write waits for a PUT, which a client can safely repeat.
-    #[serde(default)]
-    deferred: bool,
+    Ok(Reply::ok(&WriteStatus { writeid: id.to_owned(), result: write.poll(RESPONSE_DELAY)? }))
 }
 
 /// `POST /v1/streamkeeper/writes`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let WriteRequest { spec, deferred } = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a write: {e}")))?;
+    let WriteRequest { spec, deferred } = request.parse_body("a write")?;
     if !spec.role().is_write() {
         return Err(RestError::bad_request("The spec is that of a job: submit it to /v1/streamkeeper/jobs."));
     }
 
     let (id, write) = register(api, request, spec)?;
     if deferred {
-        return Ok(json!({ "writeid": id.to_string(), "result": null }).into());
+        return Ok(Reply::ok(&WriteStatus { writeid: id.to_string(), result: None }));
     }
     write.start();
     status_reply(&id.to_string(), &write)

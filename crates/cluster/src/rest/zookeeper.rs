@@ -19,8 +19,7 @@ const MAX_SERVERS: usize = 16;
 /// children.
 pub(super) fn znode(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let path = request.query("path").unwrap_or("/");
-    let found = block_on(look(api.handle.cluster(), path))
-        .map_err(streamkeeper_cluster_common::error::Error::from)?;
+    let found = block_on(look(api.handle.cluster(), path))?;
     let text = found.data.and_then(|data| String::from_utf8(data).ok()).map(sealed::redact_document);
     Ok(json!({
         "path": found.path,

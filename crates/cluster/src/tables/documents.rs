@@ -27,13 +27,11 @@ pub(crate) fn table_name(path: &TablePath) -> TableName {
 }
 
 /// The materialized or plain table whose rows a job holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableMarker {
     /// The table's name.
-    #[serde(flatten)]
     pub table: TableName,
     /// Whether the job only serves the table's rows, and reads no input.
-    #[serde(rename = "suspended")]
     pub is_suspended: bool,
 }
 

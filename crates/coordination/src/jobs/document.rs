@@ -136,7 +136,8 @@ pub enum JobState {
     /// The job is waiting for its first assignment.
     #[default]
     Created,
-    /// The job's tasks are starting.
+    /// The job's tasks are starting. The REST client also takes Flink's `RECONCILING` for this.
+    #[serde(alias = "RECONCILING")]
     Initializing,
     /// All tasks are running.
     Running,
@@ -165,7 +166,7 @@ impl JobState {
 
 impl fmt::Display for JobState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+        f.pad(match self {
             Self::Created => "CREATED",
             Self::Initializing => "INITIALIZING",
             Self::Running => "RUNNING",

@@ -4,17 +4,19 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster::UpgradeState;
+use streamkeeper_cluster::rest::bodies::upgrades::{BackfillPhase, BackfillStatus, UpgradeReport};
 use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use super::ClusterTarget;
 use super::client::Client;
-use super::jobs::{array_field, str_field};
+use super::jobs::array_field;
 use super::upgrade::print_outcome;
 use super::waiting::{UpgradeWatch, WaitReporter};
 use crate::Failure;
-use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
+use crate::rest_client::Response;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -38,18 +40,20 @@ pub(super) fn has_refusal(response: &Value) -> bool {
     sink_changes(response).any(|change| change.action == SinkAction::Refuse)
 }
 
+/// The job's latest backfill.
+pub(super) fn latest(client: &Client, job: &str) -> Result<Option<BackfillStatus>, Failure> {
+    let report = client.get_optional::<UpgradeReport>(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
+    Ok(report.and_then(|report| report.backfill.flatten()))
+}
+
 /// The id of the upgrade that has started the job's latest backfill.
 pub(super) fn latest_id(client: &Client, job: &str) -> Result<Option<String>, Failure> {
-    let response = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?.unwrap_or_default();
-    Ok(response["backfill"]["upgrade"]["id"].as_str().map(str::to_owned))
+    Ok(latest(client, job)?.map(|backfill| backfill.upgrade.id))
 }
 
 pub(super) fn cancel(client: &Client, target: &ClusterTarget, job: &str) -> Result<(), Failure> {
     let response = client.delete(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
-    if target.json {
-        return print(&format!("{response}\n"));
-    }
-    print(&format!("The backfill is cancelled. Job {job} keeps its current version.\n"))
+    target.report(&response, &format!("The backfill is cancelled. Job {job} keeps its current version.\n"))
 }
 
 /// Lets the job's waiting backfill take over, and waits for that unless `is_detached`.
@@ -59,25 +63,20 @@ pub(super) fn confirm(
     job: &str,
     is_detached: bool,
 ) -> Result<(), Failure> {
-    let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
-    let status = client.get_optional(&path)?.unwrap_or_default();
-    let response = client.post(&format!("{path}/confirm"), &json!({}))?;
+    let upgrade = latest(client, job)?.map(|backfill| backfill.upgrade);
+    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/upgrade/confirm"), &json!({}))?;
 
     // The repair after a rollback belongs to an upgrade that already has its outcome.
-    let upgrade = &status["backfill"]["upgrade"];
-    if !is_detached && upgrade["state"] == "IN_PROGRESS" {
-        let outcome = wait_for_outcome(client, target, job, str_field(upgrade, "id"))?;
-        return print_outcome(target, str_field(&outcome, "jobid"), &outcome);
+    if let Some(upgrade) = upgrade.filter(|upgrade| !is_detached && upgrade.state == UpgradeState::InProgress)
+    {
+        let (job, outcome) = wait_for_outcome(client, target, job, &upgrade.id)?;
+        return print_outcome(target, &job, &outcome);
     }
-    if target.json {
-        return print(&format!("{response}\n"));
-    }
-    print(&format!("The backfill of job {job} is confirmed, and will take over.\n"))
+    target.report(&response, &format!("The backfill of job {job} is confirmed, and will take over.\n"))
 }
 
-pub(super) fn needs_confirmation_error(job: &str, backfill: &Value) -> Failure {
-    let objections = array_field(backfill, "objections").filter_map(Value::as_str);
-    let objections: String = objections.map(|objection| format!("  {objection}\n")).collect();
+pub(super) fn needs_confirmation_error(job: &str, backfill: &BackfillStatus) -> Failure {
+    let objections: String = backfill.objections.iter().map(|objection| format!("  {objection}\n")).collect();
     Failure::job(format!(
         "the backfill of job {job} waits for a confirmation, and the old version stays in effect:\n{objections}\
          To let it take over anyway: streamkeeper upgrade {job} --confirm\n\
@@ -85,14 +84,14 @@ pub(super) fn needs_confirmation_error(job: &str, backfill: &Value) -> Failure {
     ))
 }
 
-/// Waits until the upgrade `id` has an outcome, whose `jobid` is the job that runs the new version. Fails if the
-/// backfill needs a confirmation.
+/// Waits until the upgrade `id` has an outcome, and returns it with the job that runs the new version. Fails
+/// if the backfill needs a confirmation.
 pub(super) fn wait_for_outcome(
     client: &Client,
     target: &ClusterTarget,
     job: &str,
     id: &str,
-) -> Result<Value, Failure> {
+) -> Result<(String, Response<UpgradeReport>), Failure> {
     let indicator = WaitIndicator::start("Backfilling", target.json);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
     let mut watch = UpgradeWatch::new(job, id);
@@ -100,34 +99,27 @@ pub(super) fn wait_for_outcome(
 
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let response =
-            client.get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?.unwrap_or_default();
-        let backfill = &response["backfill"];
-        let mut status = backfill["upgrade"].clone();
-        if !watch.is_own(&status)? {
-            continue;
+        let backfill = latest(client, job)?;
+        let is_own = watch.is_own(backfill.as_ref().map(|backfill| backfill.upgrade.id.as_str()))?;
+        let Some(backfill) = backfill.filter(|_| is_own) else { continue };
+
+        if backfill.upgrade.state != UpgradeState::InProgress {
+            let mut outcome = Response::parse(json!(backfill.upgrade))?;
+            outcome.json["jobid"] = json!(backfill.jobid);
+            return Ok((backfill.jobid, outcome));
+        }
+        if backfill.phase == BackfillPhase::Waiting {
+            target.report(&json!(backfill), "")?;
+            return Err(needs_confirmation_error(job, &backfill));
         }
 
-        if status["state"] != "IN_PROGRESS" {
-            status["jobid"] = backfill["jobid"].clone();
-            return Ok(status);
-        }
-
-        if backfill["phase"] == "WAITING" {
-            if target.json {
-                print(&format!("{backfill}\n"))?;
-            }
-            return Err(needs_confirmation_error(job, backfill));
-        }
-
-        let progress = str_field(backfill, "message");
         if indicator.is_shown() {
-            indicator.set_message(progress.to_owned());
+            indicator.set_message(backfill.message.clone());
         } else if printed_at.elapsed() > PROGRESS_INTERVAL {
             printed_at = Instant::now();
-            print_message(progress);
+            print_message(&backfill.message);
         }
-        if backfill["phase"] != "FILLING" && backfill["jobid"] == job {
+        if backfill.phase != BackfillPhase::Filling && backfill.jobid == job {
             reporter.poll(&indicator);
         }
     }

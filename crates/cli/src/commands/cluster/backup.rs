@@ -1,20 +1,26 @@
 //! `streamkeeper backup` and `streamkeeper restore`: repeat the leader's steps until the work is complete.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::rest::bodies::backup::{
+    BackupProgress, BackupRequest, PendingSavepoint, RestoreOutcome, RestoreProgress, RestoreRequest,
+    TakenSavepoint,
+};
+use streamkeeper_cluster::rest::bodies::variant_name;
 use streamkeeper_text::one_line;
 
 use super::client::Client;
-use super::jobs::{array_field, str_field};
-use super::savepoint::{absolute_path, run_async_operation};
+use super::savepoint::{JobOperation, absolute_path, run_job_operation};
 use super::upgrade::print_warnings;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::numbers::count_with_noun;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::rest_client::Response;
 
 /// A job that is submitted or upgraded during a backup needs another round of savepoints.
 const MAX_ROUNDS: usize = 5;
@@ -62,16 +68,15 @@ pub(crate) struct RestoreArgs {
 pub(crate) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let directory = absolute_path(&args.directory)?;
-    let mut request = json!({ "directory": directory, "savepoints": {} });
+    let mut request = BackupRequest { directory, savepoints: BTreeMap::new() };
     for _ in 0..MAX_ROUNDS {
-        let response = client.post("/v1/streamkeeper/backup", &request)?;
-        if array_field(&response, "pending").next().is_none() {
-            return print_backup(&args.target, &response, &directory.display().to_string());
+        let progress = client.post_as::<BackupProgress>("/v1/streamkeeper/backup", &request)?;
+        if progress.pending.is_empty() {
+            return print_backup(&args.target, &progress, &request.directory.display().to_string());
         }
-        for job in array_field(&response, "pending") {
+        for job in &progress.pending {
             let name = take_savepoint(&client, &args.target, job)?;
-            request["savepoints"][str_field(job, "jobid")] =
-                json!({ "version": job["version"], "name": name });
+            request.savepoints.insert(job.jobid.clone(), TakenSavepoint { version: job.version, name });
         }
     }
     Err(Failure::job(
@@ -80,70 +85,70 @@ pub(crate) fn backup(args: &BackupArgs) -> Result<(), Failure> {
 }
 
 /// Returns the last component of the savepoint's path.
-fn take_savepoint(client: &Client, target: &ClusterTarget, job: &Value) -> Result<String, Failure> {
+fn take_savepoint(
+    client: &Client,
+    target: &ClusterTarget,
+    job: &PendingSavepoint,
+) -> Result<String, Failure> {
     let indicator = WaitIndicator::start("Savepoint", target.json);
-    let path = format!("/jobs/{}/savepoints", str_field(job, "jobid"));
-    let body = json!({ "target-directory": job["directory"] });
-    let savepoint = run_async_operation(client, &path, &path, body, &indicator).map_err(|failure| {
-        let name = one_line(str_field(job, "name"));
+    let operation = JobOperation::Savepoint { directory: Some(job.directory.display().to_string()) };
+    let savepoint = run_job_operation(client, &job.jobid, &operation, &indicator).map_err(|failure| {
+        let name = one_line(&job.name);
         Failure::job(format!(
             "the backup is incomplete, because the savepoint of {name} has failed: {}",
             failure.message
         ))
     })?;
-    Ok(str_field(&savepoint, "location").rsplit('/').next().unwrap_or_default().to_owned())
+    Ok(savepoint.location.unwrap_or_default().rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-fn print_backup(target: &ClusterTarget, response: &Value, directory: &str) -> Result<(), Failure> {
-    print_warnings(response);
-    if target.json {
-        return print(&format!("{response}\n"));
-    }
+fn print_backup(
+    target: &ClusterTarget,
+    response: &Response<BackupProgress>,
+    directory: &str,
+) -> Result<(), Failure> {
+    print_warnings(&response.warnings);
     let mut text = format!(
         "Saved {} and {} to {directory}\n",
-        count_with_noun(&response["objects"], "catalog object"),
-        count_with_noun(&response["jobs"], "job")
+        count_with_noun(response.objects, "catalog object"),
+        count_with_noun(response.jobs, "job")
     );
-    if response["needs_key"] == true {
+    if response.needs_key {
         text += "Its secrets are encrypted: a restore needs this cluster's key, which the backup does not contain.\n";
     }
-    print(&text)
+    target.report(response, &text)
 }
 
 /// Restores a backup on an empty cluster.
 pub(crate) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let directory = absolute_path(&args.directory)?;
-    let mut request = json!({
-        "directory": directory,
-        "handled": {},
-        "reread": args.reread,
-        "from_now": args.from_now,
-        "allow_repeated_rows": args.allow_repeated_rows,
-    });
+    let mut request = RestoreRequest {
+        directory: directory.clone(),
+        handled: BTreeMap::new(),
+        reread: args.reread,
+        from_now: args.from_now,
+        allow_repeated_rows: args.allow_repeated_rows,
+    };
     let mut jobs = Vec::new();
     loop {
-        let response = client.post("/v1/streamkeeper/restore", &request)?;
-        for job in array_field(&response, "jobs") {
-            request["handled"][str_field(job, "saved_id")] = (job["outcome"] != "failed").into();
+        let progress: RestoreProgress = client.post_as("/v1/streamkeeper/restore", &request)?.body;
+        for job in progress.jobs {
+            request.handled.insert(job.saved_id.clone(), job.outcome != RestoreOutcome::Failed);
             if !args.target.json {
-                let reason = job["reason"].as_str().map(|reason| format!(": {reason}")).unwrap_or_default();
-                print(&format!(
-                    "{:10}  {}{reason}\n",
-                    str_field(job, "outcome"),
-                    one_line(str_field(job, "name"))
-                ))?;
+                let reason = job.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+                print(&format!("{:10}  {}{reason}\n", variant_name(job.outcome), one_line(&job.name)))?;
             }
-            print_warnings(job);
-            jobs.push(job.clone());
+            print_warnings(&job.warnings);
+            jobs.push(job);
         }
-        print_warnings(&response);
-        if response["is_done"] == true {
+        print_warnings(&progress.warnings);
+        if progress.is_done {
             break;
         }
     }
 
-    let failed = jobs.iter().filter(|job| job["outcome"] == "failed").count();
+    let failed = jobs.iter().filter(|job| job.outcome == RestoreOutcome::Failed).count();
     if args.target.json {
         print(&format!("{}\n", json!({ "jobs": jobs })))?;
     } else if failed == 0 {

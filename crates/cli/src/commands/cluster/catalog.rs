@@ -1,11 +1,8 @@
 //! Loads a cluster's catalog into a local session, and stores the session's changes, over the REST API.
 
-use std::collections::BTreeMap;
-
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
+use streamkeeper_cluster::rest::bodies::catalog::CatalogListing;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::catalog::{LoadedCatalog, define};
 use streamkeeper_node::sql::delegation::delegate_to;
@@ -18,32 +15,9 @@ use crate::Failure;
 const CATALOG_PATH: &str = "/v1/streamkeeper/catalog";
 pub(super) const INSPECT_PATH: &str = "/v1/streamkeeper/catalog/inspect";
 
-#[derive(Deserialize)]
-struct CatalogResponse {
-    databases: Vec<DatabaseEntry>,
-    objects: Vec<ObjectEntry>,
-    problems: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-struct DatabaseEntry {
-    database: String,
-    content: DatabaseContent,
-    version: i32,
-}
-
-#[derive(Deserialize)]
-struct ObjectEntry {
-    database: String,
-    object: String,
-    content: CatalogObject,
-    version: i32,
-}
-
 /// Replaces the session's tables and views with the cluster's.
 pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatalog, Failure> {
-    let response: CatalogResponse = serde_json::from_value(client.get(CATALOG_PATH)?)
-        .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
+    let response: CatalogListing = client.get_as(CATALOG_PATH)?.body;
     for (object, reason) in &response.problems {
         relay_warning!("catalog/{object} in ZooKeeper is ignored: {reason}");
     }

@@ -9,7 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::cluster::ErrorResponse;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::client::RequestError;
@@ -18,7 +21,7 @@ use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use super::ClusterTarget;
 use super::discovery::LeaderDiscovery;
-use crate::rest_client::RestClient;
+use crate::rest_client::{Response, RestClient};
 use crate::{Failure, rest_client};
 
 /// Timeout of one request without a body.
@@ -104,7 +107,7 @@ impl Client {
         Self { interrupted, ..self }
     }
 
-    /// Adds `NAME=VALUE` to the query of each request that can change the cluster. Its path must have no query.
+    /// Adds `NAME=VALUE` to the query of each request that can change the cluster.
     pub(super) fn with_parameter(self, parameter: String) -> Self {
         Self { parameter: Some(parameter), ..self }
     }
@@ -143,18 +146,19 @@ impl Client {
         self.get("/v1/streamkeeper/catalog").map(drop)
     }
 
+    /// Sends a GET whose response is only printed or ignored.
     pub(super) fn get(&self, path: &str) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::Idempotent, Method::GET, path, None)?)
+        self.exchange(Idempotence::Idempotent, Method::GET, path, None)
     }
 
-    /// Like [`Self::get`], but returns `None` if the resource does not exist.
-    pub(super) fn get_optional(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let response = self.send(Idempotence::Idempotent, Method::GET, path, None)?;
-        if response.status == StatusCode::NOT_FOUND {
-            Ok(None)
-        } else {
-            self.parse_response(&response).map(Some)
-        }
+    pub(super) fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<Response<T>, Failure> {
+        Response::parse(self.get(path)?)
+    }
+
+    /// Like [`Self::get_as`], but returns `None` if the resource does not exist.
+    pub(super) fn get_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+        let json = self.exchange_unless(StatusCode::NOT_FOUND, Method::GET, path, None)?;
+        json.map(|json| Ok(Response::parse(json)?.body)).transpose()
     }
 
     /// Sends a GET and returns the raw response body.
@@ -173,36 +177,61 @@ impl Client {
     }
 
     pub(super) fn delete(&self, path: &str) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::Idempotent, Method::DELETE, path, None)?)
-    }
-
-    /// Sends an idempotent PATCH.
-    pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::Idempotent, Method::PATCH, path, None)?)
+        self.exchange(Idempotence::Idempotent, Method::DELETE, path, None)
     }
 
     /// Sends a non-idempotent POST. The request is not retried if the server may have received it.
-    pub(super) fn post_once(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::NonIdempotent, Method::POST, path, Some(body))?)
+    pub(super) fn post_once(&self, path: &str, body: &impl Serialize) -> Result<Value, Failure> {
+        self.exchange(Idempotence::NonIdempotent, Method::POST, path, Some(&json!(body)))
     }
 
     /// Sends a POST that is idempotent because its body carries an id.
-    pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::Idempotent, Method::POST, path, Some(body))?)
+    pub(super) fn post(&self, path: &str, body: &impl Serialize) -> Result<Value, Failure> {
+        self.exchange(Idempotence::Idempotent, Method::POST, path, Some(&json!(body)))
     }
 
-    pub(super) fn put(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.parse_response(&self.send(Idempotence::Idempotent, Method::PUT, path, Some(body))?)
+    pub(super) fn post_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Response<T>, Failure> {
+        Response::parse(self.post(path, body)?)
+    }
+
+    pub(super) fn put(&self, path: &str, body: &impl Serialize) -> Result<Value, Failure> {
+        self.exchange(Idempotence::Idempotent, Method::PUT, path, Some(&json!(body)))
     }
 
     /// Like [`Self::put`], but returns `None` after a conflict with another writer.
-    pub(super) fn put_unless_changed(&self, path: &str, body: &Value) -> Result<Option<Value>, Failure> {
-        let response = self.send(Idempotence::Idempotent, Method::PUT, path, Some(body))?;
-        if response.status == StatusCode::CONFLICT {
-            Ok(None)
-        } else {
-            self.parse_response(&response).map(Some)
-        }
+    pub(super) fn put_unless_changed(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Option<Value>, Failure> {
+        self.exchange_unless(StatusCode::CONFLICT, Method::PUT, path, Some(&json!(body)))
+    }
+
+    /// Sends a request, and returns the JSON of a successful response.
+    pub(super) fn exchange(
+        &self,
+        idempotence: Idempotence,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, Failure> {
+        self.parse_response(&self.send(idempotence, method, path, body)?)
+    }
+
+    /// Sends an idempotent request, and returns `None` if the response has this `status`.
+    fn exchange_unless(
+        &self,
+        status: StatusCode,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Option<Value>, Failure> {
+        let response = self.send(Idempotence::Idempotent, method, path, body)?;
+        (response.status != status).then(|| self.parse_response(&response)).transpose()
     }
 
     /// Sends a request, retrying until it gets a response, fails permanently or times out.
@@ -250,7 +279,9 @@ impl Client {
     ) -> Result<BufferedResponse, RequestError> {
         let address = self.address.borrow();
         let parameter = self.parameter.as_ref().filter(|_| !method.is_safe());
-        let path = &parameter.map_or_else(|| path.to_owned(), |parameter| format!("{path}?{parameter}"));
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let path =
+            &parameter.map_or_else(|| path.to_owned(), |parameter| format!("{path}{separator}{parameter}"));
         match body {
             Some(body) => self.rest.ask_while_alive(&address, method, path, body, || self.is_interrupted()),
             None => self.rest.ask(&address, method, path, None),
@@ -284,14 +315,12 @@ impl Client {
             return Ok(value);
         }
 
-        let errors: Vec<&str> = match value.get("errors").and_then(Value::as_array) {
-            Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
-            None => Vec::new(),
-        };
+        let ErrorResponse { errors, code } =
+            Response::parse(value).map(|error| error.body).unwrap_or_default();
         let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
         if status == StatusCode::UNAUTHORIZED {
             reason = format!("{reason}\n{}", rest_client::LOGIN_HINT);
-        } else if value["code"] == TLS_REQUIRED {
+        } else if code.as_deref() == Some(TLS_REQUIRED) {
             reason += " Set security.ssl.rest.enabled to true, or begin the address with https://";
         }
         Err(if status.is_client_error() { Failure::usage(reason) } else { Failure::job(reason) })

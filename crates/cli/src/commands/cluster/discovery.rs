@@ -12,11 +12,11 @@
 //! ZooKeeper takes precedence over `rest.address`, which every Flink configuration sets and which names only
 //! one of several JobManagers.
 
+use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use serde_json::Value;
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, HOSTS_SECRET};
 use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_dataflow::config::{
@@ -235,15 +235,12 @@ pub(crate) fn zookeeper_with_credentials_source(
 
     let address = jobmanager.map(str::to_owned).or_else(|| cluster.rest_address());
     let address = address.unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
-    let remote_config = Client::for_address(address.clone(), &config)?.get("/jobmanager/config");
-    if remote_config.as_ref().is_ok_and(|entries| config_value(entries, HOSTS_SECRET).is_some()) {
+    let remote_config = Client::for_address(address.clone(), &config)?.configuration();
+    if remote_config.as_ref().is_ok_and(|entries| entries.contains_key(HOSTS_SECRET)) {
         config = with_local_secret(config, &address);
     }
-    let credentials_source = remote_config
-        .as_ref()
-        .ok()
-        .and_then(|entries| config_value(entries, ZOOKEEPER_DIGEST))
-        .map(str::to_owned);
+    let credentials_source =
+        remote_config.as_ref().ok().and_then(|entries| entries.get(ZOOKEEPER_DIGEST)).cloned();
     let remote_config =
         remote_config.map(|entries| copy_zookeeper_settings(config, &entries, jobmanager.is_some()));
 
@@ -263,21 +260,19 @@ pub(super) fn no_cluster_error(reason: &str) -> Failure {
     ))
 }
 
-/// Looks up a value in a JobManager's configuration.
-fn config_value<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
-    entries.as_array()?.iter().find(|entry| entry["key"] == key)?["value"].as_str()
-}
-
 /// Copies the cluster's ZooKeeper location from a JobManager's configuration. If `overrides_local` is true,
 /// the copied values replace those in the local configuration.
-fn copy_zookeeper_settings(mut config: Config, entries: &Value, overrides_local: bool) -> Option<Config> {
-    let remote_value = |key| config_value(entries, key);
-    remote_value(ZOOKEEPER_QUORUM)?;
+fn copy_zookeeper_settings(
+    mut config: Config,
+    entries: &BTreeMap<String, String>,
+    overrides_local: bool,
+) -> Option<Config> {
+    entries.get(ZOOKEEPER_QUORUM)?;
     for key in [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, ZOOKEEPER_ACL] {
         if !overrides_local && key != ZOOKEEPER_QUORUM && config.entries().contains_key(key) {
             continue;
         }
-        match remote_value(key) {
+        match entries.get(key) {
             Some(value) => drop(config.set(key, value).ok()?),
             None => config.reset(Some(key)),
         }
@@ -286,7 +281,7 @@ fn copy_zookeeper_settings(mut config: Config, entries: &Value, overrides_local:
     // Drop the local ZooKeeper client settings if the cluster reports none, as it does when its ZooKeeper
     // server is embedded.
     let is_client_key = |key: &str| key != ZOOKEEPER_DIGEST && is_of_zookeeper_client(key);
-    if !entries.as_array()?.iter().any(|entry| entry["key"].as_str().is_some_and(is_client_key)) {
+    if !entries.keys().any(|key| is_client_key(key)) {
         config.reset_zookeeper_client();
     }
     config.reset(Some(HA_TYPE));
@@ -296,8 +291,6 @@ fn copy_zookeeper_settings(mut config: Config, entries: &Value, overrides_local:
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -307,9 +300,9 @@ mod tests {
         local.set(HA_TYPE, "none").expect("configuration should be valid");
         local.set("zookeeper.client.secure", "true").expect("configuration should be valid");
 
-        let entry = |key: &str, value: &str| json!({ "key": key, "value": value });
+        let entry = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let entries =
-            json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
+            BTreeMap::from([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
         let location = |overrides_local| {
             let config = copy_zookeeper_settings(local.clone(), &entries, overrides_local)
                 .expect("ZooKeeper settings should be copied");
@@ -324,13 +317,13 @@ mod tests {
         assert_eq!(location(true), (Some("a:1".into()), "/root/default".into()));
 
         let is_secure = |key: &str| {
-            let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
+            let entries = BTreeMap::from([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
             let config = copy_zookeeper_settings(local.clone(), &entries, false)
                 .expect("ZooKeeper settings should be copied");
             config.get("zookeeper.client.secure") == Some("true")
         };
         assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));
 
-        assert!(copy_zookeeper_settings(local, &json!([]), true).is_none());
+        assert!(copy_zookeeper_settings(local, &BTreeMap::new(), true).is_none());
     }
 }

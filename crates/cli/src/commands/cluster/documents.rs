@@ -3,22 +3,25 @@
 //!
 //! Invariant: both backends have the same behavior and messages.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use streamkeeper_cluster::documents::{self, DocumentPatch, DocumentUpdate, write};
+use streamkeeper_cluster::rest::bodies::documents::{DocumentHistory, DocumentList, DocumentRevision};
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::{Document, Scope};
 use streamkeeper_coordination::document::VERSION;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::form::encode_component;
+use streamkeeper_net::response::BufferedResponse;
 use streamkeeper_node::live_config;
 use streamkeeper_zookeeper::block_on;
 
 use super::ClusterTarget;
 use super::client::{Client, Idempotence};
 use super::discovery::{self, MetadataSource};
-use super::jobs::{array_field, str_field};
 use crate::Failure;
+use crate::rest_client::Response;
 
 /// The REST path of configuration documents.
 const CONFIG_PATH: &str = "/v1/streamkeeper/config";
@@ -55,8 +58,9 @@ impl DocumentStore {
     pub(crate) fn active_revision(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
-                let response = send_request(client, Method::GET, &document_path(CONFIG_PATH, scope), None)?;
-                Ok((parse_document(&response), response["problem"].as_str().map(str::to_owned)))
+                let revision: DocumentRevision = read(client, &document_path(CONFIG_PATH, scope))?;
+                let problem = revision.problem.clone().flatten();
+                Ok((to_document(revision), problem))
             }
             Self::ZooKeeper(store) => {
                 let followed = block_on(store.find(scope)).map_err(Failure::coordination)?.followed();
@@ -72,7 +76,7 @@ impl DocumentStore {
         match self {
             Self::Rest(client) => {
                 let path = format!("{}?revision={revision}", document_path(CONFIG_PATH, scope));
-                send_request(client, Method::GET, &path, None).map(|response| parse_document(&response))
+                read(client, &path).map(to_document)
             }
             Self::ZooKeeper(store) => {
                 block_on(store.revision(scope, revision)).map_err(Failure::coordination)
@@ -84,13 +88,9 @@ impl DocumentStore {
     pub(crate) fn history(&self, scope: &Scope, limit: usize) -> Result<Vec<Document>, Failure> {
         match self {
             Self::Rest(client) => {
-                let response = send_request(
-                    client,
-                    Method::GET,
-                    &document_path("/v1/streamkeeper/config-history", scope),
-                    None,
-                )?;
-                Ok(array_field(&response, "revisions").take(limit).map(parse_document).collect())
+                let path = document_path("/v1/streamkeeper/config-history", scope);
+                let DocumentHistory { revisions } = read(client, &path)?;
+                Ok(revisions.into_iter().take(limit).map(to_document).collect())
             }
             Self::ZooKeeper(store) => {
                 let history = block_on(store.history(scope, limit)).map_err(Failure::coordination)?;
@@ -118,20 +118,16 @@ impl DocumentStore {
             }
         };
 
-        let response = send_request(client, Method::GET, CONFIG_PATH, None)?;
-        if response.get("in_force").is_none() {
-            return Err(Failure::job(
-                "the JobManager is too old for this request: connect to ZooKeeper directly with \
-                 --zookeeper SERVERS",
-            ));
-        }
-
-        let parse_entry = |entry: &Value| {
-            let scope = Scope::parse(str_field(entry, "scope")).map_err(Failure::coordination)?;
-            let active = entry.get("revision").map(|_| parse_document(entry));
-            Ok(DocumentListEntry { scope, active, problem: entry["problem"].as_str().map(str::to_owned) })
+        let to_entry = |revision: DocumentRevision| {
+            let scope = Scope::parse(&revision.scope).map_err(Failure::coordination)?;
+            let problem = revision.problem.clone().flatten();
+            Ok(DocumentListEntry {
+                scope,
+                problem,
+                active: revision.revision.is_some().then(|| to_document(revision)),
+            })
         };
-        array_field(&response, "in_force").map(parse_entry).collect()
+        read::<DocumentList>(client, CONFIG_PATH)?.in_force.into_iter().map(to_entry).collect()
     }
 
     /// Writes the next revision of a document. Returns the revision's metadata and any warning.
@@ -142,13 +138,7 @@ impl DocumentStore {
     ) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
-                let written = send_request(
-                    client,
-                    Method::PUT,
-                    &document_path(CONFIG_PATH, scope),
-                    Some(&json!(change)),
-                )?;
-                Ok((parse_document(&written), written["warning"].as_str().map(str::to_owned)))
+                write_revision(client, Method::PUT, scope, &json!(change), change.expected_revision.is_some())
             }
             Self::ZooKeeper(store) => {
                 let author = change.author.clone().unwrap_or_default();
@@ -169,9 +159,9 @@ impl DocumentStore {
         match self {
             Self::Rest(client) => {
                 let method = if is_delete { Method::DELETE } else { Method::PATCH };
-                let written =
-                    send_request(client, method, &document_path(CONFIG_PATH, scope), Some(&json!(patch)))?;
-                Ok((parse_document(&written), written["warning"].as_str().map(str::to_owned)))
+                let is_conditional =
+                    is_delete || patch.expected_revision.is_some() || !patch.unset.is_empty();
+                write_revision(client, method, scope, &json!(patch), is_conditional)
             }
             Self::ZooKeeper(store) => {
                 let apply = if is_delete { documents::delete } else { documents::patch };
@@ -196,30 +186,41 @@ fn document_path(route: &str, scope: &Scope) -> String {
     format!("{route}/{}", names.join("/"))
 }
 
-/// Parses a revision from a REST response.
-fn parse_document(response: &Value) -> Document {
+fn to_document(revision: DocumentRevision) -> Document {
     Document {
         v: VERSION,
-        revision: response["revision"].as_u64().unwrap_or_default(),
-        author: str_field(response, "author").to_owned(),
-        time: str_field(response, "time").to_owned(),
-        comment: str_field(response, "comment").to_owned(),
-        schema: response.get("schema").filter(|schema| !schema.is_null()).cloned(),
-        data: response.get("data").cloned().unwrap_or_default(),
+        revision: revision.revision.unwrap_or_default(),
+        author: revision.author.unwrap_or_default(),
+        time: revision.time.unwrap_or_default(),
+        comment: revision.comment.unwrap_or_default(),
+        schema: revision.schema,
+        data: revision.data.unwrap_or_default(),
     }
 }
 
-fn send_request(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
-    // A removal or a conditional write is not idempotent: its retry would conflict with the first attempt.
-    let is_conditional = method == Method::DELETE
-        || body.is_some_and(|body| !body["expected_revision"].is_null() || !body["unset"].is_null());
-    let response = client.send(
-        if is_conditional { Idempotence::NonIdempotent } else { Idempotence::Idempotent },
-        method,
-        path,
-        body,
-    )?;
-    client.parse_response(&response).map_err(|failure| match response.status {
+fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Failure> {
+    let response = client.send(Idempotence::Idempotent, Method::GET, path, None)?;
+    Ok(Response::parse(parse_response(client, &response)?)?.body)
+}
+
+/// Returns the new revision and any warning. A removal or a conditional write `is_conditional`, and is not
+/// retried, because the retry would conflict with the first attempt.
+fn write_revision(
+    client: &Client,
+    method: Method,
+    scope: &Scope,
+    body: &Value,
+    is_conditional: bool,
+) -> Result<(Document, Option<String>), Failure> {
+    let idempotence = if is_conditional { Idempotence::NonIdempotent } else { Idempotence::Idempotent };
+    let response = client.send(idempotence, method, &document_path(CONFIG_PATH, scope), Some(body))?;
+    let written: DocumentRevision = Response::parse(parse_response(client, &response)?)?.body;
+    let warning = written.warning.clone().flatten();
+    Ok((to_document(written), warning))
+}
+
+fn parse_response(client: &Client, response: &BufferedResponse) -> Result<Value, Failure> {
+    client.parse_response(response).map_err(|failure| match response.status {
         // These errors come from the cluster's state, so they are not usage errors.
         StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },
         _ => failure,

@@ -3,7 +3,12 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::jobmanager::view::placement::{
+    PlacementState, PlacementView, TaskManagerPlacement,
+};
+use streamkeeper_cluster::rest::bodies::cluster::{DrainOptions, DrainResponse};
+use streamkeeper_cluster::rest::bodies::variant_name;
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_net::form::encode_component;
 use streamkeeper_text::one_line;
@@ -13,7 +18,7 @@ use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::numbers::format_size;
 use crate::output::progress::WaitIndicator;
-use crate::output::{print, screen};
+use crate::output::screen;
 
 const TASK_MANAGERS_PATH: &str = "/v1/streamkeeper/taskmanagers";
 
@@ -64,20 +69,16 @@ pub(crate) struct UndrainArgs {
 /// Drains a TaskManager, or lists all of them.
 pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let state = client.get(TASK_MANAGERS_PATH)?;
-    let Some(name) = &args.task_manager else {
-        return print(&if args.target.json { format!("{state}\n") } else { format_table(&state) });
-    };
+    let view = client.get_as::<PlacementView>(TASK_MANAGERS_PATH)?;
+    let Some(name) = &args.task_manager else { return args.target.report(&view, &format_table(&view)) };
 
-    let accepted = client.post(&action_path(name, "drain"), &json!({ "force": args.force }))?;
+    let options = DrainOptions { force: args.force };
+    let accepted = client.post_as::<DrainResponse>(&action_path(name, "drain"), &options)?;
     if !args.detached {
-        wait_until_drained(&client, args, name, &accepted)?;
+        wait_until_drained(&client, args, name, &accepted.taskmanagers)?;
     }
-    match (args.target.json, args.detached) {
-        (true, _) => print(&format!("{accepted}\n")),
-        (false, true) => print(&format!("TaskManager {name} is draining.\n")),
-        (false, false) => print(&format!("TaskManager {name} is drained, and can be stopped.\n")),
-    }
+    let state = if args.detached { "draining" } else { "drained, and can be stopped" };
+    args.target.report(&accepted, &format!("TaskManager {name} is {state}.\n"))
 }
 
 /// Lets a drained TaskManager accept slots again.
@@ -85,48 +86,36 @@ pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     client.get(TASK_MANAGERS_PATH)?;
     let response = client.post(&action_path(&args.task_manager, "undrain"), &json!({}))?;
-    match args.target.json {
-        true => print(&format!("{response}\n")),
-        false => print(&format!("TaskManager {} accepts slots again.\n", args.task_manager)),
-    }
+    args.target.report(&response, &format!("TaskManager {} accepts slots again.\n", args.task_manager))
 }
 
 fn action_path(name: &str, action: &str) -> String {
     format!("{TASK_MANAGERS_PATH}/{}/{action}", encode_component(name))
 }
 
-fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 /// Waits until each TaskManager in the drain request is drained or has left the cluster.
-fn wait_until_drained(
-    client: &Client,
-    args: &DrainArgs,
-    name: &str,
-    drain_response: &Value,
-) -> Result<(), Failure> {
+fn wait_until_drained(client: &Client, args: &DrainArgs, name: &str, ids: &[String]) -> Result<(), Failure> {
     let started_at = Instant::now();
     let mut reported_reasons = String::new();
     let mut has_seen_draining = false;
     let indicator = WaitIndicator::start("Draining", args.target.json);
 
     loop {
-        let state = client.get(TASK_MANAGERS_PATH)?;
-        let pending = pending_task_managers(client, &state, drain_response)?;
+        let view: PlacementView = client.get_as(TASK_MANAGERS_PATH)?.body;
+        let pending = pending_task_managers(client, &view, ids)?;
         if pending.is_empty() {
             return Ok(());
         }
 
-        let is_active = pending.iter().flatten().any(|task_manager| task_manager["state"] != "DRAINING");
+        let is_active =
+            pending.iter().flatten().any(|task_manager| task_manager.state != PlacementState::Draining);
         if is_active && has_seen_draining {
             return Err(Failure::job(format!("TaskManager {name} was undrained in the meantime")));
         }
         has_seen_draining |= !is_active && pending.iter().all(Option::is_some);
 
-        let reasons =
-            pending.iter().flatten().flat_map(|task_manager| array_items(&task_manager["waits_for"]));
-        let reasons = reasons.filter_map(Value::as_str).map(one_line).collect::<Vec<_>>().join("; ");
+        let reasons = pending.iter().flatten().flat_map(|task_manager| &task_manager.waits_for);
+        let reasons = reasons.map(|reason| one_line(reason)).collect::<Vec<_>>().join("; ");
         if args.timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             return Err(Failure::job(format!("TaskManager {name} is not drained yet: {reasons}")));
         }
@@ -143,17 +132,15 @@ fn wait_until_drained(
 /// TaskManager has not connected to the new leader yet.
 fn pending_task_managers<'a>(
     client: &Client,
-    state: &'a Value,
-    drain_response: &Value,
-) -> Result<Vec<Option<&'a Value>>, Failure> {
+    view: &'a PlacementView,
+    ids: &[String],
+) -> Result<Vec<Option<&'a TaskManagerPlacement>>, Failure> {
     let mut pending = Vec::new();
-    for id in array_items(&drain_response["taskmanagers"]) {
-        let task_manager = array_items(&state["taskmanagers"]).find(|task_manager| task_manager["id"] == *id);
+    for id in ids {
+        let task_manager = view.taskmanagers.iter().find(|task_manager| task_manager.id == *id);
         let is_pending = match task_manager {
-            Some(task_manager) => task_manager["state"] != "DRAINED",
-            None => {
-                array_items(&client.get("/taskmanagers")?["taskmanagers"]).any(|member| member["id"] == *id)
-            }
+            Some(task_manager) => task_manager.state != PlacementState::Drained,
+            None => client.task_manager_ids()?.contains(id),
         };
         pending.extend(is_pending.then_some(task_manager));
     }
@@ -161,7 +148,7 @@ fn pending_task_managers<'a>(
 }
 
 /// Formats a table of the running TaskManagers, followed by the drained TaskManagers that are not running.
-fn format_table(state: &Value) -> String {
+fn format_table(view: &PlacementView) -> String {
     let line = |[id, state, zone, slots, cpu, bytes]: [&str; 6]| {
         let id = one_line(id);
         let zone = one_line(zone);
@@ -169,28 +156,26 @@ fn format_table(state: &Value) -> String {
     };
 
     let mut text = line(["TASKMANAGER", "STATE", "ZONE", "SLOTS", "CORES", "STATE SIZE"]);
-    for task_manager in array_items(&state["taskmanagers"]) {
-        let field = |key: &str| task_manager[key].as_str().unwrap_or("-");
-        let slots = format!("{}/{}", task_manager["used_slots"], task_manager["slots"]);
-        let cpu = format!(
-            "{:.1}/{}",
-            task_manager["used_cores"].as_f64().unwrap_or_default(),
-            task_manager["cores"]
-        );
-        let bytes = format_size(task_manager["state_bytes"].as_u64().unwrap_or_default());
-        text += &line([field("id"), field("state"), field("zone"), &slots, &cpu, &bytes]);
-        for (key, label) in
-            [("waits_for", "waiting:"), ("problems", "problem:"), ("blocked_jobs", "blocked for job")]
+    for task_manager in &view.taskmanagers {
+        let TaskManagerPlacement { id, zone, waits_for, problems, blocked_jobs, .. } = task_manager;
+        let state = variant_name(task_manager.state);
+        let slots = format!("{}/{}", task_manager.used_slots, task_manager.slots);
+        let cpu = format!("{:.1}/{}", task_manager.used_cores, task_manager.cores);
+        let bytes = format_size(task_manager.state_bytes);
+        text += &line([id, &state, zone.as_deref().unwrap_or("-"), &slots, &cpu, &bytes]);
+        for (label, notes) in
+            [("waiting:", waits_for), ("problem:", problems), ("blocked for job", blocked_jobs)]
         {
-            let notes = array_items(&task_manager[key]).filter_map(Value::as_str);
-            text.extend(notes.map(|note| format!("  {label} {}\n", one_line(note))));
+            text.extend(notes.iter().map(|note| format!("  {label} {}\n", one_line(note))));
         }
     }
 
-    for name in state["drains"].as_object().into_iter().flat_map(|drains| drains.keys()) {
-        let is_named =
-            |task_manager: &Value| task_manager["id"] == *name || task_manager["resource_id"] == *name;
-        if !array_items(&state["taskmanagers"]).any(is_named) {
+    for name in view.drains.keys() {
+        if !view
+            .taskmanagers
+            .iter()
+            .any(|found| found.id == *name || found.resource_id.as_ref() == Some(name))
+        {
             text += &line([name, "DRAINED", "-", "-", "-", "-"]);
         }
     }

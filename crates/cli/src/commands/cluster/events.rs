@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::Value;
+use serde_json::json;
+use streamkeeper_cluster::rest::bodies::cluster::{EventList, MissingJournal};
+use streamkeeper_cluster_common::journal::ClusterEvent;
 use streamkeeper_diagnostics::warn;
 
 use super::client::Client;
@@ -62,7 +64,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
     let mut min_time_ms = i64::MIN;
 
     loop {
-        let response = match client.get(&events_path(job.as_deref(), since, limit)) {
+        let response = match client.get_as::<EventList>(&events_path(job.as_deref(), since, limit)) {
             // With `--follow`, keep polling through a leader failover.
             Err(failure) if has_polled && failure.code == 1 => {
                 warn!(Retry, "{}", failure.message);
@@ -73,12 +75,11 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
         };
 
         if !has_polled && !args.target.json {
-            for missing in response["missing"].as_array().into_iter().flatten() {
-                let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
-                let reason = missing["reason"].as_str().unwrap_or_default();
+            for MissingJournal { jobmanager, reason } in &response.missing {
+                let jobmanager = jobmanager.as_deref().unwrap_or("others");
                 warn!(NoEffect, "the journal of {jobmanager} is unavailable: {reason}");
             }
-            if !args.follow && response["events"].as_array().is_none_or(Vec::is_empty) {
+            if !args.follow && response.events.is_empty() {
                 return print("No events.\n");
             }
             print(TABLE_HEADER)?;
@@ -87,19 +88,15 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
             return print(&format!("{response}\n"));
         }
 
-        for event in response["events"].as_array().into_iter().flatten() {
-            let key = (
-                event["time_ms"].as_i64().unwrap_or_default(),
-                event["jobmanager"].as_str().unwrap_or_default().to_owned(),
-                event["seq"].as_u64().unwrap_or_default(),
-            );
+        for event in &response.events {
+            let key = (event.time_ms, event.jobmanager.clone(), event.seq);
             if !has_polled && min_time_ms == i64::MIN {
                 // Later polls must skip events older than the requested last N.
                 min_time_ms = key.0;
             }
             since = since.max(Some(key.0 - OVERLAP_MS));
             if key.0 >= min_time_ms && printed.insert(key) {
-                print(&if args.target.json { format!("{event}\n") } else { format_event(event) })?;
+                args.target.report(&json!(event), &format_event(event))?;
             }
         }
 
@@ -128,10 +125,8 @@ fn resolve_job_id(client: &Client, prefix: &str) -> Result<String, Failure> {
     if let Some(job) = client.find_job(prefix)? {
         return Ok(job);
     }
-    let response = client.get(&events_path(None, None, FOLLOW_LIMIT))?;
-    let job_id = |event: &Value| event["job"].as_str().map(str::to_owned);
-    let jobs: BTreeSet<String> =
-        response["events"].as_array().into_iter().flatten().filter_map(job_id).collect();
+    let EventList { events, .. } = client.get_as(&events_path(None, None, FOLLOW_LIMIT))?.body;
+    let jobs: BTreeSet<String> = events.into_iter().map(|event| event.job).collect();
     let jobs = jobs.into_iter().map(|id| (id, String::new(), String::new()));
     job_ids::unique_match(prefix, jobs)?.ok_or_else(|| job_ids::no_match_error(prefix))
 }
@@ -139,37 +134,24 @@ fn resolve_job_id(client: &Client, prefix: &str) -> Result<String, Failure> {
 const TABLE_HEADER: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
 
 /// Formats an event as one line of the table.
-fn format_event(event: &Value) -> String {
-    let text = |key: &str| event[key].as_str().unwrap_or_default();
-    let time = chrono::DateTime::from_timestamp_millis(event["time_ms"].as_i64().unwrap_or_default());
+fn format_event(event: &ClusterEvent) -> String {
+    let time = chrono::DateTime::from_timestamp_millis(event.time_ms);
     let time = time.map_or_else(String::new, |time| time.format("%Y-%m-%d %H:%M:%S%.3f").to_string());
-    let epoch =
-        event["epoch"].as_u64().filter(|epoch| *epoch > 0).map_or_else(|| "-".into(), |e| e.to_string());
-    let job = text("job").get(..8).unwrap_or("-");
-
-    let mut description = [text("subject"), text("reason")]
-        .iter()
-        .filter(|t| !t.is_empty())
-        .copied()
-        .collect::<Vec<_>>()
-        .join(": ");
-    if description.is_empty() {
-        description.push('-');
-    }
-
-    let actor = match text("actor") {
-        "" => text("jobmanager"),
-        actor => actor,
+    let epoch = if event.epoch > 0 { event.epoch.to_string() } else { "-".into() };
+    let job = event.job.get(..8).unwrap_or("-");
+    let description = match (event.subject.as_str(), event.reason.as_str()) {
+        ("", "") => "-".to_owned(),
+        (text, "") | ("", text) => text.to_owned(),
+        (subject, reason) => format!("{subject}: {reason}"),
     };
+    let actor = if event.actor.is_empty() { &event.jobmanager } else { &event.actor };
 
-    let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {description} [{actor}]", text("kind"));
+    let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {description} [{actor}]", event.kind.name());
     line.replace('\n', " ") + "\n"
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -178,10 +160,11 @@ mod tests {
             "seq": 4, "time_ms": 1_764_000_000_123i64, "epoch": 2, "jobmanager": "jobmanager-1", "kind": "job-restarting",
             "job": "26b91b04e029bb63134ba1cb05e9feb0", "subject": "hourly", "reason": "a\nb",
         });
+        let event: ClusterEvent = serde_json::from_value(event).expect("the event should parse");
         assert_eq!(
             format_event(&event),
             "2025-11-24 16:00:00.123      2  job-restarting            26b91b04  hourly: a b [jobmanager-1]\n"
         );
-        assert!(format_event(&json!({})).contains("  -  "));
+        assert!(format_event(&ClusterEvent { epoch: 0, ..event }).contains("  -  "));
     }
 }

@@ -8,6 +8,7 @@ use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_cluster::gc::{
     GcFinding, GcOptions, GcVerdict, NeededCheckpoints, find as find_orphans, find_by, remove,
 };
+use streamkeeper_cluster::rest::bodies::checkpoints::NeededCheckpointList;
 use streamkeeper_coordination::Cluster;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
@@ -71,10 +72,7 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
 
 /// Fetches the checkpoints that jobs still need from a JobManager.
 fn fetch_needed_checkpoints(client: &Client) -> Result<Vec<NeededCheckpoints>, Failure> {
-    let parse_error = |error| {
-        Failure::job(format!("cannot parse the list of needed checkpoints, so nothing was deleted: {error}"))
-    };
-    serde_json::from_value(client.get(NEEDED_CHECKPOINTS_PATH)?["needed"].take()).map_err(parse_error)
+    Ok(client.get_as::<NeededCheckpointList>(NEEDED_CHECKPOINTS_PATH)?.body.needed)
 }
 
 fn find_orphans_via_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<GcFinding>, Failure> {

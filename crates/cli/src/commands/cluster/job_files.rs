@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
 use streamkeeper_cluster::job_files::{PackedFile, set_files};
+use streamkeeper_cluster::rest::bodies::catalog::{FileLimits, UploadRequest};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_node::sql::job_files::{collect, uses_files};
 
@@ -16,7 +16,7 @@ const FILES_PATH: &str = "/v1/streamkeeper/files";
 
 /// The cluster's limit for the files of one job, unless it accepts none.
 pub(super) fn max_bytes(client: &Client) -> Result<Option<u64>, Failure> {
-    Ok(client.get(FILES_PATH)?["max_bytes"].as_u64().filter(|bytes| *bytes > 0))
+    Ok(Some(client.get_as::<FileLimits>(FILES_PATH)?.max_bytes).filter(|bytes| *bytes > 0))
 }
 
 /// Uploads the files of a job's UDFs, and lists them in its spec.
@@ -29,7 +29,8 @@ pub(super) fn upload(client: &Client, spec: &mut JobSpec) -> Result<(), Failure>
     let files = collect(spec, max_bytes).map_err(Failure::usage)?;
     let chunks: BTreeMap<&str, &[u8]> = files.iter().flat_map(PackedFile::chunks).collect();
     for (digest, chunk) in chunks {
-        client.post(FILES_PATH, &json!({ "digest": digest, "data": STANDARD.encode(chunk) }))?;
+        client
+            .post(FILES_PATH, &UploadRequest { digest: digest.to_owned(), data: STANDARD.encode(chunk) })?;
     }
     set_files(spec, &files.iter().map(|packed| packed.file().clone()).collect::<Vec<_>>());
     Ok(())

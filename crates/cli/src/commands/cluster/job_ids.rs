@@ -4,7 +4,6 @@ use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::client::Client;
-use super::jobs::{array_field, is_terminal_state, str_field};
 use crate::Failure;
 
 /// Number of digits in a full job id.
@@ -35,15 +34,12 @@ impl Client {
         if job.len() == JOB_ID_DIGITS && is_id_prefix(job) {
             return Ok(Some(job.to_ascii_lowercase()));
         }
-        let overview = self.get("/jobs/overview")?;
-        let mut jobs = Vec::from_iter(array_field(&overview, "jobs"));
-        jobs.sort_by_key(|job| job["start-time"].as_i64());
-        let text = |job: &serde_json::Value, key: &str| str_field(job, key).to_owned();
-        unique_match(
-            job,
-            jobs.into_iter().map(|job| (text(job, "jid"), text(job, "state"), text(job, "name"))),
-        )
+        unique_match(job, self.jobs()?.into_iter().map(|job| (job.jid, job.state.to_string(), job.name)))
     }
+}
+
+fn is_terminal_state(state: &str) -> bool {
+    matches!(state, "FINISHED" | "FAILED" | "CANCELED")
 }
 
 /// The error for a word that matches no job.

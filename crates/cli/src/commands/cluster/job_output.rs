@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-use streamkeeper_cluster_common::logs::printed_by;
+use streamkeeper_cluster::rest::bodies::cluster::LogList;
+use streamkeeper_cluster::rest::bodies::job_details::{JobDetails, SubtaskDetails};
+use streamkeeper_cluster_common::logs::{LogFile, printed_by};
 
 use super::client::Client;
-use super::jobs::{array_field, int_field, is_terminal_state, str_field};
 use crate::Failure;
 use crate::output::progress::WaitIndicator;
 use crate::output::{print, print_verbatim};
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct JobOutputReader {
     file_suffix: String,
     /// The read offset and the trailing partial line of each TaskManager's file.
-    cursors: BTreeMap<String, (i64, Vec<u8>)>,
+    cursors: BTreeMap<String, (u64, Vec<u8>)>,
     last_poll: Option<Instant>,
 }
 
@@ -33,41 +33,33 @@ impl JobOutputReader {
         Self { file_suffix: format!(".{}", printed_by(job)), cursors: BTreeMap::new(), last_poll: None }
     }
 
-    /// Prints new output from each TaskManager that runs or ran the job's tasks. `job` is the response of
-    /// `/v1/streamkeeper/jobs/ID`.
+    /// Prints new output from each TaskManager that runs or ran the job's tasks.
     pub(super) fn print_new_output(
         &mut self,
         client: &Client,
-        job: &Value,
+        job: &JobDetails,
         indicator: &WaitIndicator,
     ) -> Result<(), Failure> {
-        if !is_terminal_state(str_field(job, "state"))
-            && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL)
-        {
+        if !job.state.is_terminal() && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return Ok(());
         }
         self.last_poll = Some(Instant::now());
 
-        for subtask in array_field(job, "vertices").flat_map(|vertex| array_field(vertex, "subtasks")) {
-            let task_manager = str_field(subtask, "taskmanager");
+        for SubtaskDetails { taskmanager: task_manager, .. } in job.subtasks() {
             if !task_manager.is_empty() && !self.cursors.contains_key(task_manager) {
-                self.cursors.insert(task_manager.to_owned(), (0, Vec::new()));
+                self.cursors.insert(task_manager.clone(), (0, Vec::new()));
             }
         }
 
         for (task_manager, (offset, partial_line)) in &mut self.cursors {
             // Skip a TaskManager that has left the cluster.
-            let Ok(Some(listing)) = client.get_optional(&format!("/taskmanagers/{task_manager}/logs")) else {
-                continue;
-            };
-            let Some(file) = array_field(&listing, "logs")
-                .find(|file| str_field(file, "name").ends_with(&self.file_suffix))
+            let Ok(Some(LogList { logs })) =
+                client.get_optional(&format!("/taskmanagers/{task_manager}/logs"))
             else {
                 continue;
             };
-
-            let name = str_field(file, "name");
-            let size = int_field(file, "size");
+            let file = logs.into_iter().find(|file| file.name.ends_with(&self.file_suffix));
+            let Some(LogFile { name, size, .. }) = file else { continue };
             if size < *offset {
                 crate::output::screen::print_message(&format!(
                     "{task_manager} prints faster than its output can be fetched: some lines are missing here"
@@ -84,7 +76,7 @@ impl JobOutputReader {
                     break;
                 }
 
-                *offset += i64::try_from(bytes.len()).unwrap_or(i64::MAX);
+                *offset += bytes.len() as u64;
                 partial_line.extend_from_slice(&bytes);
                 let end = partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
                 let lines: Vec<u8> = partial_line.drain(..end).collect();

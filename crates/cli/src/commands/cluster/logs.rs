@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::cluster::{JobManagerStatus, LogList};
 use streamkeeper_diagnostics::{OptIn, warn};
 
 use super::client::Client;
@@ -158,8 +159,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
 
 /// Returns the id of the leading JobManager. The selector `jobmanager` refers to its log.
 fn leader_id(client: &Client) -> Option<String> {
-    let response = client.get("/v1/streamkeeper/leader").ok()?;
-    response["leader"]["id"].as_str().map(str::to_owned)
+    Some(client.get_as::<JobManagerStatus>("/v1/streamkeeper/leader").ok()?.body.leader?.id)
 }
 
 /// Expands a job's name or id prefix, and returns other words unchanged. A matching process takes precedence.
@@ -167,9 +167,7 @@ fn expand_job_prefix(client: &Client, word: &str) -> Result<String, Failure> {
     if word == "jobmanager" {
         return Ok(word.to_owned());
     }
-    let response = client.get("/taskmanagers")?;
-    let mut ids = response["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
-    if ids.any(|id| id.starts_with(word)) {
+    if client.task_manager_ids()?.iter().any(|id| id.starts_with(word)) {
         return Ok(word.to_owned());
     }
     if job_ids::is_id_prefix(word) {
@@ -209,8 +207,8 @@ fn select_sources(
         return Ok(vec![jobmanager()]);
     }
 
-    let response = client.get("/taskmanagers")?;
-    let ids = response["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
+    let ids = client.task_manager_ids()?;
+    let ids = ids.iter().map(String::as_str);
     let task_manager = |id: &str| source(id, format!("/taskmanagers/{id}"));
     let Some(process) = process else {
         let jobmanagers = if args.local { Vec::new() } else { vec![jobmanager()] };
@@ -240,23 +238,20 @@ fn seek_to_tail(
 ) -> Result<(), Failure> {
     let suffix = if args.stdout { ".out" } else { ".log" };
     let local = if args.local { "?local=true" } else { "" };
-    let listed = client.get(&format!("{}/logs{local}", source.path))?;
-    let mut files = listed["logs"].as_array().into_iter().flatten();
-    let log_file = files.find(|file| file["name"].as_str().is_some_and(|name| name.ends_with(suffix)));
-    let Some(log_file) = log_file else {
+    let LogList { logs } = client.get_as(&format!("{}/logs{local}", source.path))?.body;
+    let Some(log_file) = logs.iter().find(|file| file.name.ends_with(suffix)) else {
         let why = format!("{} writes no log file; set env.log.dir to enable one", source.name);
         return Err(Failure::job(why));
     };
 
     source.partial_line.clear();
-    source.read_path = format!("{}/logs/{}", source.path, log_file["name"].as_str().unwrap_or_default());
+    source.read_path = format!("{}/logs/{}", source.path, log_file.name);
     source.read_path.push_str(if args.local { "?local=true&from=" } else { "?from=" });
 
     let tail_bytes = (args.lines as u64).saturating_mul(BYTES_PER_LINE).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
     // One job's lines may be sparse, so read as much as possible.
     let tail_bytes = if job.is_some() { MAX_READ_BYTES } else { tail_bytes };
-    let size = log_file["size"].as_u64().unwrap_or_default();
-    source.offset = size.saturating_sub(tail_bytes);
+    source.offset = log_file.size.saturating_sub(tail_bytes);
     if source.offset > 0 {
         // Skip the partial first line.
         let bytes = client.get_bytes(&format!("{}{}", source.read_path, source.offset))?;

@@ -39,6 +39,7 @@ mod pipeline;
 mod program;
 mod query;
 mod remote;
+mod requests;
 mod rerun;
 mod rescale;
 mod roles;
@@ -49,7 +50,7 @@ mod script_args;
 mod settings;
 mod state_rows;
 mod submit;
-pub(crate) mod tables;
+mod tables;
 mod time_argument;
 mod upgrade;
 mod verify;
@@ -83,6 +84,7 @@ pub(crate) use self::submit::describe_submission;
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
 pub(crate) use self::verify::{VerifyArgs, verify};
 use crate::Failure;
+use crate::output::print;
 use streamkeeper_dataflow::config::Config;
 
 pub(crate) use self::run::{RunArgs, run};
@@ -100,6 +102,13 @@ pub(crate) struct ClusterTarget {
     /// Print the output as JSON.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+impl ClusterTarget {
+    /// Prints `json` as a line with `--json`, and otherwise `text`.
+    fn report(&self, json: &dyn std::fmt::Display, text: &str) -> Result<(), Failure> {
+        if self.json { print(&format!("{json}\n")) } else { print(text) }
+    }
 }
 
 /// Loads the configuration file, then applies `--set`. Cluster process keys are accepted.

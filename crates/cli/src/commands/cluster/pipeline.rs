@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::name_conflict_reason;
+use streamkeeper_cluster::rest::bodies::jobs::{JobList, JobSummary};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
@@ -14,7 +15,7 @@ use streamkeeper_sql::session::Session;
 
 use super::catalog::{self, INSPECT_PATH};
 use super::client::Client;
-use super::jobs::{array_field, str_field};
+use super::jobs::str_field;
 use super::submit::{describe_submission, plan_submissions, submit, wait_for_job};
 use super::upgrade::{print_outcome, wait_for_first_checkpoint, wait_for_outcome};
 use super::{ClusterTarget, settings};
@@ -130,9 +131,7 @@ pub(super) fn expand_and_submit(
 
     // The job's SQL depends on when it was expanded, so a repeated submission is recognized by its id and name.
     if let Some(id) = &job_id
-        && client
-            .get(&format!("/v1/streamkeeper/jobs/{id}"))
-            .is_ok_and(|job| job["name"] == pipeline.definition.name)
+        && client.job(id).is_ok_and(|job| job.name == pipeline.definition.name)
     {
         return Ok((id.clone(), json!({ "jobid": id, "already": true })));
     }
@@ -170,10 +169,10 @@ pub(crate) fn pipeline_spec(
 /// The id of the live job that runs this pipeline. Fails if a different job has its name.
 fn find_running(pipeline: &Pipeline, client: &Client, resnapshots: bool) -> Result<Option<String>, Failure> {
     let name = &pipeline.definition.name;
-    let jobs = client.get("/v1/streamkeeper/jobs")?;
+    let JobList::<JobSummary> { jobs } = client.get_as("/v1/streamkeeper/jobs")?.body;
     let mut conflict = None;
-    for job in array_field(&jobs, "jobs").filter(|job| job["is_named"] == true && job["name"] == *name) {
-        let id = str_field(job, "jobid");
+    for job in jobs.iter().filter(|job| job.is_named && job.name == *name) {
+        let id = job.jobid.as_str();
         let body = json!({ "definition": pipeline.definition, "dry_run": true });
         let compared = client.post(&format!("/v1/streamkeeper/jobs/{id}/pipeline"), &body)?;
         if compared["has_ended"] == true {

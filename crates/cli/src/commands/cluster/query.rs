@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
+use streamkeeper_cluster::rest::bodies::jobs::JobStatusInfo;
+use streamkeeper_cluster::rest::bodies::queries::QueryResults;
 use streamkeeper_connector_api::collect::RowConsumer;
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_diagnostics::{relay_warning, warn};
 use streamkeeper_net::backoff::Backoff;
 
 use super::client::Client;
-use super::jobs::{array_field, format_notice, str_field};
+use super::jobs::format_notice;
 use super::submit;
 use crate::Failure;
 use crate::output::messages::{self, Message};
@@ -49,19 +50,6 @@ pub(crate) enum QueryEnd {
     Finished,
     /// The consumer stopped early.
     StoppedEarly,
-}
-
-/// The JobManager's response to a request for a query's rows.
-#[derive(Deserialize)]
-struct ResultsResponse {
-    state: String,
-    attempt: Option<u32>,
-    batches: Vec<String>,
-    /// The position of the next batch to request.
-    next: u64,
-    ended: bool,
-    error: Option<String>,
-    problems: Vec<String>,
 }
 
 /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `should_stop` returns true.
@@ -115,28 +103,22 @@ pub(super) fn follow(
 
 /// Logs each of the job's warnings once, as a local query does.
 struct NoticeLog {
-    path: String,
+    job: String,
     last_poll: Instant,
     logged: BTreeSet<String>,
 }
 
 impl NoticeLog {
     fn new(job: &str) -> Self {
-        Self {
-            path: format!("/v1/streamkeeper/jobs/{job}"),
-            last_poll: Instant::now(),
-            logged: BTreeSet::new(),
-        }
+        Self { job: job.to_owned(), last_poll: Instant::now(), logged: BTreeSet::new() }
     }
 
     fn poll(&mut self, client: &Client) {
         self.last_poll = Instant::now();
         // Ignore a failure: if the JobManager is unreachable, the next request for rows reports it.
-        let Ok(job) = client.get(&self.path) else { return };
-        for notice in array_field(&job, "notices") {
-            if self.logged.len() < submit::MAX_NOTICES
-                && self.logged.insert(str_field(notice, "text").to_owned())
-            {
+        let Ok(job) = client.job(&self.job) else { return };
+        for notice in &job.notices {
+            if self.logged.len() < submit::MAX_NOTICES && self.logged.insert(notice.text.clone()) {
                 relay_warning!("{}", format_notice(notice).trim_start_matches("warning: "));
             }
         }
@@ -182,11 +164,12 @@ impl Query {
 
     /// Cancels the job unless it has ended.
     fn cancel(&self, client: &Client) {
-        let cancelled = client.get_optional(&format!("/jobs/{}/status", self.job)).and_then(|status| {
-            match status.as_ref().and_then(|status| status["status"].as_str()) {
-                None | Some("FINISHED" | "FAILED" | "CANCELED" | "CANCELLING") => Ok(()),
-                Some(_) => client.patch(&format!("/jobs/{}?mode=cancel", self.job)).map(drop),
+        let status = client.get_optional::<JobStatusInfo>(&format!("/jobs/{}/status", self.job));
+        let cancelled = status.and_then(|status| match status.map(|info| info.status) {
+            Some(state) if !state.is_terminal() && state != JobState::Cancelling => {
+                client.cancel_job(&self.job).map(drop)
             }
+            _ => Ok(()),
         });
         if let Err(failure) = cancelled {
             let reason = failure.reason();
@@ -211,10 +194,7 @@ impl Query {
         let mut notice_printed = false;
 
         while !should_stop() {
-            let response: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
-                .map_err(|e| {
-                    Failure::job(format!("cannot parse the JobManager's response with the query's rows: {e}"))
-                })?;
+            let response: QueryResults = client.get_as(&self.path(attempt, ""))?.body;
 
             for batch in &response.batches {
                 rows.rows(decode_batch(batch)?).map_err(Failure::job)?;
@@ -229,16 +209,16 @@ impl Query {
                 return Ok(QueryEnd::Finished);
             }
 
-            if response.state == "FAILED" || notices.last_poll.elapsed() >= NOTICE_POLL_INTERVAL {
+            if response.state == JobState::Failed || notices.last_poll.elapsed() >= NOTICE_POLL_INTERVAL {
                 notices.poll(client);
             }
-            match response.state.as_str() {
-                "FAILED" => {
+            match response.state {
+                JobState::Failed => {
                     let cause = response.error.unwrap_or_else(|| "the cause is unknown".into());
                     return Err(Failure::job(format!("the query failed: {cause}")));
                 }
-                state @ ("CANCELED" | "FINISHED") if !should_stop() => {
-                    let verb = if state == "CANCELED" { "cancelled" } else { "stopped" };
+                state @ (JobState::Canceled | JobState::Finished) if !should_stop() => {
+                    let verb = if state == JobState::Canceled { "cancelled" } else { "stopped" };
                     return Err(Failure::job(format!(
                         "the query was {verb} before all its rows were fetched"
                     )));

@@ -21,7 +21,6 @@ use streamkeeper_sql_parser::parser::Statement;
 
 use super::analyze::analyze;
 use super::client::Client;
-use super::jobs::{int_field, str_field};
 use super::query::{self, QueryEnd};
 use super::submit::Submission;
 use super::{ClusterTarget, catalog, submit, write};
@@ -187,19 +186,12 @@ impl RemoteCluster {
 
     /// Returns the id, name, state and start time of each job.
     pub(crate) fn job_rows(&self) -> Result<Vec<[String; 4]>, Failure> {
-        let overview = self.client.get("/jobs/overview")?;
-        let jobs = overview.get("jobs").and_then(Value::as_array);
-        let mut jobs: Vec<&Value> = jobs.into_iter().flatten().collect();
-        jobs.sort_by_key(|job| int_field(job, "start-time"));
-        let row = |job: &&Value| {
-            let [id, name, state] = ["jid", "name", "state"].map(|key| str_field(job, key).to_owned());
-            [id, name, state, time(int_field(job, "start-time"))]
-        };
-        Ok(jobs.iter().map(row).collect())
+        let jobs = self.client.jobs()?.into_iter();
+        Ok(jobs.map(|job| [job.jid, job.name, job.state.to_string(), time(job.start_time)]).collect())
     }
 
     /// Cancels a job.
     pub(crate) fn cancel(&self, job: &str) -> Result<(), Failure> {
-        self.client.patch(&format!("/jobs/{job}?mode=cancel")).map(drop)
+        self.client.cancel_job(job).map(drop)
     }
 }

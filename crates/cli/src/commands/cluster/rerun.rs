@@ -1,13 +1,14 @@
 //! `streamkeeper rerun`: resumes a job from its last checkpoint.
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::UpgradeState;
+use streamkeeper_cluster::rest::bodies::job_details::{CheckpointSummary, JobDetails};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_node::timestamp::time;
 
 use super::client::Client;
-use super::jobs::{array_field, str_field};
 use super::upgrade::{print_resumed, print_warnings, wait_for_outcome};
 use super::{ClusterTarget, configuration};
 use crate::Failure;
@@ -50,14 +51,14 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
         body["reset_event_time"] = config.get(RESET_EVENT_TIME).into();
     }
     let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
-    print_warnings(&response);
+    print_warnings(&super::upgrade::warnings_of(&response));
     if response["jobid"] != job {
         return print_resumed(&args.target, &response);
     }
 
     let outcome = wait_for_outcome(&client, &args.target, &job, &id)?;
-    if outcome["state"] != "COMPLETED" {
-        return Err(Failure::job(format!("job {job} still fails: {}", str_field(&outcome, "reason"))));
+    if outcome.state != UpgradeState::Completed {
+        return Err(Failure::job(format!("job {job} still fails: {}", outcome.reason_text())));
     }
     print(&if args.target.json {
         format!("{response}\n")
@@ -67,17 +68,16 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
 }
 
 /// Says where the state of a failed or cancelled job is, and how to resume it. Empty if the job had no state.
-pub(super) fn resume_advice(id: &str, job: &Value) -> String {
-    let checkpoints = &job["checkpoints"];
-    let expires_ms = checkpoints["expires_ms"].as_i64();
-    let Some(path) = array_field(checkpoints, "paths").filter_map(Value::as_str).last() else {
+pub(super) fn resume_advice(id: &str, job: &JobDetails) -> String {
+    let CheckpointSummary { paths, expires_ms, .. } = &job.checkpoints;
+    let Some(path) = paths.last() else {
         let deleted = "Its checkpoints were deleted, as its retention settings ask.\n";
         return if expires_ms.is_some() { deleted.to_owned() } else { String::new() };
     };
 
     let until = expires_ms.map(|at| format!(" until {}", time(at))).unwrap_or_default();
     let mut advice = format!("Its last checkpoint is retained{until}: {path}\n");
-    if job["can_rerun"] == true {
+    if job.can_rerun {
         advice += &format!(
             "To resume it: `streamkeeper rerun {id}`, or with new SQL: `streamkeeper upgrade {id} -f FILE`\n"
         );

@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::json;
+use streamkeeper_cluster::rest::bodies::job_details::{JobDetails, SubtaskDetails};
+use streamkeeper_cluster::rest::bodies::jobs::{ParallelismBounds, ResourceRequirements, VertexRequirement};
 
 use super::client::Client;
-use super::jobs::{is_terminal_state, str_field};
 use super::waiting::WaitReporter;
 use super::{ClusterTarget, configuration, savepoint};
 use crate::Failure;
-use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 
@@ -47,21 +47,18 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
         wait_for_parallelism(&client, args, &job)?;
     }
 
-    if args.target.json {
-        return print(&format!("{}\n", json!({ "jobid": job, "parallelism": args.parallelism })));
-    }
     let verb = if args.detached { "will run" } else { "runs" };
-    print(&format!("Job {job} {verb} at parallelism {}.\n", args.parallelism))
+    let text = format!("Job {job} {verb} at parallelism {}.\n", args.parallelism);
+    args.target.report(&json!({ "jobid": job, "parallelism": args.parallelism }), &text)
 }
 
-/// The resource requirements that give all vertices of `current` this upper bound.
-fn with_upper_bound(current: &Value, parallelism: u32) -> Map<String, Value> {
-    let mut requested = current.as_object().cloned().unwrap_or_default();
-    for vertex in requested.values_mut() {
-        let lower = vertex["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(parallelism.into());
-        *vertex = json!({ "parallelism": { "lowerBound": lower, "upperBound": parallelism } });
+/// Gives all vertices this upper bound.
+fn with_upper_bound(mut requirements: ResourceRequirements, upper_bound: i64) -> ResourceRequirements {
+    for VertexRequirement { parallelism } in requirements.values_mut() {
+        let lower_bound = Some(parallelism.lower_bound.unwrap_or(1).clamp(1, upper_bound));
+        *parallelism = ParallelismBounds { lower_bound, upper_bound };
     }
-    requested
+    requirements
 }
 
 /// Stores the job's new resource requirements. They name its vertices, which a leader knows only once it has
@@ -72,12 +69,12 @@ fn request_parallelism(client: &Client, job: &str, parallelism: u32) -> Result<(
     let mut rejected = None;
     let mut has_reported = false;
     loop {
-        let requested = with_upper_bound(&client.get(&path)?, parallelism);
+        let requested = with_upper_bound(client.get_as(&path)?.body, parallelism.into());
         let is_last_attempt = rejected.as_ref() == Some(&requested)
             || Instant::now() >= deadline
-            || is_terminal_state(str_field(&client.get(&format!("/jobs/{job}/status"))?, "status"));
+            || client.job_state(job)?.is_terminal();
         if is_last_attempt || !requested.is_empty() {
-            match client.put(&path, &json!(requested)) {
+            match client.put(&path, &requested) {
                 // The leader or the plan may have changed between the two requests.
                 Err(_) if !is_last_attempt => rejected = Some(requested),
                 result => return result.map(drop),
@@ -97,29 +94,20 @@ fn wait_for_parallelism(client: &Client, args: &RescaleArgs, id: &str) -> Result
     let mut reporter = WaitReporter::new(client, id, "rescale");
     let indicator = WaitIndicator::start("Rescaling", args.target.json);
     loop {
-        let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
-        match job.get("state").and_then(Value::as_str).unwrap_or_default() {
-            state @ ("FINISHED" | "CANCELED" | "FAILED") => {
-                return Err(Failure::job(format!("job {id} has ended in the meantime: {state}")));
-            }
-            _ if runs_at_parallelism(&job, args.parallelism) => return Ok(()),
-            _ => {}
+        let job = client.job(id)?;
+        if job.state.is_terminal() {
+            return Err(Failure::job(format!("job {id} has ended in the meantime: {}", job.state)));
+        }
+        if runs_at_parallelism(&job, args.parallelism) {
+            return Ok(());
         }
 
         reporter.poll(&indicator);
-        savepoint::show_progress(client, &format!("/jobs/{id}"), &indicator);
+        savepoint::show_progress(client, id, &indicator);
     }
 }
 
-fn runs_at_parallelism(job: &Value, parallelism: u32) -> bool {
-    let vertices = || job.get("vertices").and_then(Value::as_array).into_iter().flatten();
-    let subtasks = || {
-        vertices().flat_map(|vertex| vertex.get("subtasks").and_then(Value::as_array).into_iter().flatten())
-    };
-    let has_started = |subtask: &Value| {
-        matches!(subtask.get("state").and_then(Value::as_str), Some("RUNNING" | "FINISHED"))
-    };
-    job.get("parallelism").and_then(Value::as_u64) == Some(u64::from(parallelism))
-        && subtasks().next().is_some()
-        && subtasks().all(has_started)
+fn runs_at_parallelism(job: &JobDetails, parallelism: u32) -> bool {
+    let has_started = |subtask: &SubtaskDetails| matches!(subtask.state.as_str(), "RUNNING" | "FINISHED");
+    job.parallelism == parallelism && job.subtasks().next().is_some() && job.subtasks().all(has_started)
 }

@@ -5,7 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::rest::bodies::checkpoints::{
+    CheckpointList, CheckpointRequest, CheckpointStatistics, CheckpointStatus, DisposalRequest,
+    OperationResult, OperationStatus, SavepointRequest, StopRequest, TriggerResponse,
+};
+use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::location::without_scheme;
 use streamkeeper_dataflow::config::foreign_scheme;
@@ -16,14 +21,18 @@ use super::rerun::resume_advice;
 use super::waiting::WaitReporter;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
-use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::rest_client::Response;
 
 /// How often the operation's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How many leader failovers an operation on a job survives.
 const MAX_LEADER_CHANGES: usize = 3;
+
+/// Only the leader that started an operation tracks its status.
+const UNKNOWN_OUTCOME: &str =
+    "the leading JobManager has changed, and the new one does not know the outcome of this request";
 
 /// The arguments of `streamkeeper savepoint`.
 #[derive(Args, Debug)]
@@ -114,17 +123,13 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
         None => {
             let take = &args.take;
             let client = Client::new(&take.target, &configuration(&take.target.set)?)?;
-            let path = format!(
-                "/jobs/{}/savepoints",
-                client.resolve_job_id(take.job.as_deref().unwrap_or_default())?
-            );
-            let body = json!({ "target-directory": optional_absolute_path(take.directory.as_deref())? });
+            let job = client.resolve_job_id(take.job.as_deref().unwrap_or_default())?;
+            let directory = optional_absolute_path(take.directory.as_deref())?;
             let indicator = WaitIndicator::start("Savepoint", take.target.json);
-            let result = run_async_operation(&client, &path, &path, body, &indicator)?;
+            let result =
+                run_job_operation(&client, &job, &JobOperation::Savepoint { directory }, &indicator)?;
             drop(indicator);
-            print_result(&take.target, &result, || {
-                format!("Savepoint completed. Path: {}\n", location(&result))
-            })
+            take.target.report(&json!(result), &format!("Savepoint completed. Path: {}\n", location(&result)))
         }
     }
 }
@@ -133,67 +138,60 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
 pub(crate) fn stop(args: &StopArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
-    let details = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}"))?.unwrap_or_default();
-    if details["state"] == "FAILED" && !args.drain {
-        let checkpoint = details["checkpoints"]["paths"].as_array().and_then(|paths| paths.last());
+    let details = client.optional_job(&job)?.unwrap_or_default();
+    if details.state == JobState::Failed && !args.drain {
         let text =
-            || format!("Job {job} has failed, so it is stopped already.\n{}", resume_advice(&job, &details));
-        return print_result(&args.target, &json!({ "location": checkpoint }), text);
+            format!("Job {job} has failed, so it is stopped already.\n{}", resume_advice(&job, &details));
+        return args.target.report(&json!({ "location": details.checkpoints.paths.last() }), &text);
     }
 
-    let job_path = |action: &str| format!("/jobs/{job}/{action}");
-    let body = json!({ "targetDirectory": optional_absolute_path(args.savepoint_path.as_deref())?, "drain": args.drain });
+    let directory = optional_absolute_path(args.savepoint_path.as_deref())?;
     let indicator = WaitIndicator::start(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
-    let result = run_async_operation(&client, &job_path("stop"), &job_path("savepoints"), body, &indicator)?;
+    let result =
+        run_job_operation(&client, &job, &JobOperation::Stop { directory, drain: args.drain }, &indicator)?;
     drop(indicator);
-    print_result(&args.target, &result, || match location(&result) {
+    let text = match location(&result) {
         "" => format!(
             "Job {job} was cancelled: it could take no savepoint, and had no checkpoint. `streamkeeper rerun \
              {job}` starts it from the beginning.\n"
         ),
         savepoint => format!("Job {job} has finished. Savepoint: {savepoint}\n"),
-    })
+    };
+    args.target.report(&json!(result), &text)
 }
 
 /// Takes a checkpoint.
 pub(crate) fn checkpoint(args: &CheckpointArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
-    let path = format!("/jobs/{job}/checkpoints");
     let indicator = WaitIndicator::start("Checkpoint", args.target.json);
-    let result = run_async_operation(&client, &path, &path, json!({}), &indicator)?;
+    let result = run_job_operation(&client, &job, &JobOperation::Checkpoint, &indicator)?;
     drop(indicator);
-    let id = result.get("checkpointId").and_then(Value::as_u64).unwrap_or_default();
-    print_result(&args.target, &result, || format!("Checkpoint {id} of job {job} completed.\n"))
+    let id = result.checkpoint_id.unwrap_or_default();
+    args.target.report(&json!(result), &format!("Checkpoint {id} of job {job} completed.\n"))
 }
 
 fn dispose(args: &DisposeArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let path = "/savepoint-disposal";
     let indicator = WaitIndicator::start("Deleting", args.target.json);
-    let body = json!({ "savepoint-path": optional_absolute_path(Some(&args.path))? });
-    let result = run_async_operation(&client, path, path, body, &indicator)?;
+    let request = DisposalRequest { savepoint_path: absolute_path(&args.path)?.display().to_string() };
+    let accepted = Response::parse(client.post_once(path, &request)?)?;
+    let result = await_operation(&client, path, &accepted.body, &mut || std::thread::sleep(POLL_INTERVAL))?;
+    let result = result.ok_or_else(|| Failure::job(format!("{UNKNOWN_OUTCOME}: retry the command")))?;
     drop(indicator);
-    print_result(&args.target, &result, || format!("Savepoint {} was deleted.\n", args.path.display()))
-}
-
-fn print_result(
-    target: &ClusterTarget,
-    result: &Value,
-    text: impl FnOnce() -> String,
-) -> Result<(), Failure> {
-    print(&if target.json { format!("{result}\n") } else { text() })
+    args.target.report(&json!(result), &format!("Savepoint {} was deleted.\n", args.path.display()))
 }
 
 /// The savepoint's location, without Flink's `file:` prefix.
-fn location(result: &Value) -> &str {
-    let location = result.get("location").and_then(Value::as_str).unwrap_or_default();
+fn location(result: &OperationResult) -> &str {
+    let location = result.location.as_deref().unwrap_or_default();
     location.strip_prefix("file:").unwrap_or(location)
 }
 
 /// Makes a path absolute, because the cluster's processes have a different working directory.
-pub(super) fn optional_absolute_path(path: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
-    path.map(absolute_path).transpose()
+pub(super) fn optional_absolute_path(path: Option<&Path>) -> Result<Option<String>, Failure> {
+    path.map(|path| Ok(absolute_path(path)?.display().to_string())).transpose()
 }
 
 /// Converts a path or `file:` URI to an absolute path.
@@ -207,29 +205,55 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
 
-/// Triggers an asynchronous operation and waits for it to complete. A new leader does not know its
-/// predecessor's operations, so an operation on a job is triggered again after a failover.
-pub(super) fn run_async_operation(
-    client: &Client,
-    path: &str,
-    status_path: &str,
-    mut body: Value,
-    indicator: &WaitIndicator,
-) -> Result<Value, Failure> {
-    let job_path = status_path.strip_suffix("/savepoints").or(status_path.strip_suffix("/checkpoints"));
-    let unknown_outcome = || Failure::job(unknown_outcome_message(job_path));
-    if job_path.is_none() {
-        let accepted = client.post_once(path, &body)?;
-        return await_operation(client, status_path, &accepted, job_path, indicator)?
-            .ok_or_else(unknown_outcome);
-    }
+/// An asynchronous operation on a running job.
+#[derive(Clone)]
+pub(super) enum JobOperation {
+    Checkpoint,
+    Savepoint { directory: Option<String> },
+    Stop { directory: Option<String>, drain: bool },
+}
 
+/// Triggers an operation and waits for it to complete. A new leader does not know its predecessor's operations,
+/// so the operation is triggered again after a failover.
+pub(super) fn run_job_operation(
+    client: &Client,
+    job: &str,
+    operation: &JobOperation,
+    indicator: &WaitIndicator,
+) -> Result<OperationResult, Failure> {
     // A client-generated trigger id makes retries idempotent.
-    body["triggerId"] = JobId::random().to_string().into();
-    let attempt = || await_operation(client, status_path, &client.post(path, &body)?, job_path, indicator);
+    let trigger_id = Some(JobId::random().to_string());
+    let (resource, status_resource, body) = match operation.clone() {
+        JobOperation::Checkpoint => {
+            ("checkpoints", "checkpoints", json!(CheckpointRequest { trigger_id, ..Default::default() }))
+        }
+        JobOperation::Savepoint { directory: target_directory } => {
+            let request = SavepointRequest { target_directory, trigger_id, ..Default::default() };
+            ("savepoints", "savepoints", json!(request))
+        }
+        JobOperation::Stop { directory: target_directory, drain } => (
+            "stop",
+            "savepoints",
+            json!(StopRequest { target_directory, drain, trigger_id, ..Default::default() }),
+        ),
+    };
+    let attempt = || {
+        let accepted = client.post_as(&format!("/jobs/{job}/{resource}"), &body)?;
+        let mut reporter = WaitReporter::new(client, job, "request");
+        await_operation(client, &format!("/jobs/{job}/{status_resource}"), &accepted.body, &mut || {
+            reporter.poll(indicator);
+            show_progress(client, job, indicator);
+        })
+    };
     if let Some(result) = attempt()? {
         return Ok(result);
     }
+
+    let message = format!(
+        "{UNKNOWN_OUTCOME}: check with `streamkeeper info {job}` whether the job is running, and with \
+         `streamkeeper events {job}` whether a savepoint was completed; if not, retry. A savepoint without a \
+         _metadata file is incomplete, and can be deleted"
+    );
     for _ in 0..MAX_LEADER_CHANGES {
         match attempt() {
             Ok(Some(result)) => return Ok(result),
@@ -237,81 +261,46 @@ pub(super) fn run_async_operation(
             // The outcome is unknown: the retry also fails if the first attempt succeeded and stopped the
             // job.
             Err(failure) => {
-                let message = unknown_outcome_message(job_path);
                 return Err(Failure::job(format!("{message}. Repeating it failed: {}", failure.message)));
             }
         }
     }
-    Err(unknown_outcome())
+    Err(Failure::job(message))
 }
 
-/// Polls an accepted operation until it completes. Returns `None` if the leader does not know it.
+/// Polls an accepted operation until it completes, and calls `pause` between the polls. Returns `None` if the
+/// leader does not know the operation.
 fn await_operation(
     client: &Client,
     status_path: &str,
-    accepted: &Value,
-    job_path: Option<&str>,
-    indicator: &WaitIndicator,
-) -> Result<Option<Value>, Failure> {
-    let id = accepted.get("request-id").and_then(Value::as_str).unwrap_or_default();
-    let path = format!("{status_path}/{id}");
-    let job = job_path.and_then(|path| path.strip_prefix("/jobs/"));
-    let mut reporter = job.map(|job| WaitReporter::new(client, job, "request"));
-
-    while let Some(status) = client.get_optional(&path)? {
-        if status.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
-            let result = status.get("operation").cloned().unwrap_or_default();
-            return match result.pointer("/failure-cause/stack-trace").and_then(Value::as_str) {
-                Some(reason) => Err(Failure::job(reason)),
-                None => Ok(Some(result)),
-            };
-        }
-
-        if let (Some(job_path), Some(reporter)) = (job_path, &mut reporter) {
-            reporter.poll(indicator);
-            show_progress(client, job_path, indicator);
-        } else {
-            std::thread::sleep(POLL_INTERVAL);
+    accepted: &TriggerResponse,
+    pause: &mut dyn FnMut(),
+) -> Result<Option<OperationResult>, Failure> {
+    let path = format!("{status_path}/{}", accepted.request_id);
+    while let Some(OperationStatus { operation, .. }) = client.get_optional(&path)? {
+        match operation {
+            Some(OperationResult { failure_cause: Some(cause), .. }) => {
+                return Err(Failure::job(cause.stack_trace));
+            }
+            Some(result) => return Ok(Some(result)),
+            None => pause(),
         }
     }
     Ok(None)
 }
 
-/// The error message for an operation whose outcome is unknown. Only the leader that started an operation
-/// tracks its status.
-fn unknown_outcome_message(job_path: Option<&str>) -> String {
-    let advice = match job_path.and_then(|path| path.strip_prefix("/jobs/")) {
-        Some(job) => format!(
-            "check with `streamkeeper info {job}` whether the job is running, and with `streamkeeper \
-             events {job}` whether a savepoint was completed; if not, retry. A savepoint without a \
-             _metadata file is incomplete, and can be deleted"
-        ),
-        None => "retry the command".to_owned(),
-    };
-    format!(
-        "the leading JobManager has changed, and the new one does not know the outcome of this \
-         request: {advice}"
-    )
-}
-
 /// Shows the progress of a job's checkpoint or savepoint, if the indicator is visible.
-pub(super) fn show_progress(client: &Client, job_path: &str, indicator: &WaitIndicator) {
+pub(super) fn show_progress(client: &Client, job: &str, indicator: &WaitIndicator) {
     if !indicator.is_shown() {
         return;
     }
-    let Ok(status) = client.get(&format!("{job_path}/checkpoints")) else { return };
-    let Some(latest) = status.pointer("/history/0") else { return };
-    let number = |key: &str| latest.get(key).and_then(Value::as_u64).unwrap_or_default();
-    if latest.get("status").and_then(Value::as_str) == Some("IN_PROGRESS") {
-        let kind =
-            if latest.get("is_savepoint") == Some(&Value::Bool(true)) { "Savepoint" } else { "Checkpoint" };
-        indicator.set_message(format!(
-            "{kind} {}: {} of {} subtasks, {} KiB",
-            number("id"),
-            number("num_acknowledged_subtasks"),
-            number("num_subtasks"),
-            number("state_size").div_euclid(1024),
-        ));
+    let Ok(list) = client.get_as::<CheckpointList>(&format!("/jobs/{job}/checkpoints")) else { return };
+    if let Some(latest) = list.history.first().filter(|latest| latest.status == CheckpointStatus::InProgress)
+    {
+        let CheckpointStatistics { id, num_acknowledged_subtasks: done, num_subtasks, .. } = latest;
+        let kind = if latest.is_savepoint { "Savepoint" } else { "Checkpoint" };
+        let kib = latest.state_size / 1024;
+        indicator.set_message(format!("{kind} {id}: {done} of {num_subtasks} subtasks, {kib} KiB"));
     }
 }
 
@@ -364,9 +353,11 @@ mod tests {
         let client = Client::new(&target, &Config::default()).expect("client should be created");
         let indicator = WaitIndicator::start("Savepoint", true);
 
-        let path = "/jobs/cd/savepoints";
-        let failure = run_async_operation(&client, path, path, json!({}), &indicator)
-            .expect_err("operation should fail after the failover");
+        let Err(failure) =
+            run_job_operation(&client, "cd", &JobOperation::Savepoint { directory: None }, &indicator)
+        else {
+            panic!("operation should fail after the failover");
+        };
 
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);

@@ -4,7 +4,6 @@ use streamkeeper_diagnostics::secret::is_secret;
 use streamkeeper_sql::config::{TIME_ZONE, jvm_zone};
 
 use super::client::Client;
-use super::jobs::str_field;
 use crate::Failure;
 
 /// The prefixes of the keys that affect a plan. Other keys, such as paths of interpreters, belong to one host.
@@ -15,20 +14,16 @@ const CLIENT_KEYS: [&str; 4] = ["table.sql-dialect", "pipeline.name", "pipeline.
 
 /// The cluster's settings that affect how a job is planned.
 pub(super) fn fetch(client: &Client) -> Result<Vec<(String, String)>, Failure> {
-    let entries = client.get("/jobmanager/config")?;
+    let entries = client.configuration()?;
     let mut settings = Vec::new();
-    for entry in entries.as_array().into_iter().flatten() {
-        let key = str_field(entry, "key");
+    for (key, value) in &entries {
         let affects_plan = PLAN_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
-        if affects_plan && !CLIENT_KEYS.contains(&key) && !is_secret(key) {
-            settings.push((key.to_owned(), str_field(entry, "value").to_owned()));
+        if affects_plan && !CLIENT_KEYS.contains(&key.as_str()) && !is_secret(key) {
+            settings.push((key.clone(), value.clone()));
         }
     }
 
-    let value_of = |key: &str| {
-        let entry = entries.as_array()?.iter().find(|entry| str_field(entry, "key") == key)?;
-        Some(str_field(entry, "value"))
-    };
+    let value_of = |key: &str| entries.get(key).map(String::as_str);
     if value_of(TIME_ZONE).is_none() {
         settings.extend(jvm_zone(value_of).map(|zone| (TIME_ZONE.to_owned(), zone.to_string())));
     }

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_cluster::rest::bodies::job_details::{JobDetails, VertexDetails};
+use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::job_files::set_script_directory;
@@ -18,7 +19,7 @@ use streamkeeper_sql_parser::parser::{ExplainDetail, Statement};
 use super::client::Client;
 use super::job_files;
 use super::job_output::JobOutputReader;
-use super::jobs::{array_field, format_notice, last_failure, str_field};
+use super::jobs::{format_notice, last_failure, str_field};
 use crate::Failure;
 use crate::output::numbers::count;
 use crate::output::print;
@@ -140,7 +141,7 @@ pub(super) fn submit(
     let mut spec = spec.clone();
     job_files::upload(client, &mut spec)?;
     let response = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
-    super::upgrade::print_warnings(&response);
+    super::upgrade::print_warnings(&super::upgrade::warnings_of(&response));
     let id = response.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
     Ok((id, response))
 }
@@ -159,7 +160,7 @@ pub(super) fn wait_for_job(client: &Client, job: &str, quiet: bool) -> Result<()
     let mut printed_notices = PrintedNotices::default();
     let mut is_cancelling = false;
     loop {
-        let details = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        let details = client.job(job)?;
         if !quiet {
             output.print_new_output(client, &details, &indicator)?;
             printed_notices
@@ -168,15 +169,16 @@ pub(super) fn wait_for_job(client: &Client, job: &str, quiet: bool) -> Result<()
                 .for_each(|line| indicator.suspend(|| crate::output::screen::print_message(line)));
         }
 
-        let field = |key: &str| details.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-        match field("state").as_str() {
-            "FINISHED" => return Ok(()),
-            "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
-            "FAILED" => return Err(Failure::job(format!("job {job} failed: {}", field("error")))),
+        match details.state {
+            JobState::Finished => return Ok(()),
+            JobState::Canceled => return Err(Failure::job(format!("job {job} was cancelled"))),
+            JobState::Failed => {
+                return Err(Failure::job(format!("job {job} failed: {}", details.error_text())));
+            }
             _ => {}
         }
         if client.is_interrupted() && !std::mem::replace(&mut is_cancelling, true) {
-            client.patch(&format!("/jobs/{job}?mode=cancel"))?;
+            client.cancel_job(job)?;
         }
         if indicator.is_shown() {
             indicator.set_message(format_progress(&details));
@@ -197,9 +199,9 @@ pub(super) struct PrintedNotices {
 impl PrintedNotices {
     /// Returns the messages not yet printed. A recurring failure is reported once per
     /// [`RESTART_NOTICE_INTERVAL`].
-    pub(super) fn take_new_messages(&mut self, job: &Value, now: Instant) -> Vec<String> {
+    pub(super) fn take_new_messages(&mut self, job: &JobDetails, now: Instant) -> Vec<String> {
         let mut messages = Vec::new();
-        let message = job["last_failure"]["message"].as_str().unwrap_or_default();
+        let message = job.last_failure_text();
         let is_recent = |(printed, at): &(String, Instant)| {
             printed == message && now.duration_since(*at) < RESTART_NOTICE_INTERVAL
         };
@@ -210,12 +212,9 @@ impl PrintedNotices {
             messages.push(format!("The job is restarting because it {failure}"));
         }
 
-        let problems = array_field(job, "problems")
-            .filter_map(Value::as_str)
-            .map(|problem| format!("The job has a problem: {problem}"));
+        let problems = job.problems.iter().map(|problem| format!("The job has a problem: {problem}"));
         // A repeated notice changes only its count, so deduplicate by text.
-        let notices = array_field(job, "notices")
-            .map(|notice| (str_field(notice, "text").to_owned(), format_notice(notice)));
+        let notices = job.notices.iter().map(|notice| (notice.text.clone(), format_notice(notice)));
         for (key, line) in problems.map(|problem| (problem.clone(), problem)).chain(notices) {
             if self.printed.len() < MAX_NOTICES && self.printed.insert(key) {
                 messages.push(line);
@@ -226,38 +225,54 @@ impl PrintedNotices {
 }
 
 /// Formats a job's progress: state, source rows, sink rows and checkpoints.
-fn format_progress(job: &Value) -> String {
-    let vertices = || job["vertices"].as_array().into_iter().flatten();
-    let rows = |role_flag: &str, metric: &str| {
-        let subtasks =
-            vertices().filter(|vertex| vertex[role_flag] == true).filter_map(|v| v["subtasks"].as_array());
-        count(subtasks.flatten().filter_map(|subtask| subtask["metrics"][metric].as_u64()).sum())
+fn format_progress(job: &JobDetails) -> String {
+    let rows = |has_role: fn(&&VertexDetails) -> bool, metric: &str| {
+        count(job.vertices.iter().filter(has_role).map(|vertex| vertex.total(metric).unsigned_abs()).sum())
     };
-    let restarts = match job["restarts"].as_u64() {
-        Some(restarts) if restarts > 0 => format!("  restarts {restarts}"),
-        _ => String::new(),
-    };
+    let restarts = if job.restarts > 0 { format!("  restarts {}", job.restarts) } else { String::new() };
     format!(
         "{}  {}  in {} rows  out {} rows  checkpoints {}{restarts}",
-        job["name"].as_str().unwrap_or_default(),
-        job["state"].as_str().unwrap_or_default(),
-        rows("is_source", "numRecordsIn"),
-        rows("is_sink", "numRecordsOut"),
-        count(job["checkpoints"]["completed"].as_u64().unwrap_or_default()),
+        job.name,
+        job.state,
+        rows(|vertex| vertex.is_source, "numRecordsIn"),
+        rows(|vertex| vertex.is_sink, "numRecordsOut"),
+        count(job.checkpoints.completed),
     )
 }
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_cluster::rest::bodies::job_details::{JobNotice, LastFailure, SubtaskDetails};
+    use streamkeeper_dataflow::base::notice::Kind;
+
     use super::*;
 
     #[test]
     fn restart_cause_is_printed_once_while_waiting() {
-        let job = json!({
-            "state": "RESTARTING", "next_try_ms": 61_000, "problems": ["it waits for slots"],
-            "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
-            "notices": [{ "kind": "warning", "text": "a file has grown", "times": 1, "rows": 0, "last_ms": 1_000 }],
-        });
+        let failure = |message: &str| LastFailure {
+            at_ms: 60_000,
+            message: message.into(),
+            task: Some("t[Source]".into()),
+            subtask: Some(0),
+            attempt: Some(3),
+            taskmanager: None,
+        };
+        let notice = JobNotice {
+            kind: Kind::Warning,
+            text: "a file has grown".into(),
+            times: 1,
+            rows: 0,
+            first_ms: 1_000,
+            last_ms: 1_000,
+        };
+        let job = JobDetails {
+            state: JobState::Restarting,
+            next_try_ms: Some(61_000),
+            problems: vec!["it waits for slots".into()],
+            last_failure: Some(failure("no such topic")),
+            notices: vec![notice],
+            ..JobDetails::default()
+        };
         let mut printed_notices = PrintedNotices::default();
         let now = Instant::now();
 
@@ -269,24 +284,34 @@ mod tests {
         assert_eq!(printed_notices.take_new_messages(&job, now), [""; 0]);
         assert_eq!(printed_notices.take_new_messages(&job, now + RESTART_NOTICE_INTERVAL).len(), 1);
 
-        let mut other = job.clone();
-        other["last_failure"]["message"] = "the disk is full".into();
+        let other = JobDetails { last_failure: Some(failure("the disk is full")), ..job };
         assert_eq!(printed_notices.take_new_messages(&other, now + RESTART_NOTICE_INTERVAL).len(), 1);
     }
 
     #[test]
     fn progress_counts_source_and_sink_rows() {
-        let subtask = |rows_in: u64, rows_out: u64| json!({ "metrics": { "numRecordsIn": rows_in, "numRecordsOut": rows_out } });
-        let mut job = json!({
-            "name": "hourly", "state": "RUNNING", "restarts": 0, "checkpoints": { "completed": 3 },
-            "vertices": [
-                { "is_source": true, "is_sink": false, "subtasks": [subtask(1_000, 9), subtask(234, 9)] },
-                { "is_source": false, "is_sink": true, "subtasks": [subtask(18, 7)] },
+        let subtask = |rows_in, rows_out| SubtaskDetails {
+            metrics: [("numRecordsIn".into(), rows_in), ("numRecordsOut".into(), rows_out)].into(),
+            ..SubtaskDetails::default()
+        };
+        let vertex = |is_source: bool, subtasks| VertexDetails {
+            is_source,
+            is_sink: !is_source,
+            subtasks,
+            ..VertexDetails::default()
+        };
+        let mut job = JobDetails {
+            name: "hourly".into(),
+            state: JobState::Running,
+            vertices: vec![
+                vertex(true, vec![subtask(1_000, 9), subtask(234, 9)]),
+                vertex(false, vec![subtask(18, 7)]),
             ],
-        });
+            ..JobDetails::default()
+        };
+        job.checkpoints.completed = 3;
         assert_eq!(format_progress(&job), "hourly  RUNNING  in 1,234 rows  out 7 rows  checkpoints 3");
-        job["restarts"] = 2.into();
+        job.restarts = 2;
         assert!(format_progress(&job).ends_with("checkpoints 3  restarts 2"));
-        assert_eq!(format_progress(&Value::Null), "    in 0 rows  out 0 rows  checkpoints 0");
     }
 }

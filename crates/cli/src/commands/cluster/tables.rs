@@ -1,16 +1,9 @@
-//! Parses and formats the status of materialized and plain tables for the command line.
+//! Formats the status of materialized and plain tables for the command line.
 
-use serde::Deserialize;
-use serde_json::Value;
 use streamkeeper_cluster::TableReport;
 use streamkeeper_text::one_line;
 
 use crate::output::numbers::{count, format_size};
-
-/// Parses the materialized tables in a REST response.
-pub(crate) fn parse_reports(response: &Value) -> Vec<TableReport> {
-    Vec::deserialize(&response["tables"]).unwrap_or_default()
-}
 
 /// Formats the tables that `list` prints below the jobs.
 pub(super) fn format_reports(tables: &[TableReport]) -> String {

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
+use streamkeeper_cluster::UpgradeState;
+use streamkeeper_cluster::rest::bodies::upgrades::UpgradeReport;
+use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::config::REREAD;
@@ -27,10 +30,11 @@ use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 use crate::pipeline::is_pipeline_file;
+use crate::rest_client::Response;
 use crate::script::{read_script, script_session};
 
 /// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
-pub(super) const MAX_RESUME_RESTARTS: u64 = 3;
+pub(super) const MAX_RESUME_RESTARTS: u32 = 3;
 
 /// The arguments of `streamkeeper upgrade`.
 #[derive(Args, Debug)]
@@ -199,7 +203,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         body["dry_run"] = Value::Bool(true);
     }
     let response = client.post(&path, &body)?;
-    print_warnings(&response);
+    print_warnings(&warnings_of(&response));
     let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
     if args.dry_run {
         print(&if args.target.json { format!("{response}\n") } else { report })?;
@@ -230,13 +234,13 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
 
     if backfill::has_backfill(&response) {
-        let outcome = backfill::wait_for_outcome(&client, &args.target, &job, &id)?;
-        return print_outcome(&args.target, str_field(&outcome, "jobid"), &outcome);
+        let (job, outcome) = backfill::wait_for_outcome(&client, &args.target, &job, &id)?;
+        return print_outcome(&args.target, &job, &outcome);
     }
 
     let outcome = match wait_for_outcome(&client, &args.target, &job, &id) {
         // The old version has failed before the switch, which has discarded the request.
-        Err(_) if client.get(&format!("/jobs/{job}/status"))?["status"] == "FAILED" => {
+        Err(_) if client.job_state(&job)? == JobState::Failed => {
             print_resumed(&args.target, &client.post(&path, &body)?)?;
             return wait_for_first_checkpoint(&client, &args.target, &id);
         }
@@ -247,10 +251,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
 
 /// The materialized table that a job refreshes.
 fn table_of(client: &Client, job: &str) -> Result<Option<(String, String)>, Failure> {
-    let marker = &client.get(&format!("/v1/streamkeeper/jobs/{job}"))?["table"];
-    Ok(marker
-        .is_object()
-        .then(|| (str_field(marker, "database").to_owned(), str_field(marker, "name").to_owned())))
+    Ok(client.job(job)?.table.map(|table| (table.database, table.name)))
 }
 
 /// Waits for the backfill that a changed materialized table has started. `earlier` is the job's previous backfill.
@@ -267,8 +268,8 @@ fn follow_table_backfill(
             if !args.target.json {
                 print_message(sinks.trim_end());
             }
-            let outcome = backfill::wait_for_outcome(client, &args.target, job, &id)?;
-            print_outcome(&args.target, str_field(&outcome, "jobid"), &outcome)
+            let (job, outcome) = backfill::wait_for_outcome(client, &args.target, job, &id)?;
+            print_outcome(&args.target, &job, &outcome)
         }
         // A table that has no rows to serve is replaced without a backfill.
         _ if args.target.json => print(&format!("{preview}\n")),
@@ -276,15 +277,18 @@ fn follow_table_backfill(
     }
 }
 
-pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
-    let reason = str_field(outcome, "reason");
-    let savepoint = outcome["savepoint"].as_str();
-    match str_field(outcome, "state") {
-        "COMPLETED" if target.json => print(&format!("{outcome}\n")),
-        "COMPLETED" => {
+pub(super) fn print_outcome(
+    target: &ClusterTarget,
+    job: &str,
+    outcome: &Response<UpgradeReport>,
+) -> Result<(), Failure> {
+    let reason = outcome.reason_text();
+    let savepoint = outcome.savepoint.as_ref().map(|path| path.display());
+    match outcome.state {
+        UpgradeState::Completed if target.json => print(&format!("{outcome}\n")),
+        UpgradeState::Completed => {
             if !reason.is_empty() {
-                let start =
-                    if outcome["restored"].is_null() { "the beginning" } else { "the last checkpoint" };
+                let start = if outcome.restored.is_none() { "the beginning" } else { "the last checkpoint" };
                 print_message(&format!(
                     "The new version started from {start}. No savepoint was possible: {reason}"
                 ));
@@ -292,7 +296,7 @@ pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) 
             let savepoint = savepoint.map(|path| format!(" Savepoint of the old one: {path}"));
             print(&format!("Job {job} runs the new version.{}\n", savepoint.unwrap_or_default()))
         }
-        "ROLLED_BACK" => Err(Failure::job(format!(
+        UpgradeState::RolledBack => Err(Failure::job(format!(
             "the new version failed before its first checkpoint, so job {job} was rolled back to the \
              old one: {reason}{}",
             savepoint.map(|path| format!("\nThe savepoint {path} is kept.")).unwrap_or_default()
@@ -302,10 +306,14 @@ pub(super) fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) 
 }
 
 /// Prints the warnings in a JobManager's response to standard error.
-pub(super) fn print_warnings(response: &Value) {
-    for warning in array_field(response, "warnings").filter_map(Value::as_str) {
+pub(super) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
         relay_warning!("{warning}");
     }
+}
+
+pub(super) fn warnings_of(response: &Value) -> Vec<String> {
+    array_field(response, "warnings").filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Prints the job as which an ended one was resumed.
@@ -329,16 +337,16 @@ pub(super) fn wait_for_first_checkpoint(
     let indicator = WaitIndicator::start("Upgrading", target.json);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
     loop {
-        let details = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
-        match str_field(&details, "state") {
-            "FINISHED" => return Ok(()),
-            "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
-            "FAILED" => {
-                return Err(Failure::job(format!("job {job} failed: {}", str_field(&details, "error"))));
+        let details = client.job(job)?;
+        match details.state {
+            JobState::Finished => return Ok(()),
+            JobState::Canceled => return Err(Failure::job(format!("job {job} was cancelled"))),
+            JobState::Failed => {
+                return Err(Failure::job(format!("job {job} failed: {}", details.error_text())));
             }
-            _ if array_field(&details["checkpoints"], "retained").next().is_some() => return Ok(()),
-            _ if details["restarts"].as_u64() >= Some(MAX_RESUME_RESTARTS) => {
-                let failure = str_field(&details["last_failure"], "message");
+            _ if !details.checkpoints.retained.is_empty() => return Ok(()),
+            _ if details.restarts >= MAX_RESUME_RESTARTS => {
+                let failure = details.last_failure_text();
                 return Err(Failure::job(format!("job {job} keeps restarting: {failure}")));
             }
             _ => reporter.poll(&indicator),
@@ -367,25 +375,23 @@ pub(super) fn wait_for_outcome(
     target: &ClusterTarget,
     job: &str,
     id: &str,
-) -> Result<Value, Failure> {
+) -> Result<Response<UpgradeReport>, Failure> {
     let indicator = WaitIndicator::start("Upgrading", target.json);
     let mut watch = UpgradeWatch::new(job, id);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
 
     loop {
-        let status = client.get(&format!("/jobs/{job}/status"))?;
-        if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =
-            status.get("status").and_then(Value::as_str)
-        {
+        let state = client.job_state(job)?;
+        if state.is_terminal() {
             return Err(Failure::job(format!("job {job} has ended in the meantime: {state}")));
         }
 
-        let upgrade_status = client.get(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
-        if watch.is_own(&upgrade_status)? && upgrade_status["state"] != "IN_PROGRESS" {
-            return Ok(upgrade_status);
+        let report = client.get_as::<UpgradeReport>(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
+        if watch.is_own(Some(&report.id))? && report.state != UpgradeState::InProgress {
+            return Ok(report);
         }
 
-        savepoint::show_progress(client, &format!("/jobs/{job}"), &indicator);
+        savepoint::show_progress(client, job, &indicator);
         reporter.poll(&indicator);
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use streamkeeper_cluster::rest::bodies::job_details::{JobDetails, PendingCheckpoint, PendingTask};
+use streamkeeper_coordination::jobs::JobState;
 
 use super::client::Client;
-use super::jobs::{array_field, str_field};
 use super::submit::MAX_NOTICES;
 use crate::Failure;
 use crate::output::progress::WaitIndicator;
@@ -51,8 +51,8 @@ impl<'a> WaitReporter<'a> {
         self.checked_at = Instant::now();
 
         // Flink's JobManager lacks this route, and the command's own requests report any other error.
-        let Ok(details) = self.client.get(&format!("/v1/streamkeeper/jobs/{}", self.job)) else { return };
-        for reason in wait_reasons(&details) {
+        let Ok(details) = self.client.job(self.job) else { return };
+        for reason in wait_reasons(details) {
             let mut message = format!("Job {}: {reason}.", self.job);
             if self.printed.is_empty() {
                 message += &format!(" Interrupting this command does not cancel the {}.", self.operation);
@@ -67,24 +67,26 @@ impl<'a> WaitReporter<'a> {
 }
 
 /// Why a job completes no checkpoint at the moment.
-fn wait_reasons(job: &Value) -> Vec<String> {
-    let problems: Vec<String> =
-        array_field(job, "problems").filter_map(Value::as_str).map(str::to_owned).collect();
-    if !problems.is_empty() {
-        return problems;
+fn wait_reasons(job: JobDetails) -> Vec<String> {
+    if !job.problems.is_empty() {
+        return job.problems;
     }
 
-    let tasks_in = |list| {
-        let tasks = array_field(&job["checkpoints"]["in_progress"], list);
-        tasks.map(|task| str_field(task, "task")).collect::<Vec<_>>().join("; ")
+    let names = |tasks: Vec<PendingTask>| Vec::from_iter(tasks.into_iter().map(|task| task.task)).join("; ");
+    let [deferring, before_barrier, writing] = match job.checkpoints.in_progress {
+        Some(PendingCheckpoint { deferring, not_passed, not_written, .. }) => {
+            [deferring, not_passed, not_written].map(names)
+        }
+        None => Default::default(),
     };
-    let deferring = tasks_in("deferring");
-    let before_barrier = tasks_in("not_passed");
-    let writing = tasks_in("not_written");
-    let reason = match (str_field(job, "state"), job["last_failure"]["message"].as_str()) {
-        ("RESTARTING", Some(failure)) => format!("waiting for its restart after this failure: {failure}"),
-        ("CREATED" | "INITIALIZING" | "RESTARTING", _) => "waiting for its tasks to start".to_owned(),
-        ("CANCELLING" | "FAILING", _) => "waiting for its tasks to stop".to_owned(),
+    let reason = match (job.state, job.last_failure) {
+        (JobState::Restarting, Some(failure)) => {
+            format!("waiting for its restart after this failure: {}", failure.message)
+        }
+        (JobState::Created | JobState::Initializing | JobState::Restarting, _) => {
+            "waiting for its tasks to start".to_owned()
+        }
+        (JobState::Cancelling | JobState::Failing, _) => "waiting for its tasks to stop".to_owned(),
         _ if !deferring.is_empty() => format!(
             "waiting for these sources to read the rest of a transaction or snapshot: {deferring}. If they \
              make no progress, check the database or table that they read. `streamkeeper stop` without \
@@ -94,7 +96,7 @@ fn wait_reasons(job: &Value) -> Vec<String> {
             format!("waiting for a barrier to pass these tasks: {before_barrier}")
         }
         _ if !writing.is_empty() => format!("waiting for these tasks to write their state: {writing}"),
-        _ => match job["checkpoints"]["last_error"].as_str() {
+        _ => match job.checkpoints.last_error {
             Some(error) => format!("waiting for a checkpoint, after the last one has failed: {error}"),
             None => "waiting for a checkpoint".to_owned(),
         },
@@ -117,9 +119,9 @@ impl<'a> UpgradeWatch<'a> {
         Self { job, id, missing_since: None }
     }
 
-    /// Whether `status` is that of the watched upgrade. Fails if the upgrade was superseded.
-    pub(super) fn is_own(&mut self, status: &Value) -> Result<bool, Failure> {
-        if status["id"] == self.id {
+    /// Whether the id of the job's last upgrade is the watched one. Fails if the upgrade was superseded.
+    pub(super) fn is_own(&mut self, last_id: Option<&str>) -> Result<bool, Failure> {
+        if last_id == Some(self.id) {
             self.missing_since = None;
             return Ok(true);
         }
@@ -127,7 +129,7 @@ impl<'a> UpgradeWatch<'a> {
             return Ok(false);
         }
 
-        let other = status["id"].as_str().map(|id| format!(": upgrade {id}")).unwrap_or_default();
+        let other = last_id.map(|id| format!(": upgrade {id}")).unwrap_or_default();
         Err(Failure::job(format!("another upgrade of job {} was requested in the meantime{other}", self.job)))
     }
 }

@@ -35,4 +35,3 @@ pub(super) mod transitions;
 mod writers;
 
 pub(crate) use self::progress::BackfillProgress;
-pub(crate) use self::requests::BackfillStatus;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Versioned;
@@ -42,6 +41,7 @@ use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
 use crate::planner::{JobPlan, ReplicationSlot};
+use crate::rest::bodies::upgrades::{BackfillPhase, BackfillStatus};
 use crate::tables::{TableMarker, generation};
 
 /// How long an upgrade waits for the previous one to switch versions.
@@ -87,29 +87,6 @@ impl PlannedUpgrade {
         }
         Ok(())
     }
-}
-
-/// The progress of a job's latest backfill.
-#[derive(Serialize)]
-pub(crate) struct BackfillStatus {
-    /// The status of the upgrade that the user has requested.
-    pub(crate) upgrade: UpgradeStatus,
-    /// Whether that is the job's last upgrade. A rerun in place counts as one too.
-    #[serde(skip)]
-    pub(crate) is_last_upgrade: bool,
-    phase: &'static str,
-    /// The job that runs the new version once the backfill is complete.
-    jobid: String,
-    shadow_jobid: String,
-    sinks: Vec<SinkChange>,
-    /// The rows that the shadow job has read since its last restart.
-    rows_read: i64,
-    /// Why the backfill needs a confirmation.
-    objections: Vec<String>,
-    /// Whether the gate holds the backfill back, so that a confirmation would let it take over.
-    pub(crate) can_confirm: bool,
-    /// A sentence that describes the progress, or why there is none.
-    pub(crate) message: String,
 }
 
 impl JobManagerHandle {
@@ -566,19 +543,25 @@ impl JobManagerHandle {
         let wait = latest.describe_wait();
         let (phase, mut message) = match &latest.phase {
             Phase::Filling | Phase::Waiting => match wait.clone() {
-                Some(wait) if !latest.gate.objections.is_empty() => ("WAITING", wait),
-                wait => ("FILLING", wait.unwrap_or_else(|| format!("Backfilling: {rows_read} rows read"))),
+                Some(wait) if !latest.gate.objections.is_empty() => (BackfillPhase::Waiting, wait),
+                wait => (
+                    BackfillPhase::Filling,
+                    wait.unwrap_or_else(|| format!("Backfilling: {rows_read} rows read")),
+                ),
             },
             Phase::CaughtUp | Phase::TakingOver => {
-                ("TAKING_OVER", "The backfill writes the difference".to_owned())
+                (BackfillPhase::TakingOver, "The backfill writes the difference".to_owned())
             }
-            Phase::Finishing | Phase::CleaningUp(_) => ("FINISHING", "The backfill is ending".to_owned()),
+            Phase::Finishing | Phase::CleaningUp(_) => {
+                (BackfillPhase::Finishing, "The backfill is ending".to_owned())
+            }
             Phase::Done(_) if latest.mixed_targets.is_empty() => {
-                ("DONE", "The backfill has ended".to_owned())
+                (BackfillPhase::Done, "The backfill has ended".to_owned())
             }
-            Phase::Done(_) => {
-                ("INCOMPLETE", "A sink may hold rows of two versions: upgrade the job again".to_owned())
-            }
+            Phase::Done(_) => (
+                BackfillPhase::Incomplete,
+                "A sink may hold rows of two versions: upgrade the job again".to_owned(),
+            ),
         };
         if let Some(shadow) = shadow
             && latest.phase.is_before_gate()

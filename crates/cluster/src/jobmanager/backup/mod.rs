@@ -12,6 +12,3 @@ mod plain_tables;
 mod restore;
 mod restore_jobs;
 mod save;
-
-pub(crate) use self::restore::RestoreRequest;
-pub(crate) use self::save::TakenSavepoint;

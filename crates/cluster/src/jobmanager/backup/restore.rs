@@ -3,11 +3,10 @@
 //! Invariants: nothing is written before the whole backup has been checked. Each later step skips what exists, so an
 //! interrupted restore continues when it is repeated. A table appears in the catalog only together with its job.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_access::users::Users;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::backup::is_copied;
@@ -21,43 +20,15 @@ use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::manifest::{Manifest, SavedJob, backup_error, chunks_directory};
-use super::restore_jobs::RestoredJob;
 use crate::job_files::content::digest;
 use crate::job_files::files_of;
 use crate::jobmanager::handle::JobManagerHandle;
+use crate::rest::bodies::backup::{RestoreProgress, RestoreRequest, RestoredJob};
 use crate::sealed;
 use crate::tables::{TableDetails, job_of};
 
 /// A request starts no further job after this time.
 const REQUEST_DURATION: Duration = Duration::from_secs(10);
-
-/// A request to continue a restore.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RestoreRequest {
-    pub(crate) directory: PathBuf,
-    /// The ids in the backup of the jobs that earlier responses have reported, and whether each was restored.
-    #[serde(default)]
-    handled: BTreeMap<String, bool>,
-    /// Whether a job that would be refused may compute its result again, even if that loses rows.
-    #[serde(default)]
-    pub(super) reread: bool,
-    /// Whether a job that would be refused may keep the rows in its sinks.
-    #[serde(default)]
-    pub(super) from_now: bool,
-    /// Whether append-only sinks may get the rows again that were written after the backup.
-    #[serde(default)]
-    pub(super) allow_repeated_rows: bool,
-}
-
-/// The response to a [`RestoreRequest`].
-#[derive(Default, Serialize)]
-pub(crate) struct RestoreProgress {
-    jobs: Vec<RestoredJob>,
-    warnings: Vec<String>,
-    /// Whether each job has been handled.
-    is_done: bool,
-}
 
 impl JobManagerHandle {
     /// Continues the restore of a backup. `users_file` is this JobManager's.

@@ -4,7 +4,6 @@
 
 use std::path::Path;
 
-use serde::Serialize;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
@@ -17,45 +16,17 @@ use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_files::disk;
 
 use super::manifest::{SavedJob, chunks_directory};
-use super::restore::RestoreRequest;
 use crate::job_files::files_of;
 use crate::jobmanager::documents::retained_spec::{CLAIM_MODE_KEY, for_rerun};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::names::RESNAPSHOT_KEY;
 use crate::plan_version::clear_decisions;
 use crate::planner::{PlanError, ReplicationSlot};
+use crate::rest::bodies::backup::{RestoreOutcome, RestoreRequest, RestoredJob};
 use crate::tables::{Staleness, TableMarker, generation, subscriptions};
 
-/// How a job was restored.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Outcome {
-    /// It continues from its savepoint.
-    Resumed,
-    /// It starts without state: it had none, or it takes a new snapshot.
-    Recomputed,
-    /// A table serves its saved rows, and reads no input.
-    Suspended,
-    /// An earlier attempt has restored it.
-    Earlier,
-    Failed,
-}
-
-/// The outcome of the restore of one job.
-#[derive(Serialize)]
-pub(super) struct RestoredJob {
-    /// The job's id in the backup.
-    saved_id: String,
-    jobid: Option<String>,
-    name: String,
-    outcome: Outcome,
-    /// Why the job does not continue from its savepoint.
-    reason: Option<String>,
-    warnings: Vec<String>,
-}
-
 impl RestoredJob {
-    fn new(saved: &SavedJob, job: Option<JobId>, outcome: Outcome, reason: Option<String>) -> Self {
+    fn new(saved: &SavedJob, job: Option<JobId>, outcome: RestoreOutcome, reason: Option<String>) -> Self {
         let jobid = job.map(|job| job.to_string());
         Self {
             saved_id: saved.id.clone(),
@@ -68,20 +39,20 @@ impl RestoredJob {
     }
 
     pub(super) fn earlier(saved: &SavedJob, job: JobId) -> Self {
-        Self::new(saved, Some(job), Outcome::Earlier, None)
+        Self::new(saved, Some(job), RestoreOutcome::Earlier, None)
     }
 
     pub(super) fn failed(saved: &SavedJob, reason: String) -> Self {
-        Self::new(saved, None, Outcome::Failed, Some(reason))
+        Self::new(saved, None, RestoreOutcome::Failed, Some(reason))
     }
 
     pub(super) fn is_restored(&self) -> bool {
-        self.outcome != Outcome::Failed
+        self.outcome != RestoreOutcome::Failed
     }
 
     /// The mark of a table that the restore has suspended.
     pub(super) fn staleness(&self) -> Option<Staleness> {
-        let reason = self.reason.clone().filter(|_| self.outcome == Outcome::Suspended)?;
+        let reason = self.reason.clone().filter(|_| self.outcome == RestoreOutcome::Suspended)?;
         Some(Staleness { reason, frozen_ms: Some(now_ms().unsigned_abs()) })
     }
 }
@@ -222,7 +193,7 @@ impl JobManagerHandle {
             }
             submitted => submitted?,
         };
-        let outcome = if is_suspended { Outcome::Suspended } else { Outcome::Resumed };
+        let outcome = if is_suspended { RestoreOutcome::Suspended } else { RestoreOutcome::Resumed };
         let restored = RestoredJob::new(saved, Some(submitted.job), outcome, None);
         Ok(RestoredJob { warnings: submitted.warnings, ..restored })
     }
@@ -235,7 +206,7 @@ impl JobManagerHandle {
 
         let mut submitted = self.submit_or_find(job, spec)?;
         submitted.warnings.extend(self.drop_unused_slots(&old_slots));
-        let restored = RestoredJob::new(saved, Some(submitted.job), Outcome::Recomputed, Some(reason));
+        let restored = RestoredJob::new(saved, Some(submitted.job), RestoreOutcome::Recomputed, Some(reason));
         Ok(RestoredJob { warnings: submitted.warnings, ..restored })
     }
 

@@ -7,7 +7,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::catalog::{Catalog, CatalogStore, Change};
@@ -30,6 +29,7 @@ use crate::job_files::{files_of, store_of};
 use crate::jobmanager::documents::{current_spec, desired, restore_point};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::plan_version::generations;
+use crate::rest::bodies::backup::{BackupProgress, PendingSavepoint, TakenSavepoint};
 use crate::sealed;
 use crate::tables::reader_registry::{REGISTRY_NAME, ReaderRegistry};
 use crate::tables::{TableDetails, job_of, plain};
@@ -39,36 +39,6 @@ const LOCATION_KEYS: [&str; 2] = ["execution.checkpointing.dir", "execution.chec
 
 /// The settings that apply only to one start of a job.
 const START_KEYS: [&str; 2] = [RECOVERY_PATH, RESET_EVENT_TIME];
-
-/// A savepoint that the client has taken for a [`PendingSavepoint`].
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct TakenSavepoint {
-    version: i32,
-    /// The last component of the savepoint's path.
-    name: String,
-}
-
-/// A running job of which the client must take a savepoint.
-#[derive(Serialize)]
-pub(crate) struct PendingSavepoint {
-    jobid: String,
-    name: String,
-    /// The version of the job's spec. If it changes, the job needs another savepoint.
-    version: i32,
-    directory: PathBuf,
-}
-
-/// The response to a backup request.
-#[derive(Default, Serialize)]
-pub(crate) struct BackupProgress {
-    /// The backup is complete if there are none.
-    pending: Vec<PendingSavepoint>,
-    objects: usize,
-    jobs: usize,
-    needs_key: bool,
-    warnings: Vec<String>,
-}
 
 /// A job that belongs into the backup.
 struct LiveJob {

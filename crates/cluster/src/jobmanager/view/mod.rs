@@ -13,7 +13,7 @@ mod checkpointing;
 pub(crate) mod lag;
 pub(crate) mod metrics;
 mod notices;
-pub(crate) mod placement;
+pub mod placement;
 pub(crate) mod scaling;
 mod unaligned;
 pub(crate) mod vertices;

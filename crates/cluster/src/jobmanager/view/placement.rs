@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::drains::DrainRequest;
 
 /// Whether a TaskManager accepts new slots.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(crate) enum PlacementState {
+pub enum PlacementState {
     Active,
     /// Jobs are moving off the TaskManager.
     Draining,
@@ -20,33 +20,33 @@ pub(crate) enum PlacementState {
 }
 
 /// One registered TaskManager.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct TaskManagerPlacement {
-    pub(crate) id: String,
-    pub(crate) resource_id: Option<String>,
-    pub(crate) zone: Option<String>,
-    pub(crate) state: PlacementState,
-    pub(crate) is_shutting_down: bool,
-    pub(crate) slots: usize,
-    pub(crate) used_slots: usize,
-    pub(crate) cores: u64,
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TaskManagerPlacement {
+    pub id: String,
+    pub resource_id: Option<String>,
+    pub zone: Option<String>,
+    pub state: PlacementState,
+    pub is_shutting_down: bool,
+    pub slots: usize,
+    pub used_slots: usize,
+    pub cores: u64,
     /// The average CPU usage of the TaskManager's slots, in cores.
-    pub(crate) used_cores: f64,
+    pub used_cores: f64,
     /// The state size of the TaskManager's slots in their latest checkpoints.
-    pub(crate) state_bytes: u64,
+    pub state_bytes: u64,
     /// Why the TaskManager's drain is not complete: one sentence per job.
-    pub(crate) waits_for: Vec<String>,
+    pub waits_for: Vec<String>,
     /// One sentence for each peer that the TaskManager cannot reach, and for each checkpoint directory that
     /// it does not share.
-    pub(crate) problems: Vec<String>,
+    pub problems: Vec<String>,
     /// The ids of the jobs that avoid the TaskManager after failing there.
-    pub(crate) blocked_jobs: Vec<String>,
+    pub blocked_jobs: Vec<String>,
 }
 
 /// All registered TaskManagers, and the drain requests.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct PlacementView {
-    pub(crate) taskmanagers: Vec<TaskManagerPlacement>,
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlacementView {
+    pub taskmanagers: Vec<TaskManagerPlacement>,
     /// The drain requests, by TaskManager id or resource id, including TaskManagers that are not running.
-    pub(crate) drains: BTreeMap<String, DrainRequest>,
+    pub drains: BTreeMap<String, DrainRequest>,
 }

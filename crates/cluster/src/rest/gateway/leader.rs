@@ -9,12 +9,14 @@ use axum::http::{Method, StatusCode, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
-use serde_json::Value;
-use streamkeeper_coordination::jobs::JobState;
+use serde_json::{Value, json};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
 use super::super::api::{ApiState, JSON, Reply, RestError, RestHandler, RestRequest};
+use super::super::bodies::checkpoints::{OperationStatus, StopRequest, TriggerResponse};
+use super::super::bodies::cluster::ErrorResponse;
+use super::super::bodies::queries::QueryResults;
 use super::super::{results, savepoints};
 use super::operation::{FetchedBatches, JobAccess};
 use crate::jobmanager::JobManagerHandle;
@@ -52,15 +54,6 @@ fn fetch(
     attempt: Option<u32>,
     from: u64,
 ) -> Result<FetchedBatches, RestError> {
-    #[derive(Deserialize)]
-    struct ResultsResponse {
-        state: JobState,
-        attempt: Option<u32>,
-        batches: Vec<String>,
-        ended: bool,
-        error: Option<String>,
-    }
-
     let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
     let path = format!("/v1/streamkeeper/jobs/{job}/results?from={from}&max-bytes={PAGE_BYTES}{attempt}");
     let response = execute_on_leader(
@@ -69,8 +62,8 @@ fn fetch(
         &path,
         results::fetch,
     )?;
-    let ResultsResponse { state, attempt, batches, ended, error } =
-        serde_json::from_value(response).map_err(malformed_response)?;
+    let QueryResults { state, attempt, batches, ended, error, .. } =
+        QueryResults::deserialize(&response).map_err(malformed_response)?;
     let batches = batches
         .iter()
         .map(|batch| STANDARD.decode(batch))
@@ -84,17 +77,18 @@ pub(super) fn stop(
     api: &ApiState,
     request: &RestRequest,
     job: JobId,
-    body: Value,
+    body: &StopRequest,
 ) -> Result<String, RestError> {
     let path = format!("/jobs/{job}/stop");
     let response = execute_on_leader(
         api,
-        request.derive_request(&path, &[("jobid", &job.to_string())], Some(&body))?,
+        request.derive_request(&path, &[("jobid", &job.to_string())], Some(&json!(body)))?,
         &path,
         savepoints::stop,
     )?;
-    let id = response["request-id"].as_str().and_then(|id| id.parse::<JobId>().ok());
-    id.map(|id| id.to_string()).ok_or_else(|| malformed_response("it has no request id"))
+    let TriggerResponse { request_id } =
+        TriggerResponse::deserialize(&response).map_err(malformed_response)?;
+    Ok(request_id.parse::<JobId>().map_err(malformed_response)?.to_string())
 }
 
 fn savepoint(
@@ -106,13 +100,11 @@ fn savepoint(
     let path = format!("/jobs/{job}/savepoints/{trigger}");
     let request =
         request.derive_request(&path, &[("jobid", &job.to_string()), ("triggerid", trigger)], None)?;
-    let operation = &execute_on_leader(api, request, &path, savepoints::savepoint_status)?["operation"];
-    match operation["failure-cause"]["stack-trace"].as_str() {
-        Some(reason) => {
-            Err(RestError::new(StatusCode::CONFLICT, format!("Job {job} was not stopped: {reason}")))
-        }
-        None => Ok(operation["location"].as_str().map(str::to_owned)),
-    }
+    let response = execute_on_leader(api, request, &path, savepoints::savepoint_status)?;
+    let result =
+        OperationStatus::deserialize(&response).map_err(malformed_response)?.operation.unwrap_or_default();
+    let Some(cause) = result.failure_cause else { return Ok(result.location) };
+    Err(RestError::new(StatusCode::CONFLICT, format!("Job {job} was not stopped: {}", cause.stack_trace)))
 }
 
 fn malformed_response(reason: impl std::fmt::Display) -> RestError {
@@ -159,11 +151,11 @@ fn execute_on_leader(
     let (status, body) =
         result.map_err(|reason| leader_unavailable(format!("{}: {reason}", leader.leader)))?;
     let response: Value = serde_json::from_slice(&body).map_err(malformed_response)?;
-    match response["errors"][0].as_str() {
-        _ if status.is_success() => Ok(response),
-        reason => Err(RestError::new(
-            status,
-            reason.unwrap_or("The leader rejected the request without giving a reason."),
-        )),
+    if status.is_success() {
+        return Ok(response);
     }
+    let ErrorResponse { errors, .. } = ErrorResponse::deserialize(&response).unwrap_or_default();
+    let reason =
+        errors.first().map_or("The leader rejected the request without giving a reason.", String::as_str);
+    Err(RestError::new(status, reason))
 }

@@ -30,6 +30,10 @@ use self::leader::LeaderClient;
 use self::operation::Operation;
 use self::sessions::{Session, close_operations};
 use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::bodies::gateway::{
+    ApiVersions, ExecuteStatementRequest, ExecuteStatementResponse, OpenSessionRequest, OpenSessionResponse,
+    SessionConfig,
+};
 use super::cluster::FLINK_VERSION;
 use super::scripts::console;
 use crate::console::{RowFormat, Settings, StatementOutcome};
@@ -54,33 +58,13 @@ pub(super) fn serves_path(path: &str) -> bool {
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default)]
-struct OpenSessionRequest {
-    properties: Option<Settings>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase")]
-struct ExecuteStatementRequest {
-    statement: String,
-    execution_config: Option<Settings>,
-    execution_timeout: Option<i64>,
-    /// The handle that the operation gets, so that the request can be repeated. Flink's protocol lacks this field.
-    operation_handle: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
 struct CompleteStatementRequest {
     statement: String,
     position: usize,
 }
 
 fn parse_body<T: DeserializeOwned + Default>(request: &RestRequest) -> Result<T, RestError> {
-    if request.body.is_empty() {
-        return Ok(T::default());
-    }
-    serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))
+    if request.body.is_empty() { Ok(T::default()) } else { request.parse_flink_body() }
 }
 
 fn session(api: &ApiState, request: &RestRequest) -> Result<Arc<Session>, RestError> {
@@ -113,22 +97,22 @@ pub(super) fn info(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
 
 /// `GET /api_versions`.
 pub(super) fn versions(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(json!({ "versions": VERSIONS.map(|version| version[1..].to_uppercase()) }).into())
+    Ok(Reply::ok(&ApiVersions { versions: VERSIONS.map(|version| version[1..].to_uppercase()).into() }))
 }
 
 /// `POST /sessions`.
 pub(super) fn open(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let OpenSessionRequest { properties } = parse_body(request)?;
+    let OpenSessionRequest { properties, .. } = parse_body(request)?;
     let sql = console(api)?.session(&properties.unwrap_or_default()).map_err(RestError::bad_request)?;
     let handle = api.sessions.open(request.user.clone(), sql, Instant::now())?;
-    Ok(json!({ "sessionHandle": handle }).into())
+    Ok(Reply::ok(&OpenSessionResponse { session_handle: handle }))
 }
 
 /// `GET /sessions/:session`.
 pub(super) fn settings(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, request)?;
     let settings = session.sql.lock().settings();
-    Ok(json!({ "properties": settings }).into())
+    Ok(Reply::ok(&SessionConfig { properties: settings }))
 }
 
 /// `DELETE /sessions/:session`: cancels the session's queries. Its other jobs keep running.
@@ -176,8 +160,8 @@ pub(super) fn execute(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     let (text, settings, handle) = statement(request)?;
     // Hold the lock, so that the next statement sees this one's changes.
     let mut sql = session.sql.lock();
-    if handle.as_ref().is_some_and(|handle| session.operation(handle).is_ok()) {
-        return Ok(json!({ "operationHandle": handle }).into());
+    if let Some(handle) = handle.clone().filter(|handle| session.operation(handle).is_ok()) {
+        return Ok(Reply::ok(&ExecuteStatementResponse { operation_handle: handle }));
     }
 
     api.sessions.evict_operations(&api.handle, &session)?;
@@ -186,7 +170,7 @@ pub(super) fn execute(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         statement::execute_outcome(api, request, outcome, changes, &mut log_notice)
     });
     let handle = session.add_operation(handle, operation.unwrap_or_else(Operation::failed));
-    Ok(json!({ "operationHandle": handle }).into())
+    Ok(Reply::ok(&ExecuteStatementResponse { operation_handle: handle }))
 }
 
 /// `GET …/operations/:operation/status`.

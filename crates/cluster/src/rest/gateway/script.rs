@@ -62,8 +62,7 @@ struct ScriptRequest {
 pub(in crate::rest) fn register(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?.clone();
     let ScriptRequest { script, dialect, database, parallelism, restore_from, allow_non_restored_state } =
-        serde_json::from_slice(&request.body)
-            .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
+        request.parse_body("a script")?;
     let options = RunOptions { dialect, database, parallelism, restore_from, allow_non_restored_state };
 
     let id = JobId::random();

@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_cluster_common::journal::{self, JournalEntry};
 use streamkeeper_coordination::catalog::Change;
@@ -13,6 +12,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_files::path::uri;
 
 use super::super::api::{ApiState, RestError, RestRequest};
+use super::super::bodies::checkpoints::StopRequest;
 use super::super::ownership;
 use super::leader;
 use super::operation::{AwaitedEvent, Operation, cancel};
@@ -89,9 +89,9 @@ pub(super) fn execute_outcome(
         }
         StatementOutcome::Stop { job, directory, drain } => {
             let job = api.handle.resolve_job(&job)?;
-            let directory = directory.map_or(Value::Null, |path| uri(&path.to_string_lossy()).into());
-            let trigger =
-                leader::stop(api, request, job, json!({ "targetDirectory": directory, "drain": drain }))?;
+            let target_directory = directory.map(|path| uri(&path.to_string_lossy()));
+            let body = StopRequest { target_directory, drain, ..StopRequest::default() };
+            let trigger = leader::stop(api, request, job, &body)?;
             request.audit(format!("stop job {job}"));
             journal_statement(api, request, "stop", job);
             Operation::awaiting_job(job, AwaitedEvent::Savepoint(trigger))

@@ -1,15 +1,13 @@
 //! `streamkeeper alerts acknowledge`, `silence` and `resolve`.
 
 use clap::Args;
-use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::alerts::{AlertActionRequest, AlertActionResponse};
 use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
 use super::super::ClusterTarget;
-use super::super::jobs::{array_field, int_field, str_field};
 use super::{ALERTS_PATH, connect};
 use crate::Failure;
-use crate::output::print;
 
 /// The arguments that select the alerts for an action, with an optional comment.
 #[derive(Args, Debug)]
@@ -47,11 +45,9 @@ pub(super) fn resolve(args: &AlertActionArgs) -> Result<(), Failure> {
 }
 
 pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
-    send_action("silence", &args.selection, Some(&args.time), |response| {
-        match int_field(response, "until_ms") {
-            0 => "silence ended".to_owned(),
-            until => format!("silenced until {} (UTC)", time(until)),
-        }
+    send_action("silence", &args.selection, Some(&args.time), |response| match response.until_ms {
+        None => "silence ended".to_owned(),
+        Some(until) => format!("silenced until {} (UTC)", time(until)),
     })
 }
 
@@ -60,26 +56,22 @@ fn send_action(
     action: &str,
     args: &AlertActionArgs,
     silence_duration: Option<&str>,
-    describe_outcome: impl Fn(&Value) -> String,
+    describe_outcome: fn(&AlertActionResponse) -> String,
 ) -> Result<(), Failure> {
-    let mut body = json!({ "author": std::env::var("USER").ok() });
-    let fields = [("rule", &args.rule), ("subject", &args.subject), ("comment", &args.comment)];
-    let fields = fields.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
-    for (key, value) in fields.chain(silence_duration.map(|silence_duration| ("for", silence_duration))) {
-        body[key] = value.into();
-    }
-
-    let response = connect(&args.target)?.post(&format!("{ALERTS_PATH}/{action}"), &body)?;
-    if args.target.json {
-        return print(&format!("{response}\n"));
-    }
+    let request = AlertActionRequest {
+        rule: args.rule.clone().unwrap_or_default(),
+        subject: args.subject.clone().unwrap_or_default(),
+        time: silence_duration.map(str::to_owned),
+        author: std::env::var("USER").ok(),
+        comment: args.comment.clone().unwrap_or_default(),
+    };
+    let response = connect(&args.target)?
+        .post_as::<AlertActionResponse>(&format!("{ALERTS_PATH}/{action}"), &request)?;
 
     let outcome = describe_outcome(&response);
-    let alerts = array_field(&response, "alerts");
-    let lines: String = alerts
-        .map(|alert| {
-            format!("{outcome}: {}: {}\n", str_field(alert, "rule"), one_line(str_field(alert, "text")))
-        })
-        .collect();
-    print(&if lines.is_empty() { format!("{outcome}; no matching alert is firing\n") } else { lines })
+    let alerts = response.alerts.iter();
+    let lines: String =
+        alerts.map(|alert| format!("{outcome}: {}: {}\n", alert.rule, one_line(&alert.text))).collect();
+    let text = if lines.is_empty() { format!("{outcome}; no matching alert is firing\n") } else { lines };
+    args.target.report(&response, &text)
 }

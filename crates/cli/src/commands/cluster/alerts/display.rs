@@ -1,115 +1,87 @@
 //! Formats alerts for the terminal: root causes first, each with the alerts that it causes.
 
-use serde_json::Value;
+use streamkeeper_cluster::rest::bodies::alerts::{
+    Acknowledgement, AlertList, FiringAlert, ReceiverStatus, RuleStatus,
+};
+use streamkeeper_cluster_alerts::rules::Severity;
 use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
-use super::super::jobs::{array_field, int_field, str_field};
-
 /// Formats an action's user and comment.
-fn format_author(name: &Value, comment: &Value) -> String {
-    let [name, comment] = [name, comment].map(|value| one_line(value.as_str().unwrap_or_default()));
+fn format_author(name: &str, comment: &str) -> String {
+    let [name, comment] = [name, comment].map(one_line);
     if comment.is_empty() { format!("by {name}") } else { format!("by {name}: {comment}") }
 }
 
-fn format_alert(alert: &Value) -> String {
-    let [severity, rule, message] = ["severity", "rule", "text"].map(|key| str_field(alert, key));
-    let mut lines = format!("{severity:7}  {rule}: {}\n", one_line(message));
-    let mut push_line = |label: &str, text: String| lines.push_str(&format!("         {label:7} {text}\n"));
-    push_line("since", format!("{} (UTC)", time(int_field(alert, "since_ms"))));
+fn format_alert(alert: &FiringAlert) -> String {
+    let mut lines = format!("{:7}  {}: {}\n", alert.severity.name(), alert.rule, one_line(&alert.text));
+    let mut push_line = |label: &str, text: &str| lines.push_str(&format!("         {label:7} {text}\n"));
+    push_line("since", &format!("{} (UTC)", time(alert.since_ms)));
 
-    let consequences: Vec<String> = alert["brings"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(rule, count)| format!("{count} x {rule}"))
-        .collect();
-    if !consequences.is_empty() {
-        push_line("causing", consequences.join(", "));
+    if let Some(consequences) = alert.describe_consequences() {
+        push_line("causing", &consequences);
     }
-    if let Some(cause) = alert["follows"]["rule"].as_str() {
-        let resolved_note = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is resolved" };
-        push_line("follows", format!("from {cause}{resolved_note}"));
+    if let Some(cause) = &alert.follows {
+        let resolved_note = if cause.ended_ms.is_none() { "" } else { ", which is resolved" };
+        push_line("follows", &format!("from {}{resolved_note}", cause.rule));
     }
 
-    push_line("means", str_field(alert, "means").to_owned());
-    push_line("change", str_field(alert, "change").to_owned());
-    let acknowledgement = &alert["acknowledged"];
-    if acknowledgement.is_object() {
-        let at = time(int_field(acknowledgement, "at_ms"));
-        push_line(
-            "acked",
-            format!(
-                "since {at} (UTC), {}",
-                format_author(&acknowledgement["by"], &acknowledgement["comment"])
-            ),
-        );
+    push_line("means", &alert.means);
+    push_line("change", &alert.change);
+    if let Some(Acknowledgement { by, at_ms, comment }) = &alert.acknowledged {
+        push_line("acked", &format!("since {} (UTC), {}", time(*at_ms), format_author(by, comment)));
     }
-    if let Some(until) = alert["silent_until_ms"].as_i64() {
-        push_line("silent", format!("until {} (UTC)", time(until)));
+    if let Some(until) = alert.silent_until_ms {
+        push_line("silent", &format!("until {} (UTC)", time(until)));
     }
     lines
 }
 
-/// Formats the root-cause alerts. If `all` is true, formats every firing alert.
-pub(super) fn format_alerts(response: &Value, show_all: bool) -> String {
-    let list_key = if show_all { "firing" } else { "causes" };
-    let mut lines: String = array_field(response, list_key).map(format_alert).collect();
+/// Formats the root-cause alerts. If `show_all` is true, formats every firing alert.
+pub(super) fn format_alerts(list: &AlertList, show_all: bool) -> String {
+    let shown = if show_all { &list.firing } else { &list.causes };
+    let mut lines: String = shown.iter().map(format_alert).collect();
     if lines.is_empty() {
         lines.push_str("No alerts.\n");
     }
     let resolved_cause_count =
-        array_field(response, "firing").filter(|alert| !alert["follows"]["ended_ms"].is_null()).count();
+        list.firing.iter().filter_map(|alert| alert.follows.as_ref()?.ended_ms).count();
     if resolved_cause_count > 0 && !show_all {
         lines.push_str(&format!(
             "{resolved_cause_count} more were caused by resolved alerts: streamkeeper alerts --all\n"
         ));
     }
 
-    for silence in array_field(response, "silences") {
-        let scope = [str_field(silence, "rule"), str_field(silence, "subject")].map(one_line);
-        let scope = if scope.iter().all(|scope| scope.is_empty()) {
-            "anything".into()
-        } else {
-            scope.join(" ").trim().to_owned()
-        };
-        let until = time(int_field(silence, "until_ms"));
-        let by = format_author(&silence["by"], &silence["comment"]);
+    for silence in &list.silences {
+        let scope = format!("{} {}", one_line(&silence.rule), one_line(&silence.subject));
+        let scope = if scope.trim().is_empty() { "anything" } else { scope.trim() };
+        let until = time(silence.until_ms);
+        let by = format_author(&silence.by, &silence.comment);
         lines.push_str(&format!("silent   no notifications for {scope} until {until} (UTC), {by}\n"));
     }
-    if let Some(problem) = response["problem"].as_str() {
+    if let Some(problem) = &list.problem {
         lines.push_str(&format!("problem: {problem}\n"));
     }
 
     lines.push_str(&format!("\n{:18}  {:8}  {}\n", "RULE", "SEVERITY", "FIRES WHEN"));
-    for rule in array_field(response, "rules") {
+    for rule @ RuleStatus { name, severity, when, .. } in &list.rules {
+        let threshold = rule.threshold.zip(rule.unit.as_ref());
         let threshold =
-            rule["threshold"].as_f64().map(|threshold| format!(": {threshold} {}", str_field(rule, "unit")));
-        let time = match int_field(rule, "time_ms") {
+            threshold.map(|(threshold, unit)| format!(": {threshold} {unit}")).unwrap_or_default();
+        let time = match rule.time_ms {
             0 => String::new(),
-            ms => format!(", {} {}", str_field(rule, "time"), format_duration(ms)),
+            ms => format!(", {} {}", rule.time, format_duration(ms)),
         };
-        let off = if rule["enabled"] == false { " (off)" } else { "" };
-        let [name, severity, when] = ["name", "severity", "when"].map(|key| str_field(rule, key));
-        lines.push_str(&format!(
-            "{name:18}  {severity:8}  {when}{}{time}{off}\n",
-            threshold.unwrap_or_default()
-        ));
+        let off = if rule.enabled { "" } else { " (off)" };
+        lines.push_str(&format!("{name:18}  {:8}  {when}{threshold}{time}{off}\n", severity.name()));
     }
 
     lines.push_str(&format!("\n{:18}  {:8}  {}\n", "RECEIVER", "FROM", "TO"));
     lines.push_str(&format!("{:18}  {:8}  the JobManager's log, and streamkeeper events\n", "-", "warning"));
-    for receiver in array_field(response, "receivers") {
-        let [name, to, severity] = ["name", "to", "severity"].map(|key| str_field(receiver, key));
-        let severity = if severity.is_empty() { "warning" } else { severity };
-        lines.push_str(&format!("{name:18}  {severity:8}  {to}\n"));
-        if let Some(error) = receiver["error"].as_str() {
-            lines.push_str(&format!(
-                "{:18}  {:8}  {} messages are pending: {error}\n",
-                "",
-                "",
-                int_field(receiver, "waiting")
-            ));
+    for ReceiverStatus { name, to, severity, waiting, error, .. } in &list.receivers {
+        lines.push_str(&format!("{name:18}  {:8}  {to}\n", severity.unwrap_or(Severity::Warning).name()));
+        if let Some(error) = error {
+            lines.push_str(&format!("{:18}  {:8}  {waiting} messages are pending: {error}\n", "", ""));
         }
     }
     lines
@@ -124,9 +96,10 @@ fn format_duration(ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::rest_client::Response;
 
     #[test]
     fn durations_are_formatted_in_their_input_syntax() {
@@ -139,14 +112,18 @@ mod tests {
     #[test]
     fn root_causes_are_shown_with_consequences_and_acknowledgements() {
         let alert = |rule: &str, follows: Value, brings: Value| {
-            json!({ "severity": "error", "rule": rule, "text": "one is gone", "since_ms": 1_000, "means": "m", "change": "c",
+            json!({ "severity": "error", "rule": rule, "subject": "", "text": "one is gone", "since_ms": 1_000, "means": "m", "change": "c",
                     "follows": follows, "brings": brings, "acknowledged": null, "silent_until_ms": null })
         };
         let mut cause = alert("taskmanager-lost", json!(null), json!({ "slots": 60 }));
         cause["acknowledged"] = json!({ "by": "ann", "at_ms": 2_000, "comment": "on it" });
         let slots =
             alert("slots", json!({ "rule": "taskmanager-lost", "subject": "", "ended_ms": null }), json!({}));
-        let response = json!({ "causes": [cause], "firing": [cause, slots] });
+        let list = json!({
+            "revision": 0, "causes": [cause], "firing": [cause, slots], "silences": [], "rules": [], "receivers": [],
+            "repeat_ms": 0, "settle_ms": 0,
+        });
+        let Ok(response) = Response::<AlertList>::parse(list) else { panic!("the alerts should parse") };
 
         let text = format_alerts(&response, false);
         assert!(text.starts_with("error    taskmanager-lost: one is gone\n         since "), "{text}");

@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
+use streamkeeper_cluster::documents::DocumentUpdate;
+use streamkeeper_cluster::rest::bodies::alerts::{
+    AlertList, AlertSettingsRequest, ReceiverTest, ReceiverTestRequest, ReceiverTests, SettingsRevision,
+};
 
 use self::actions::{AlertActionArgs, SilenceArgs};
 use super::client::Client;
-use super::jobs::{array_field, int_field, str_field};
 use super::{ClusterTarget, configuration};
 use crate::Failure;
-use crate::output::print;
+use crate::rest_client::Response;
 
 /// The REST path of alerts.
 const ALERTS_PATH: &str = "/v1/streamkeeper/alerts";
@@ -192,28 +195,24 @@ fn connect(target: &ClusterTarget) -> Result<Client, Failure> {
 }
 
 fn list(target: &ClusterTarget, all: bool) -> Result<(), Failure> {
-    let current = connect(target)?.get(ALERTS_PATH)?;
-    print(&if target.json { format!("{current}\n") } else { display::format_alerts(&current, all) })
+    let list = connect(target)?.get_as::<AlertList>(ALERTS_PATH)?;
+    target.report(&list, &display::format_alerts(&list, all))
 }
 
 fn set(args: &SetArgs) -> Result<(), Failure> {
     let client = connect(&args.target)?;
     let author = std::env::var("USER").ok();
     let response = if let Some(path) = &args.file {
-        let data = crate::commands::document_file::read_document(path)?;
-        client.put("/v1/streamkeeper/config/alerts", &json!({ "data": data, "author": author }))?
+        let data = Some(crate::commands::document_file::read_document(path)?);
+        client
+            .put("/v1/streamkeeper/config/alerts", &DocumentUpdate { data, author, ..Default::default() })?
     } else {
-        let current = client.get(ALERTS_PATH)?;
-        let is_rule =
-            |name: &String| array_field(&current, "rules").any(|rule| str_field(rule, "name") == name);
-        let change = args.settings_patch(args.name.as_ref().is_some_and(is_rule))?;
-        client.post(ALERTS_PATH, &json!({ "change": change, "author": author }))?
+        let AlertList { rules, .. } = client.get_as(ALERTS_PATH)?.body;
+        let change = args.settings_patch(rules.iter().any(|rule| Some(&rule.name) == args.name.as_ref()))?;
+        client.post(ALERTS_PATH, &AlertSettingsRequest { change, author, ..Default::default() })?
     };
-
-    if args.target.json {
-        return print(&format!("{response}\n"));
-    }
-    print(&format!("alerts: revision {}\n", int_field(&response, "revision")))
+    let response = Response::<SettingsRevision>::parse(response)?;
+    args.target.report(&response, &format!("alerts: revision {}\n", response.revision))
 }
 
 /// Builds a `$secret` reference to a file, which a JobManager reads on its own host.
@@ -308,33 +307,24 @@ impl SetArgs {
 }
 
 fn send_test_notification(receiver: Option<&str>, target: &ClusterTarget) -> Result<(), Failure> {
-    let response =
-        connect(target)?.post_once(&format!("{ALERTS_PATH}/test"), &json!({ "receiver": receiver }))?;
-    if target.json {
-        print(&format!("{response}\n"))?;
-    }
+    let request = ReceiverTestRequest { receiver: receiver.map(str::to_owned) };
+    let response = connect(target)?.post_once(&format!("{ALERTS_PATH}/test"), &request)?;
+    let response = Response::<ReceiverTests>::parse(response)?;
 
-    let receivers = || array_field(&response, "receivers");
     let mut lines = String::new();
-    for receiver in receivers() {
-        let outcome =
-            receiver["error"].as_str().map_or_else(|| "delivered".into(), |error| format!("failed: {error}"));
-        lines.push_str(&format!("{}: {outcome}\n", str_field(receiver, "name")));
+    for ReceiverTest { name, error } in &response.receivers {
+        let outcome = error.as_ref().map_or_else(|| "delivered".into(), |error| format!("failed: {error}"));
+        lines.push_str(&format!("{name}: {outcome}\n"));
     }
-    if !target.json {
-        print(if lines.is_empty() {
-            "There are no receivers: `streamkeeper alerts set --help` shows how to add one.\n"
-        } else {
-            &lines
-        })?;
+    if lines.is_empty() {
+        lines.push_str("There are no receivers: `streamkeeper alerts set --help` shows how to add one.\n");
     }
+    target.report(&response, &lines)?;
 
-    match receivers().filter(|receiver| !receiver["error"].is_null()).count() {
+    let total = response.receivers.len();
+    match response.receivers.iter().filter(|receiver| receiver.error.is_some()).count() {
         0 => Ok(()),
-        failed => Err(Failure::job(format!(
-            "{failed} of {} receivers did not get the test message",
-            receivers().count()
-        ))),
+        failed => Err(Failure::job(format!("{failed} of {total} receivers did not get the test message"))),
     }
 }
 

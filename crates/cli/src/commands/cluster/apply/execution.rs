@@ -21,7 +21,7 @@ use crate::commands::cluster::client::Client;
 use crate::commands::cluster::jobs::str_field;
 use crate::commands::cluster::pipeline::expand_and_submit;
 use crate::commands::cluster::submit::submit;
-use crate::commands::cluster::upgrade::print_warnings;
+use crate::commands::cluster::upgrade::{print_warnings, warnings_of};
 use crate::commands::cluster::{DocumentStore, backfill, catalog};
 use crate::configuration::set;
 use crate::pipeline::Pipeline;
@@ -109,7 +109,7 @@ fn request(client: &Client, job: &str, resource: &str, mut body: Value) -> Resul
     let id = JobId::random().to_string();
     body["id"] = json!(id);
     let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/{resource}"), &body)?;
-    print_warnings(&response);
+    print_warnings(&warnings_of(&response));
 
     let running = str_field(&response, "jobid").to_owned();
     Ok(if running != job || response["already"] == true {

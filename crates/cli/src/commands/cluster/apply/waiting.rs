@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use streamkeeper_cluster::TableReport;
+use streamkeeper_cluster::rest::bodies::upgrades::BackfillPhase;
+use streamkeeper_cluster::{TableReport, UpgradeState};
+use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_queryable::TableName;
 
 use super::plan::Outcome;
 use crate::Failure;
 use crate::commands::cluster::client::Client;
-use crate::commands::cluster::jobs::{array_field, str_field};
 use crate::commands::cluster::upgrade::{self, MAX_RESUME_RESTARTS};
 use crate::commands::cluster::waiting::WaitReporter;
-use crate::commands::cluster::{ClusterTarget, backfill, tables};
+use crate::commands::cluster::{ClusterTarget, backfill};
 use crate::output::progress::WaitIndicator;
 
 /// A job counts as started after its first checkpoint, or if it runs without a restart after this time.
@@ -30,11 +31,8 @@ impl<'a> Waiter<'a> {
 
     /// Cancels a job through the `fenced` client, and waits for its end.
     pub(super) fn cancel(&self, fenced: &Client, job: &str) -> Result<(), Failure> {
-        let has_ended = || {
-            let status = self.client.get(&format!("/jobs/{job}/status"))?;
-            Ok::<_, Failure>(matches!(str_field(&status, "status"), "FINISHED" | "CANCELED" | "FAILED"))
-        };
-        if let Err(failure) = fenced.patch(&format!("/jobs/{job}")) {
+        let has_ended = || self.client.job_state(job).map(JobState::is_terminal);
+        if let Err(failure) = fenced.cancel_job(job) {
             return if has_ended()? { Ok(()) } else { Err(failure) };
         }
 
@@ -91,7 +89,7 @@ impl<'a> Waiter<'a> {
     }
 
     fn table_reports(&self) -> Result<BTreeMap<TableName, TableReport>, Failure> {
-        let reports = tables::parse_reports(&self.client.get("/v1/streamkeeper/tables")?);
+        let reports = self.client.tables()?;
         Ok(reports.into_iter().map(|report| (report.status.table.clone(), report)).collect())
     }
 
@@ -101,15 +99,11 @@ impl<'a> Waiter<'a> {
     ) -> Result<(), Failure> {
         for table in tables.filter(|table| table.refreshing.is_some()) {
             let job = &table.status.jobid;
-            let status = self
-                .client
-                .get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?
-                .unwrap_or_default();
-            let backfill = &status["backfill"];
-            if backfill["phase"] == "WAITING"
-                && backfill["shadow_jobid"].as_str() == table.refreshing.as_deref()
+            if let Some(backfill) = backfill::latest(self.client, job)?
+                && backfill.phase == BackfillPhase::Waiting
+                && Some(&backfill.shadow_jobid) == table.refreshing.as_ref()
             {
-                return Err(backfill::needs_confirmation_error(job, backfill));
+                return Err(backfill::needs_confirmation_error(job, &backfill));
             }
         }
         Ok(())
@@ -129,10 +123,10 @@ impl<'a> Waiter<'a> {
                     (job, upgrade::wait_for_outcome(self.client, &target, job, id)?)
                 }
                 Outcome::Backfill { job, id } => {
-                    (job, backfill::wait_for_outcome(self.client, &target, job, id)?)
+                    (job, backfill::wait_for_outcome(self.client, &target, job, id)?.1)
                 }
             };
-            if status["state"] != "COMPLETED" {
+            if status.state != UpgradeState::Completed {
                 return upgrade::print_outcome(&target, job, &status);
             }
         }
@@ -145,24 +139,19 @@ impl<'a> Waiter<'a> {
         let mut reporter = WaitReporter::new(self.client, job, "start");
         let mut earlier_restarts = None;
         loop {
-            let details = self.client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
-            let failure = |reason: String| {
-                Failure::job(format!("job {job} ({}) {reason}", str_field(&details, "name")))
-            };
-            let restarts = details["restarts"].as_u64().unwrap_or_default();
+            let details = self.client.job(job)?;
+            let failure = |reason: String| Failure::job(format!("job {job} ({}) {reason}", details.name));
+            let restarts = details.restarts;
             let new_restarts = restarts.saturating_sub(*earlier_restarts.get_or_insert(restarts));
-            let has_checkpoint = array_field(&details["checkpoints"], "retained").next().is_some();
+            let has_checkpoint = !details.checkpoints.retained.is_empty();
             let is_settled = restarts == 0 && since.elapsed() > SETTLE_TIME;
-            match str_field(&details, "state") {
-                "FINISHED" => return Ok(()),
-                "RUNNING" if has_checkpoint || is_settled => return Ok(()),
-                "CANCELED" => return Err(failure("was cancelled".to_owned())),
-                "FAILED" => return Err(failure(format!("failed: {}", str_field(&details, "error")))),
+            match details.state {
+                JobState::Finished => return Ok(()),
+                JobState::Running if has_checkpoint || is_settled => return Ok(()),
+                JobState::Canceled => return Err(failure("was cancelled".to_owned())),
+                JobState::Failed => return Err(failure(format!("failed: {}", details.error_text()))),
                 _ if new_restarts >= MAX_RESUME_RESTARTS => {
-                    return Err(failure(format!(
-                        "keeps restarting: {}",
-                        str_field(&details["last_failure"], "message")
-                    )));
+                    return Err(failure(format!("keeps restarting: {}", details.last_failure_text())));
                 }
                 _ => reporter.poll(&indicator),
             }

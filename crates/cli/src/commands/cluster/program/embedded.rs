@@ -6,6 +6,7 @@
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use serde::de::IgnoredAny;
 use streamkeeper_cluster::config::{ClusterConfig, KEYS};
 use streamkeeper_dataflow::config::{Config, is_of_jvm};
 use streamkeeper_node::roles::ClusterProcess;
@@ -60,8 +61,8 @@ fn is_listening(address: &str) -> bool {
 /// use the same default port. Returns false on any other failure, such as missing credentials, because the
 /// server may then be the user's cluster.
 fn is_other_server(address: &str, config: &Config) -> bool {
-    let leader =
-        Client::for_address(address.to_owned(), config).and_then(|client| client.get_optional(LEADER_PATH));
+    let leader = Client::for_address(address.to_owned(), config)
+        .and_then(|client| client.get_optional::<IgnoredAny>(LEADER_PATH));
     matches!(leader, Ok(None))
 }
 

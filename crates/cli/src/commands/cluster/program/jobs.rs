@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
 use streamkeeper_connector_api::collect::RowConsumer;
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::base::error::OperatorResult;
 use streamkeeper_flink_client::{Cluster, JobStatus, Launch, RowFetcher, SavepointKind};
 use streamkeeper_node::sql::job_files::set_script_directory;
@@ -19,9 +19,9 @@ use streamkeeper_text::one_line;
 
 use super::super::client::Client;
 use super::super::job_output::JobOutputReader;
-use super::super::jobs::{is_terminal_state, str_field};
+use super::super::query;
+use super::super::savepoint::{JobOperation, optional_absolute_path, run_job_operation};
 use super::super::submit::{PrintedNotices, Submission, submit};
-use super::super::{query, savepoint};
 use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
@@ -102,8 +102,8 @@ impl<'a> ProgramJobs<'a> {
     }
 
     /// Fetches a job's details, and shows its new output and notices.
-    fn refresh(&mut self, id: &str) -> Result<Value, Failure> {
-        let details = self.client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
+    fn refresh(&mut self, id: &str) -> Result<JobDetails, Failure> {
+        let details = self.client.job(id)?;
         let Some(index) = self.running.iter().position(|job| job.id == id) else { return Ok(details) };
         let job = &mut self.running[index];
         // Skip an embedded cluster, which prints its output and logs its warnings itself.
@@ -115,12 +115,11 @@ impl<'a> ProgramJobs<'a> {
                 .for_each(|line| print_message(line));
         }
 
-        let state = str_field(&details, "state");
-        if is_terminal_state(state) {
+        if details.state.is_terminal() {
             let job = self.running.remove(index);
-            let message = match state {
-                "FAILED" => Some(format!("job {id} failed: {}", str_field(&details, "error"))),
-                "CANCELED" if !job.is_cancelled_by_program => Some(format!("job {id} was cancelled")),
+            let message = match details.state {
+                JobState::Failed => Some(format!("job {id} failed: {}", details.error_text())),
+                JobState::Canceled if !job.is_cancelled_by_program => Some(format!("job {id} was cancelled")),
                 _ => None,
             };
             self.unhandled_failures.extend(message.map(|message| (job.id, message)));
@@ -179,20 +178,15 @@ impl Cluster for ProgramJobs<'_> {
     fn status(&mut self, job: &str) -> Result<JobStatus, String> {
         let details = self.refresh(job).map_err(exception_message)?;
         self.unhandled_failures.retain(|(id, _)| id != job);
-        Ok(JobStatus {
-            state: str_field(&details, "state").to_owned(),
-            error: str_field(&details, "error").to_owned(),
-        })
+        Ok(JobStatus { state: details.state.to_string(), error: details.error_text().to_owned() })
     }
 
     fn cancel(&mut self, job: &str) -> Result<(), String> {
         for running in self.running.iter_mut().filter(|running| running.id == job) {
             running.is_cancelled_by_program = true;
         }
-        match self.client.patch(&format!("/jobs/{job}?mode=cancel")) {
-            Err(failure)
-                if !is_terminal_state(str_field(&self.refresh(job).map_err(exception_message)?, "state")) =>
-            {
+        match self.client.cancel_job(job) {
+            Err(failure) if !self.refresh(job).map_err(exception_message)?.state.is_terminal() => {
                 Err(exception_message(failure))
             }
             _ => Ok(()),
@@ -205,20 +199,15 @@ impl Cluster for ProgramJobs<'_> {
         directory: Option<&Path>,
         kind: SavepointKind,
     ) -> Result<String, String> {
-        let directory = savepoint::optional_absolute_path(directory).map_err(exception_message)?;
-        let status_path = format!("/jobs/{job}/savepoints");
-        let (path, body) = match kind {
-            SavepointKind::Continue => (status_path.clone(), json!({ "target-directory": directory })),
-            SavepointKind::Stop | SavepointKind::Drain => (
-                format!("/jobs/{job}/stop"),
-                json!({ "targetDirectory": directory, "drain": kind == SavepointKind::Drain }),
-            ),
+        let directory = optional_absolute_path(directory).map_err(exception_message)?;
+        let operation = match kind {
+            SavepointKind::Continue => JobOperation::Savepoint { directory },
+            SavepointKind::Stop => JobOperation::Stop { directory, drain: false },
+            SavepointKind::Drain => JobOperation::Stop { directory, drain: true },
         };
-
-        let indicator = WaitIndicator::start("Savepoint", true);
-        let result = savepoint::run_async_operation(&self.client, &path, &status_path, body, &indicator)
-            .map_err(exception_message)?;
-        Ok(str_field(&result, "location").to_owned())
+        let result =
+            run_job_operation(&self.client, job, &operation, &WaitIndicator::start("Savepoint", true));
+        Ok(result.map_err(exception_message)?.location.unwrap_or_default())
     }
 
     fn poll(&mut self) {

@@ -1,12 +1,16 @@
 //! The job of a mirror on a cluster.
 
-use serde_json::{Value, json};
+use serde_json::json;
+use streamkeeper_cluster::UpgradeState;
+use streamkeeper_cluster::rest::bodies::checkpoints::CheckpointStatistics;
+use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
+use streamkeeper_cluster::rest::bodies::jobs::JobSql;
+use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_sql::session::{CopiedTable, TableCopy};
 
 use super::super::client::Client;
-use super::super::jobs::{array_field, str_field};
-use super::super::savepoint::run_async_operation;
+use super::super::savepoint::{JobOperation, run_job_operation};
 use super::super::{ClusterTarget, backfill, settings, upgrade};
 use super::mirror_job::MirrorJob;
 use crate::Failure;
@@ -28,13 +32,11 @@ impl<'a> ClusterJob<'a> {
         format!("/v1/streamkeeper/jobs/{}{resource}", self.id)
     }
 
-    fn details(&self) -> Result<Value, Failure> {
-        let details = self.client.get(&self.path(""))?;
-        if let state @ ("FINISHED" | "CANCELED" | "FAILED") = str_field(&details, "state") {
-            return Err(Failure::job(format!(
-                "job {} is {state}; only a running job can be verified",
-                self.id
-            )));
+    fn details(&self) -> Result<JobDetails, Failure> {
+        let details = self.client.job(&self.id)?;
+        if details.state.is_terminal() {
+            let message = format!("job {} is {}; only a running job can be verified", self.id, details.state);
+            return Err(Failure::job(message));
         }
         Ok(details)
     }
@@ -42,61 +44,51 @@ impl<'a> ClusterJob<'a> {
 
 impl MirrorJob for ClusterJob<'_> {
     fn script(&self) -> Result<JobScript, Failure> {
-        let plan_version = self.details()?["plan"]["version"].as_u64();
-        let response = self.client.get(&self.path("/sql?slots=false"))?;
-        let Some(text) = response["script"].as_str() else {
+        let plan_version = self.details()?.plan.map(|plan| plan.version);
+        let Some(text) = self.client.get_as::<JobSql>(&self.path("/sql?slots=false"))?.body.script else {
             return Err(Failure::usage(format!("job {} is not a SQL job", self.id)));
         };
-        Ok(JobScript {
-            text: text.to_owned(),
-            settings: settings::fetch(self.client)?,
-            plan_version: plan_version.and_then(|version| version.try_into().ok()),
-            directory: None,
-        })
+        Ok(JobScript { text, settings: settings::fetch(self.client)?, plan_version, directory: None })
     }
 
     fn progress(&self) -> Result<JobProgress, Failure> {
         let details = self.details()?;
-        let obstacle = if details["state"] != "RUNNING" {
-            Some(format!("the job is {}", str_field(&details, "state")))
-        } else if details["upgrade"]["state"] == "IN_PROGRESS" {
+        let obstacle = if details.state != JobState::Running {
+            Some(format!("the job is {}", details.state))
+        } else if details.upgrade.as_ref().is_some_and(|upgrade| upgrade.state == UpgradeState::InProgress) {
             Some("the job is being upgraded".to_owned())
         } else {
             None
         };
 
-        let position =
-            |table: &Value| Some((str_field(table, "table").to_owned(), table["position"].as_u64()?));
-        let positions = array_field(&details, "tables").filter_map(position).collect();
-        let mut problems = Vec::new();
-        if details["is_pipeline"] == true {
-            problems.extend(array_field(&details, "problems").filter_map(Value::as_str).map(str::to_owned));
-        }
-        let attempt = format!("{} {}", details["restarts"], details["upgrade"]["id"]);
+        let positions = details.tables.into_iter().map(|table| (table.table, table.position)).collect();
+        let problems = if details.is_pipeline { details.problems } else { Vec::new() };
+        let attempt = format!("{} {:?}", details.restarts, details.upgrade.map(|upgrade| upgrade.id));
         Ok(JobProgress { obstacle, attempt, positions, problems })
     }
 
     fn checkpoint(&self, indicator: &WaitIndicator) -> Result<bool, Failure> {
-        let path = format!("/jobs/{}/checkpoints", self.id);
-        let result = run_async_operation(self.client, &path, &path, json!({}), indicator)?;
-        let details = self.client.get_optional(&format!("{path}/details/{}", result["checkpointId"]))?;
-        Ok(details.is_some_and(|details| details["persisted_data"] == 0))
+        let result = run_job_operation(self.client, &self.id, &JobOperation::Checkpoint, indicator)?;
+        let path =
+            format!("/jobs/{}/checkpoints/details/{}", self.id, result.checkpoint_id.unwrap_or_default());
+        let statistics = self.client.get_optional::<CheckpointStatistics>(&path)?;
+        Ok(statistics.is_some_and(|statistics| statistics.persisted_data == 0))
     }
 
     fn reread(&self, copies: &[TableCopy]) -> Result<(), Failure> {
         let id = JobId::random().to_string();
-        let outcome = if self.details()?["is_pipeline"] == true {
+        let outcome = if self.details()?.is_pipeline {
             let tables = Vec::from_iter(copies.iter().flat_map(|copy| &copy.sources).map(CopiedTable::name));
             self.client.post(&self.path("/reread"), &json!({ "id": id, "tables": tables }))?;
             upgrade::wait_for_outcome(self.client, self.target, &self.id, &id)?
         } else {
             let sinks = Vec::from_iter(copies.iter().map(|copy| &copy.name));
             self.client.post(&self.path("/upgrade"), &json!({ "id": id, "reread": sinks }))?;
-            backfill::wait_for_outcome(self.client, self.target, &self.id, &id)?
+            backfill::wait_for_outcome(self.client, self.target, &self.id, &id)?.1
         };
 
-        if outcome["state"] != "COMPLETED" {
-            return Err(Failure::job(format!("the repair failed: {}", str_field(&outcome, "reason"))));
+        if outcome.state != UpgradeState::Completed {
+            return Err(Failure::job(format!("the repair failed: {}", outcome.reason_text())));
         }
         Ok(())
     }

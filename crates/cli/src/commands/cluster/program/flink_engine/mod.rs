@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use streamkeeper_cluster::rest::bodies::jobs::{JobIdWithStatus, JobList};
+use streamkeeper_coordination::jobs::JobState as FlinkState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, RECOVERY_PATH, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file,
@@ -43,9 +44,9 @@ use self::supervisor::{Effect, Event, JobState, MAX_RESTARTS, Outcome, RESTART_W
 use self::zookeeper::HaZooKeeper;
 use super::{ProgramArgs, embedded, interrupted_failure, watch_signals};
 use crate::Failure;
-use crate::commands::cluster::jobs::{array_field, str_field};
 use crate::commands::cluster::{ClusterTarget, configuration};
 use crate::output::screen::print_message;
+use crate::rest_client::parse_text;
 
 /// How often the JVMs and the jobs are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -331,13 +332,13 @@ fn list_jobs(http: &Client, rest_port: u16) -> Option<Vec<(String, JobState)>> {
         return None;
     }
 
-    let listing: Value = serde_json::from_slice(&response.body).ok()?;
-    let state = |job: &Value| match str_field(job, "status") {
-        "FINISHED" | "CANCELED" => JobState::Ended,
-        "FAILED" => JobState::Failed,
+    let JobList::<JobIdWithStatus> { jobs } = parse_text(&response.text())?;
+    let state = |status| match status {
+        FlinkState::Finished | FlinkState::Canceled => JobState::Ended,
+        FlinkState::Failed => JobState::Failed,
         _ => JobState::Unfinished,
     };
-    Some(array_field(&listing, "jobs").map(|job| (str_field(job, "id").to_owned(), state(job))).collect())
+    Some(jobs.into_iter().map(|job| (job.id, state(job.status))).collect())
 }
 
 fn to_result(outcome: Outcome, environment: &JvmEnvironment) -> Result<(), Failure> {
