@@ -66,10 +66,14 @@ class Cluster:
         arguments = ["sql", "-m", self.address, "--format", "arrow", "--end-with-stdin", *self._settings, *dialect]
         return Result(Process([*arguments, *frames.arguments, *parameters.arguments, "--execute", text], self._environment), frames, parameters)
 
-    def run(self, script: str | os.PathLike[str]) -> list[Job]:
-        """Submits the jobs of a script, which go on without this interpreter: a file, or statements."""
+    def run(self, script: str | os.PathLike[str], *, start_over: bool = False) -> list[Job]:
+        """Submits the jobs of a script, which go on without this interpreter: a file, or statements.
+
+        With `start_over`, a job starts without state although an ended job of its name can be resumed, and repeats that job's output.
+        """
         is_file = isinstance(script, os.PathLike) or (";" not in script and os.path.exists(script))
-        told = self.command("run", "--detached", "--json", "--file" if is_file else "--execute", os.fspath(script))
+        options = ["--detached", "--json", "--python-remedies", *(["--start-over"] if start_over else [])]
+        told = self.command("run", *options, "--file" if is_file else "--execute", os.fspath(script))
         results = [json.loads(line) for line in told.splitlines() if line.startswith("{")]
         return [self.job(result["jobid"]) for result in results if "jobid" in result]
 

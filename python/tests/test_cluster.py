@@ -87,3 +87,30 @@ def test_a_plain_table_keeps_its_rows_between_calls(address, is_local):
     with pytest.raises(sk.Error, match="already exists"):
         c.sql("INSERT INTO stock VALUES (3, 'new'), (1, 'repeated')")
     assert c.sql("SELECT * FROM stock ORDER BY id").fetchall() == [(1, "pen"), (2, "it's")]
+
+
+def test_cancelled_job_is_resumed_or_started_over(address, tmp_path):
+    def await_rows(expected):
+        until = time.monotonic() + 60
+        while sorted(line for path in tmp_path.glob("out/part-*") for line in path.read_text().split()) != expected:
+            assert time.monotonic() < until
+            time.sleep(0.1)
+
+    c = sk.connect(address, user="ann", password="open sesame")
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/1.csv").write_text("1\n")
+    script = f"""SET 'execution.checkpointing.interval' = '100 ms';
+        CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/in', 'format' = 'csv', 'source.monitor-interval' = '1 s');
+        CREATE TEMPORARY TABLE copies (n INT) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/out', 'format' = 'csv');
+        INSERT INTO copies SELECT n FROM numbers;"""
+    (job,) = c.run(script)
+    await_rows(["1"])
+    job.cancel()
+
+    with pytest.raises(sk.Error, match=rf'`cluster.command\("rerun", "{job.id}"\)`.*`start_over=True`'):
+        c.run(script)
+    c.command("rerun", job.id)
+    c.job(job.name).cancel()
+    (job,) = c.run(script, start_over=True)
+    await_rows(["1", "1"])
+    job.cancel()

@@ -1,6 +1,10 @@
-"""A given name identifies one live job, a repeated submission changes nothing, and a stopped job can be resumed."""
+"""A name identifies one live job, a repeated submission changes nothing, and an ended job is resumed instead of repeated."""
 
+import base64
 import json
+import re
+import urllib.error
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -8,6 +12,7 @@ import pytest
 
 from harness.checks import until
 from harness.clusters.postgres_cluster import PostgresCluster
+from harness.clusters.secured_cluster import PASSWORD
 
 
 @pytest.fixture(scope="module")
@@ -78,11 +83,11 @@ def test_concurrent_and_repeated_submissions_start_one_job(host):
     assert f"job {job} already runs under this name" in error and "streamkeeper apply" in error and f"upgrade {job}" in error
     assert json.loads(host.send("jm1", "GET", "/jobs/twice", "see")[1])["jid"] == job
 
-    # The name is free as soon as the cancellation was requested.
+    # A submission waits for the end of a job whose cancellation was requested.
     feed(host, "twice", 3)
     assert copies(host, "twice") == [1, 2, 3]
     command(host, "cancel", "twice", "--detached")
-    assert submit(host, script)["jobid"] != job
+    assert submit(host, script, "--start-over")["jobid"] != job
     command(host, "sql", "-e", "STOP JOB 'twice'")
 
 
@@ -111,6 +116,88 @@ def test_stopped_job_is_resumed_once_with_its_parallelism(host):
     command(host, "stop", "resumed", "--drain", "-p", f"{host.directory}/savepoints")
     assert "it was drained" in refusal(host, "rerun", second)
     assert f"it was resumed as job {second}" in refusal(host, "rerun", first)
+
+
+def unnamed_script(host, name, condition="TRUE"):
+    script = copy_script(host, name, condition).replace(f"SET 'pipeline.name' = '{name}';", "SET 'restart-strategy.type' = 'none';")
+    return script.replace("copies", f"`{name}-out`")
+
+
+@pytest.mark.parametrize(("ending", "remedy"), [("fail", "upgrade"), ("cancel", "rerun"), ("stop", "rerun")])
+@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_ended_job_is_continued_as_the_refusal_says(host, ending, remedy, is_named):
+    name = f"{ending}-{is_named}"
+    host.add_file(name, "1", [{"n": 1}])
+    script = f"SET 'pipeline.name' = '{name}';" * is_named + unnamed_script(host, name, "CAST(CASE WHEN n = 0 THEN 'x' ELSE CAST(n AS STRING) END AS INT) > 0")
+    job = submit(host, script)["jobid"]
+    feed(host, name, 2)
+    if ending == "fail":
+        host.add_file(name, "0", [{"n": 0}])
+        until("the job has failed", lambda: info(host, job)["state"] == "FAILED")
+        script = script.replace("CAST(CASE", "TRY_CAST(CASE")
+    else:
+        command(host, ending, job, *["-p", f"{host.directory}/savepoints"] * (ending == "stop"))
+
+    remedies = dict(re.findall(r"`streamkeeper (\w+) (.*?)`", refusal(host, "run", "--detached", "-e", script)))
+    assert list(remedies) == (["rerun"] if ending == "stop" else ["rerun", "upgrade"])
+    Path(host.directory, "FILE").write_text(script)
+    command(host, remedy, *remedies[remedy].split())
+    feed(host, name, 3)
+    assert copies(host, name) == [1, 2, 3]
+
+    # A drained job cannot be resumed, and its predecessor has been continued.
+    successor = submit(host, script)
+    assert successor["already"]
+    command(host, "stop", successor["jobid"], "--drain", "-p", f"{host.directory}/savepoints")
+    command(host, "cancel", submit(host, script)["jobid"])
+
+
+def post(host, path, body):
+    headers = {"authorization": "Basic " + base64.b64encode(f"operate:{PASSWORD}".encode()).decode()}
+    request = urllib.request.Request(f"http://127.0.0.1:{host.rest['jm1']}{path}", json.dumps(body).encode(), headers)
+    try:
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)
+    except urllib.error.HTTPError as error:
+        return json.load(error)
+
+
+def test_rest_client_gets_the_remedies_as_requests(host):
+    def cancel_and_submit(job):
+        command(host, "cancel", job)
+        return post(host, "/v1/streamkeeper/jobs", {"spec": spec})["errors"][0]
+
+    host.add_file("rest", "1", [{"n": 1}])
+    script = unnamed_script(host, "rest").replace("TABLE IF NOT EXISTS", "TEMPORARY TABLE")
+    spec = post(host, "/v1/streamkeeper/sql", {"script": script})["steps"][0]["spec"]
+    job = post(host, "/v1/streamkeeper/jobs", {"spec": spec})["jobid"]
+    for number, (resource, body) in enumerate([("rerun", {}), ("upgrade", {"spec": spec})], 2):
+        feed(host, "rest", number)
+        job = post(host, re.search(f"`POST (\\S+/{resource})`", cancel_and_submit(job))[1], body)["jobid"]
+    feed(host, "rest", 4)
+    assert copies(host, "rest") == [1, 2, 3, 4]
+
+    spec["configuration"] |= json.loads("{" + re.search("To start over[^`]*`(.*?)`", cancel_and_submit(job))[1] + "}")
+    job = post(host, "/v1/streamkeeper/jobs", {"spec": spec})["jobid"]
+    until("the rows are written again", lambda: copies(host, "rest") == sorted([1, 2, 3, 4] * 2))
+    command(host, "cancel", job)
+
+
+def test_derived_name_is_shared_by_jobs_with_other_rows(host):
+    for name, number in ("shared", 1), ("other", 2):
+        host.add_file(name, "1", [{"n": number}])
+    script = unnamed_script(host, "shared")
+    other_input = script.replace("`shared`", "`other`").replace("/shared'", "/other'")
+    other_sink = script.replace("/shared-out'", "/elsewhere-out'")
+    jobs = {submit(host, each)["jobid"] for each in [script, other_input, other_sink]}
+    for _ in range(2):
+        command(host, "run", "-e", script.partition("INSERT")[0] + "INSERT INTO `shared-out` VALUES (3)")
+    until("each job has written", lambda: (copies(host, "shared"), copies(host, "elsewhere")) == ([1, 2, 3, 3], [1]))
+
+    assert "already runs under this name" in refusal(host, "run", "--detached", "--start-over", "-e", script.replace("TRUE", "n > 0"))
+    assert len(jobs) == 3
+    for job in jobs:
+        command(host, "cancel", job)
 
 
 def test_second_job_cannot_take_a_slot_or_the_name_of_a_mirror(host, postgres):

@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import threading
@@ -345,3 +346,94 @@ def test_document_is_rejected_instead_of_rounded(host):
         with pytest.raises(urllib.error.HTTPError, match="400"):
             rest(host, method, path, body, user="administer")
     assert json.loads(rest(host, "GET", path)["text"]) == data
+
+
+def run_in_psql(host, statements, _):
+    output = host.psql("-v", "ON_ERROR_STOP=1", *(f"-c{text}" for text in ["SET 'table.sql-dialect' = 'flink'", *statements]), url=host.url("jm0"))
+    return output if "ERROR" in output else None
+
+
+class Copy:
+    """A script without a name, which copies a directory that has one row."""
+
+    def __init__(self, host):
+        self.host, self.name = host, f"copy{next(NUMBERS)}"
+        host.add_file(self.name, "1", [{"n": 1}])
+        self.tables = [
+            "SET 'table.dml-sync' = 'false'",
+            "SET 'execution.checkpointing.interval' = '100 ms'",
+            f"""CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'path' = '{host.directory}/{self.name}', 'format' = 'json',
+                  'source.monitor-interval' = '100 ms')""",
+            f"""CREATE TEMPORARY TABLE {self.name} (n INT) WITH ('connector' = 'filesystem', 'path' = '{host.directory}/{self.name}-out',
+                  'format' = 'csv', 'sink.rolling-policy.rollover-interval' = '100 ms')""",
+        ]
+        self.insert = f"INSERT INTO {self.name} SELECT n FROM numbers"
+
+    def live_jobs(self):
+        return [job["jid"] for job in running_inserts(self.host) if job["name"].endswith(f".{self.name}")]
+
+    def await_rows(self, expected):
+        def rows():
+            return sorted(int(line) for path in Path(f"{self.host.directory}/{self.name}-out").glob("part-*") for line in path.read_text().split())
+
+        until(f"the sink has {expected}", lambda: len(rows()) >= len(expected))
+        assert rows() == expected
+
+    def cancel(self):
+        [job] = self.live_jobs()
+        assert self.host.command("jm0", "operate", "cancel", job).returncode == 0
+        return job
+
+
+SUBMITTERS = {
+    "run": lambda host, *script: run_command(host, ["run", "-d", "-m", address(host)], *script),
+    "psql": run_in_psql,
+    **{name: INTERFACES[name] for name in ["sql -m", "gateway", "page"]},
+}
+
+
+@pytest.mark.parametrize("interface", SUBMITTERS)
+def test_repeated_script_writes_its_rows_again_only_if_it_starts_over(host, interface):
+    job = Copy(host)
+    script = [*job.tables, job.insert]
+    for _ in range(2):
+        assert SUBMITTERS[interface](host, script, False) is None
+    job.await_rows([1])
+    cancelled = job.cancel()
+
+    error = SUBMITTERS[interface](host, script, False)
+    assert f"`streamkeeper rerun {cancelled}`" in error and f"`streamkeeper upgrade {cancelled} -f FILE`" in error and not job.live_jobs()
+    remedy = re.search("To start over[^`]*`(.*?)`", error)[1]
+    if interface == "run":
+        assert run_command(host, ["run", "-d", remedy, "-m", address(host)], script, False) is None
+    else:
+        assert SUBMITTERS[interface](host, [remedy, *script], False) is None
+    job.await_rows([1, 1])
+
+    # The choice applies to one start.
+    restarted = job.cancel()
+    assert f"rerun {restarted}" in SUBMITTERS[interface](host, script, False)
+
+
+@pytest.mark.parametrize("interface", ["run", "sql -m", "page"])
+def test_script_starts_no_job_if_a_later_one_is_rejected(host, interface):
+    def run(*statements):
+        return SUBMITTERS[interface](host, [*job.tables, "CREATE TEMPORARY TABLE hole (n INT) WITH ('connector' = 'blackhole')", *statements], False)
+
+    def live_names():
+        return sorted(each["name"] for each in rest(host, "GET", "/jobs/overview")["jobs"] if each["name"].startswith(job.name) and each["end-time"] < 0)
+
+    job = Copy(host)
+    first = [f"SET 'pipeline.name' = '{job.name}-first'", "INSERT INTO hole SELECT n FROM numbers"]
+    assert "Give each job its own 'pipeline.name'" in run(*first, job.insert)
+    assert run(job.insert) is None
+    job.await_rows([1])
+    job.cancel()
+    assert "would repeat the output" in run(*first, "RESET 'pipeline.name'", job.insert)
+    assert not live_names()
+
+    assert run(*first, f"SET 'pipeline.name' = '{job.name}-second'", job.insert) is None
+    job.await_rows([1, 1])
+    assert live_names() == [f"{job.name}-first", f"{job.name}-second"]
+    for name in live_names():
+        assert host.command("jm0", "operate", "cancel", name).returncode == 0

@@ -415,7 +415,8 @@ def test_cluster_job_replaces_its_sinks_once(binary, directory, cleanup, from_po
     cluster.start_all()
     cluster.leading()
 
-    cluster.wait_running(cluster.submit(script, "--resnapshot"))
+    job = cluster.submit(script, "--resnapshot")
+    cluster.wait_running(job)
     for _ in range(2):
         for name in cluster.workers:
             cluster.kill(name)
@@ -424,8 +425,7 @@ def test_cluster_job_replaces_its_sinks_once(binary, directory, cleanup, from_po
         for target in targets:
             catch_up(from_postgres, target)
 
-    with pytest.raises(SystemExit, match="already uses the replication slot"):
-        cluster.submit(script, "--resnapshot")
+    assert cluster.submit(script, "--resnapshot") == job
     change(from_postgres)
     for target in targets:
         catch_up(from_postgres, target)

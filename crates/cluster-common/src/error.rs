@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use streamkeeper_diagnostics::CodedError;
 
+use crate::resumable::ResumableJob;
+
 /// The result type of the cluster crates.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -35,6 +37,9 @@ pub enum Error {
         /// Why planning failed.
         reason: CodedError,
     },
+    /// The job would start without state, and repeat the output of an ended one.
+    #[error("{0}")]
+    Resumable(ResumableJob),
     /// A rerun was requested for a job that has not ended.
     #[error("job {0} has not ended, so it cannot be rerun")]
     StillRuns(streamkeeper_dataflow::base::job_id::JobId),

@@ -2,12 +2,14 @@
 //!
 //! - [`error`]: the error of a JobManager or TaskManager
 //! - [`journal`]: the event journal; [`logs`]: a process's log files
+//! - [`resumable`]: the remedies for a job that would repeat an ended one
 //! - [`time`]: clocks that a simulation can replace
 
 pub mod error;
 pub mod journal;
 pub mod logs;
 pub mod process_warning;
+pub mod resumable;
 pub mod time;
 
 pub use error::{Error, Result};

@@ -228,6 +228,12 @@ pub trait ScriptHost {
         changes: Vec<Change>,
     ) -> Result<Option<String>, ScriptError>;
 
+    /// Checks that none of the script's jobs conflicts with another job, before the first one is submitted.
+    ///
+    /// # Errors
+    /// The first conflict.
+    fn check_claims(&self, specs: Vec<JobSpec>) -> Result<(), ScriptError>;
+
     /// Waits for a job to finish, and cancels it if the script is cancelled.
     ///
     /// # Errors

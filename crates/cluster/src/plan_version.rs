@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::plan::choose;
-use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, REREAD};
+use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, REREAD, START_OVER};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::generations::Generations;
@@ -78,6 +78,7 @@ pub(crate) fn store_decision(spec: &mut JobSpec, known: &KnownSinks) {
     spec.details.known_sinks = known.iter().map(|(name, known)| (name.clone(), json!(known))).collect();
     spec.configuration.remove(FROM_NOW);
     spec.configuration.remove(REREAD);
+    spec.configuration.remove(START_OVER);
 }
 
 /// The plan of a spec whose generations an upgrade has assigned. No other plan may replace it.

@@ -1,7 +1,7 @@
 //! The restore options that several commands share.
 
 use clap::Args;
-use streamkeeper_dataflow::config::{Config, FROM_NOW, RESET_EVENT_TIME};
+use streamkeeper_dataflow::config::{Config, FROM_NOW, RESET_EVENT_TIME, START_OVER};
 
 use crate::Failure;
 use crate::configuration::set;
@@ -21,6 +21,10 @@ pub(crate) struct RecoveryArgs {
     /// Keep the rows of a sink that would not equal its query, instead of refusing the start.
     #[arg(long, conflicts_with = "resnapshot")]
     from_now: bool,
+    /// Start without state on a cluster, although an ended job of this name can be resumed. Its output is
+    /// written again.
+    #[arg(long, conflicts_with = "restore")]
+    start_over: bool,
     #[command(flatten)]
     event_time: EventTimeArgs,
 }
@@ -54,6 +58,9 @@ impl RecoveryArgs {
         }
         if self.from_now {
             set(config, FROM_NOW, "true")?;
+        }
+        if self.start_over {
+            set(config, START_OVER, "true")?;
         }
         if self.claim {
             set(config, "execution.state-recovery.claim-mode", "CLAIM")?;

@@ -23,8 +23,9 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use streamkeeper_connector_api::collect::RowConsumer;
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_diagnostics::relay_warning;
-use streamkeeper_node::sql::runner::{JobConstraints, Runner, RunningJob, Target};
+use streamkeeper_node::sql::runner::{JobConstraints, Runner, RunningJob, Target, later_jobs};
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
@@ -102,12 +103,14 @@ struct SqlStatements<'a> {
     layout: ResultLayout,
     source: &'a dyn Fn(&Spanned<Statement>) -> String,
     reject: &'a dyn Fn(SqlError) -> Failure,
+    /// The statements, until the first of their jobs has been submitted. That checks the claims of all of them.
+    unchecked: &'a [Spanned<Statement>],
 }
 
 impl SqlStatements<'_> {
-    fn run(mut self, statements: &[Spanned<Statement>]) -> Result<(), Failure> {
+    fn run(mut self) -> Result<(), Failure> {
         let mut runner = std::mem::take(&mut self.shell.runner);
-        runner.run(statements, &mut self)?;
+        runner.run(self.unchecked, &mut self)?;
         self.shell.runner = runner;
         Ok(())
     }
@@ -116,8 +119,24 @@ impl SqlStatements<'_> {
 impl Target for SqlStatements<'_> {
     type Error = Failure;
 
-    fn execute(&mut self, _: usize, statement: &Spanned<Statement>) -> Result<Option<RunningJob>, Failure> {
-        self.shell.execute_statement(&statement.node, &(self.source)(statement), self.layout, self.reject)
+    fn execute(
+        &mut self,
+        index: usize,
+        statement: &Spanned<Statement>,
+    ) -> Result<Option<RunningJob>, Failure> {
+        let (source, later) = (self.source, self.unchecked.get(index + 1..).unwrap_or_default());
+        let later_specs = |session: &Session| later_jobs(session.fork(), later, source);
+        let job = self.shell.execute_statement(
+            &statement.node,
+            &source(statement),
+            self.layout,
+            &later_specs,
+            self.reject,
+        )?;
+        if job.is_some() {
+            self.unchecked = &[];
+        }
+        Ok(job)
     }
 
     fn wait(&mut self, job: &str) -> Result<(), Failure> {
@@ -173,8 +192,9 @@ pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
             layout: ResultLayout::Usual,
             source: &source,
             reject: &reject,
+            unchecked: &script.statements,
         };
-        return statements.run(&script.statements);
+        return statements.run();
     }
     if !is_interactive {
         let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
@@ -291,8 +311,14 @@ impl Shell {
                     };
                     let reject = |error: SqlError| Failure::sql(&error, text, file);
                     let statements = DIALECT_HINT.parse(&padded, self.dialect(), None).map_err(reject)?;
-                    SqlStatements { shell: self, layout: first.shape, source: &source, reject: &reject }
-                        .run(&statements)?;
+                    SqlStatements {
+                        shell: self,
+                        layout: first.shape,
+                        source: &source,
+                        reject: &reject,
+                        unchecked: &statements,
+                    }
+                    .run()?;
                     ShellFlow::Continue
                 }
             };
@@ -372,6 +398,7 @@ impl Shell {
         statement: &Statement,
         source: &str,
         layout: ResultLayout,
+        later_specs: &dyn Fn(&Session) -> Vec<JobSpec>,
         reject: &dyn Fn(SqlError) -> Failure,
     ) -> Result<Option<RunningJob>, Failure> {
         self.exit_warning_shown = false;
@@ -422,7 +449,14 @@ impl Shell {
             (StatementResult::Job(job), Some(cluster)) if results.is_none() && !job.analyzes => {
                 let constraints = JobConstraints::of(&job, &session);
                 let name = job.name.clone();
-                let (id, response) = cluster.submit(*job, (statement, source), &session, None, false)?;
+                let (id, response) = cluster.submit(
+                    *job,
+                    (statement, source),
+                    &session,
+                    None,
+                    later_specs(&session),
+                    false,
+                )?;
                 self.show(&describe_submission(&response, &name))?;
                 return Ok(Some(RunningJob { id, constraints }));
             }

@@ -1,23 +1,34 @@
-//! Keeps two live jobs from sharing a name, a replication slot, a transactional id prefix or a resumed state.
+//! Keeps two live jobs from sharing a name, a replication slot, a transactional id prefix or a resumed state, and
+//! a new job from repeating the output of an ended one that can be resumed.
 //!
-//! A job's claims follow from its spec, so they need no znode, and end with the job. Invariant: a job with claims is
-//! stored only if no other such job was stored since its check, whichever JobManager accepts them.
+//! A derived name only lists a job's sinks, so different jobs can have the same one. It is claimed only against a
+//! job that would write the same input to the same external table.
+//!
+//! A job's claims follow from its spec, so they need no znode. Invariant: a job with claims is stored only if no
+//! other such job was stored since its check, whichever JobManager accepts them.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::{Error, Result};
+use streamkeeper_cluster_common::resumable::{Interface, ResumableJob};
+use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{
     DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
 };
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, START_OVER};
+use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::successors::{first_predecessor, predecessor};
+use super::documents::successors::{direct_successor, first_predecessor, predecessor};
+use super::documents::{current_spec, expiry, restore_point, stop_savepoint};
 use super::handle::JobManagerHandle;
 use super::job::pipeline_rules::has_same_definition;
+use super::names::RESNAPSHOT_KEY;
 use crate::plan_version::generations;
 use crate::planner::{ExternalResource, JobPlan};
 
@@ -40,6 +51,10 @@ pub(super) struct Claims {
     predecessor: Option<String>,
     /// The restored state, if two jobs with the same statements would write each row twice from it.
     restore_path: Option<String>,
+    /// The external sinks of an unbounded job, to which no job of its name may write the same input.
+    sinks: Vec<SinkResult>,
+    /// Those `sinks` that the job would fill from the start, although the user has not asked for that.
+    restarted_sinks: Vec<SinkResult>,
 }
 
 impl Claims {
@@ -57,6 +72,7 @@ impl Claims {
             && self.resources.is_empty()
             && self.predecessor.is_none()
             && self.restore_path.is_none()
+            && self.sinks.is_empty()
     }
 }
 
@@ -77,6 +93,22 @@ impl Conflict {
             ),
             Self::State => format!("its state was already resumed as job {holder}: upgrade or stop that job"),
         };
+        Error::invalid_job(spec.name.clone(), reason)
+    }
+
+    /// The error for a conflict with an earlier job of the same script.
+    fn into_script_error(self, spec: &JobSpec, earlier: &str) -> Error {
+        let (claim, remedy) = match self {
+            Self::Name => ("has this name".to_owned(), "its own 'pipeline.name'".to_owned()),
+            Self::Resource(ExternalResource { description, option, .. }) => {
+                (format!("uses {description}"), format!("its own '{option}'"))
+            }
+            Self::State => ("restores this state".to_owned(), format!("its own '{RECOVERY_PATH}'")),
+        };
+        let reason = format!(
+            "the earlier job {earlier} {claim} too, so no job was started. Give each job {remedy}, or put their \
+             INSERTs into one EXECUTE STATEMENT SET"
+        );
         Error::invalid_job(spec.name.clone(), reason)
     }
 }
@@ -102,6 +134,30 @@ fn is_ending(job: &Job) -> bool {
     is_cancelled || matches!(state, Some(JobState::Failing | JobState::Cancelling))
 }
 
+fn external_sinks(plan: &JobPlan) -> impl Iterator<Item = &SinkResult> {
+    plan.graph.plan_info().into_iter().flat_map(|info| &info.results).filter(|sink| sink.is_external)
+}
+
+fn is_set(spec: &JobSpec, key: &str) -> bool {
+    spec.configuration.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+}
+
+/// Whether an ended job can be resumed from its state. `None` if it never had any, or has read all its input.
+fn is_resumable(job: &Job) -> Option<bool> {
+    let result = &job.result.as_ref()?.value;
+    if let Some(savepoint) = stop_savepoint::load(result) {
+        return Some(!savepoint.is_drained);
+    }
+    if result.state == JobState::Finished {
+        return None;
+    }
+    if result.checkpoint.latest().is_some() || expiry::load(result).is_some() {
+        return Some(restore_point(job, now_ms()).is_some());
+    }
+    // A job without a checkpoint of its own resumes from the state that it has restored.
+    current_spec(job)?.configuration.contains_key(RECOVERY_PATH).then_some(true)
+}
+
 fn mentions(spec: &JobSpec, word: &str) -> bool {
     spec.statements.iter().any(|statement| statement.contains(word))
 }
@@ -119,10 +175,137 @@ impl JobManagerHandle {
             let resources = self.planner.external_resources(spec);
             claims.resources = resources.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
         }
-        if plan.graph.plan_info().is_some_and(|info| info.results.iter().any(|sink| sink.is_external)) {
+        let sinks = Vec::from_iter(external_sinks(plan).cloned());
+        if !sinks.is_empty() {
             claims.restore_path = spec.configuration.get(RECOVERY_PATH).cloned();
         }
+        let is_restored = plan.settings.recovery_path.is_some();
+        let starts_over = is_set(spec, START_OVER) || is_set(spec, RESNAPSHOT_KEY);
+        if !is_restored && !starts_over && claims.predecessor.is_none() {
+            // The start decision rejects a CDC snapshot into a keyed table that has rows, or the user has accepted it.
+            let is_decided = |sink: &&SinkResult| {
+                sink.replaces_contents || sink.adds_snapshot && (sink.is_upserted || is_set(spec, FROM_NOW))
+            };
+            claims.restarted_sinks = sinks.iter().filter(|sink| !is_decided(sink)).cloned().collect();
+        }
+        // The start decision finds the other writers of a savepoint's sinks.
+        if !is_restored || claims.predecessor.is_some() {
+            claims.sinks = sinks;
+        }
         Ok(claims)
+    }
+
+    /// Checks the claims of a script's jobs, against the cluster's jobs and each other. Changes nothing.
+    pub(crate) fn check_script_claims(&self, specs: Vec<JobSpec>) -> Result<()> {
+        let jobs = self.job_documents()?.unwrap_or_default();
+        let mut unbounded_specs = Vec::new();
+        for spec in specs {
+            let job = JobId::random();
+            let _deletion_guard = self.files().block_deletion();
+            let (mut spec, _) = self.complete_submission(spec, &|| None)?;
+            // A job may need a table that the script has yet to create. Its own submission reports any other error.
+            let Ok(plan) = self.plan_submission(&mut spec, || None) else { continue };
+            let claims = self.claims_of(&spec, &plan)?;
+
+            for earlier in unbounded_specs.iter().filter(|earlier| !self.repeats(&spec, earlier)) {
+                match self.find_conflict(&jobs, &spec, &claims, earlier) {
+                    None | Some(Conflict::Resource(ExternalResource { value: None, .. })) => {}
+                    Some(conflict) => return Err(conflict.into_script_error(&spec, &earlier.name)),
+                }
+            }
+            if self.check_claims(job, &spec, &claims)?.is_none() {
+                self.check_ended_claims(job, &spec, &claims)?;
+            }
+            if plan.graph.is_unbounded() {
+                unbounded_specs.push(spec);
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a job that would write the output of an ended one again, while that one can be resumed.
+    pub(super) fn check_ended_claims(&self, job: JobId, spec: &JobSpec, claims: &Claims) -> Result<()> {
+        if claims.restarted_sinks.is_empty() {
+            return Ok(());
+        }
+        let listed = block_on(JobStore::new(self.cluster().clone()).ids())?;
+        if listed.ids.contains(&job.to_string()) {
+            return Ok(());
+        }
+
+        let cached = self.job_documents()?.unwrap_or_default();
+        let mut ended = Vec::new();
+        for id in &listed.ids {
+            let Ok(other) = id.parse::<JobId>() else { continue };
+            let documents = match cached.job(id) {
+                Some(known) if known.result.is_some() => Some(known.clone()),
+                Some(known) if known.spec.as_ref().is_some_and(|live| live.value.name != spec.name) => None,
+                // The cache may lack the result of a job that has ended a moment ago.
+                _ => self.read_job_documents(other)?.map(Arc::new),
+            };
+            let Some(documents) = documents else { continue };
+            let Some(result) = documents.result.as_ref().filter(|result| result.value.name == spec.name)
+            else {
+                continue;
+            };
+            if let Some(is_resumable) = is_resumable(&documents)
+                && direct_successor(&cached, id).is_none()
+            {
+                let is_stopped = stop_savepoint::load(&result.value).is_some();
+                let ended_ms = result.value.ended_ms;
+                ended.push(EndedJob { id: other, ended_ms, is_resumable, is_stopped, documents });
+            }
+        }
+
+        // Only the latest writer counts, because a job that has started over replaces the earlier ones.
+        ended.sort_by_key(|ended| Reverse(ended.ended_ms));
+        let candidate_count = ended.iter().rposition(|ended| ended.is_resumable).map_or(0, |last| last + 1);
+        for EndedJob { id, is_resumable, is_stopped, documents, .. } in
+            ended.into_iter().take(candidate_count)
+        {
+            let theirs = current_spec(&documents);
+            if theirs
+                .as_ref()
+                .is_some_and(|theirs| !self.shares_output(spec, &claims.restarted_sinks, theirs))
+            {
+                continue;
+            }
+            if !is_resumable {
+                break;
+            }
+            return Err(Error::Resumable(ResumableJob {
+                name: spec.name.clone(),
+                id,
+                is_stopped,
+                can_rerun: theirs.is_some(),
+                is_mirror: spec.role().is_pipeline(),
+                interface: Interface::Sql,
+            }));
+        }
+        Ok(())
+    }
+
+    /// Whether `theirs`, which has the name of `spec`, is unbounded and writes the same rows to one of its `sinks`.
+    fn shares_output(&self, spec: &JobSpec, sinks: &[SinkResult], theirs: &JobSpec) -> bool {
+        if sinks.is_empty() || !has_claims(theirs) {
+            return false;
+        }
+        let plan = match self.planner.plan(theirs) {
+            Ok(plan) => plan,
+            Err(error) => {
+                tracing::info!("job {} keeps its claim, because it cannot be planned: {error}", theirs.name);
+                return true;
+            }
+        };
+
+        let is_shared = |ours: &SinkResult, other: &SinkResult| {
+            let has_same_input = spec.given_name().is_some()
+                || !ours.inputs.is_disjoint(&other.inputs)
+                || ours.has_same_rows(other);
+            ours.address == other.address && ours.target == other.target && has_same_input
+        };
+        plan.graph.is_unbounded()
+            && external_sinks(&plan).any(|other| sinks.iter().any(|ours| is_shared(ours, other)))
     }
 
     /// Checks the claims of a job that is being submitted. Returns the live job that it repeats, if any.
@@ -180,14 +363,15 @@ impl JobManagerHandle {
             return Ok(());
         }
 
-        let Claims { name, mut resources, .. } = self.claims_of(next, plan)?;
+        let Claims { name, mut resources, mut sinks, .. } = self.claims_of(next, plan)?;
         // Jobs that an earlier release has accepted may share a claim already.
         resources.retain(|resource| {
             let quoted = resource.value.as_ref().map(|value| format!("'{value}'"));
             quoted.is_some_and(|quoted| !mentions(current, &quoted))
         });
         let name = name.filter(|name| current.given_name() != Some(name));
-        let claims = Claims { name, resources, ..Claims::default() };
+        sinks.retain(|_| next.name != current.name);
+        let claims = Claims { name, resources, sinks, ..Claims::default() };
         if claims.is_empty() {
             return Ok(());
         }
@@ -269,7 +453,18 @@ impl JobManagerHandle {
         {
             return Some(Conflict::State);
         }
-        self.shared_resource(spec, claims, theirs).map(Conflict::Resource)
+
+        // A resource that the user has chosen is the more precise conflict.
+        let resource = self.shared_resource(spec, claims, theirs);
+        if spec.name == theirs.name
+            && !ran_beside
+            && (resource.as_ref().is_none_or(|resource| resource.value.is_none())
+                || self.repeats(spec, theirs))
+            && self.shares_output(spec, &claims.sinks, theirs)
+        {
+            return Some(Conflict::Name);
+        }
+        resource.map(Conflict::Resource)
     }
 
     /// A resource of both jobs. One that the user has chosen takes precedence.
@@ -307,6 +502,16 @@ impl JobManagerHandle {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// An ended job that has had state, and that no other job has continued.
+struct EndedJob {
+    id: JobId,
+    ended_ms: u64,
+    is_resumable: bool,
+    /// Whether the job was stopped with a savepoint.
+    is_stopped: bool,
+    documents: Arc<Job>,
 }
 
 /// The spec of a job that has not ended.

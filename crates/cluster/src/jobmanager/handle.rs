@@ -46,6 +46,7 @@ use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};
 use crate::chain_owner::ChainOwner;
 use crate::job_files::ChunkStore;
+use crate::job_files::content::PackedFile;
 use crate::plan_version;
 use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
@@ -172,7 +173,8 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// As [`Self::submit`], and [`Error::InvalidJob`] if a different live job has its name, or any live job
-    /// has its state, or one of its replication slots or transactional id prefixes.
+    /// has its state, or one of its replication slots or transactional id prefixes; [`Error::Resumable`] if it
+    /// would repeat the output of an ended job.
     pub fn submit_or_find(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
         self.submit_job(job, spec, Sinks::Undecided)
     }
@@ -183,22 +185,10 @@ impl JobManagerHandle {
     }
 
     pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
-        let pinned_plan = plan_version::pinned(&spec);
-        let mut spec = self.planner.resolve(spec);
-        sealed::check_job(&spec, self.planner())?;
-        let _deletion_guard = self.files().block_deletion();
-        self.files().claim_uploads(&spec);
-        let local_files = self.admit_files(&mut spec, None)?;
-
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
-        plan_version::store_initial(&mut spec, pinned_plan);
-        // A repeated submission must equal the stored one, which an earlier release may have accepted.
-        if default_interval::is_unset(&spec)
-            && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
-        {
-            default_interval::apply(&*self.planner, &mut spec);
-        }
+        let _deletion_guard = self.files().block_deletion();
+        let (mut spec, local_files) = self.complete_submission(spec, &existing)?;
         // The savepoint from which the running job has started may be gone, and the planning needs it.
         if let Some(running) = self.check_claims(job, &spec, &Claims::of_spec(&spec))? {
             return Ok(Submitted::repetition_of(running));
@@ -251,11 +241,12 @@ impl JobManagerHandle {
             Sinks::Previewed if settings.recovery_path.is_some() => {
                 return Err(fail("a dry run cannot restore a savepoint".to_owned()));
             }
-            Sinks::Previewed => {
-                let warnings = self.decide_submission(job, &mut spec, &plan)?;
-                return Ok(Submitted { job, outcome: SubmitOutcome::New, warnings });
-            }
+            Sinks::Previewed => self.decide_submission(job, &mut spec, &plan)?,
         };
+        self.check_ended_claims(job, &spec, &claims)?;
+        if matches!(sinks, Sinks::Previewed) {
+            return Ok(Submitted { job, outcome: SubmitOutcome::New, warnings });
+        }
 
         // Store the files again: if this is a standby, the leader may have deleted them during planning.
         self.files().add(&local_files)?;
@@ -284,9 +275,32 @@ impl JobManagerHandle {
         Ok(Submitted { job, outcome, warnings })
     }
 
+    /// Adds the cluster's settings and the job's files to a submitted spec. `existing` reads the stored job of its
+    /// id. Also returns the files that were read on this host.
+    pub(super) fn complete_submission(
+        &self,
+        spec: JobSpec,
+        existing: &dyn Fn() -> Option<JobSpec>,
+    ) -> Result<(JobSpec, Vec<PackedFile>)> {
+        let pinned_plan = plan_version::pinned(&spec);
+        let mut spec = self.planner.resolve(spec);
+        sealed::check_job(&spec, self.planner())?;
+        self.files().claim_uploads(&spec);
+        let local_files = self.admit_files(&mut spec, None)?;
+
+        plan_version::store_initial(&mut spec, pinned_plan);
+        // A repeated submission must equal the stored one, which an earlier release may have accepted.
+        if default_interval::is_unset(&spec)
+            && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
+        {
+            default_interval::apply(&*self.planner, &mut spec);
+        }
+        Ok((spec, local_files))
+    }
+
     /// Plans a submitted job with the plan version that its restored state requires, and stores the plan in
     /// the spec.
-    fn plan_submission(
+    pub(super) fn plan_submission(
         &self,
         spec: &mut JobSpec,
         existing: impl Fn() -> Option<JobSpec>,

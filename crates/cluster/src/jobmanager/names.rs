@@ -7,7 +7,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{FileKind, Job, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::config::{FROM_NOW, REREAD, is_of_zookeeper_client};
+use streamkeeper_dataflow::config::{FROM_NOW, REREAD, START_OVER, is_of_zookeeper_client};
 use streamkeeper_dataflow::job::max_parallelism;
 
 use super::handle::JobManagerHandle;
@@ -93,7 +93,7 @@ fn settings<'a>(spec: &'a JobSpec, submitted: &JobSpec) -> BTreeMap<&'a String, 
     let matters = |key: &str| {
         let is_optional = key.starts_with("execution.state-recovery.")
             || [RESNAPSHOT_KEY, max_parallelism::KEY, plan_version::CONFIG_KEY].contains(&key);
-        let is_unstored = [FROM_NOW, REREAD].contains(&key) || is_of_zookeeper_client(key);
+        let is_unstored = [FROM_NOW, REREAD, START_OVER].contains(&key) || is_of_zookeeper_client(key);
         !is_unstored && (!is_optional || submitted.configuration.contains_key(key))
     };
     spec.configuration.iter().filter(|(key, _)| matters(key)).collect()

@@ -8,6 +8,8 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_cluster_access::audit::catalog_object;
+use streamkeeper_cluster_common::error::{Error};
+use streamkeeper_cluster_common::resumable::{Interface, ResumableJob};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -35,22 +37,35 @@ struct SubmitJobRequest {
     spec: JobSpec,
     #[serde(default)]
     dry_run: bool,
+    /// The jobs that the client's script submits after this one.
+    #[serde(default)]
+    later_specs: Vec<JobSpec>,
+    #[serde(default)]
+    interface: Interface,
 }
 
 /// `POST /v1/streamkeeper/jobs`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let SubmitJobRequest { id, spec, dry_run } = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
+    let SubmitJobRequest { id, spec, dry_run, later_specs, interface } =
+        serde_json::from_slice(&request.body)
+            .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
     let id = match id {
         Some(id) => JobId::from_str(&id).map_err(RestError::bad_request)?,
         None => JobId::random(),
     };
     let spec = ownership::assign(spec, request);
+    let in_syntax = |error| match error {
+        Error::Resumable(job) => Error::Resumable(ResumableJob { interface, ..job }),
+        other => other,
+    };
+    if !later_specs.is_empty() {
+        api.handle.check_script_claims([vec![spec.clone()], later_specs].concat()).map_err(in_syntax)?;
+    }
     let Submitted { job, outcome, warnings } = if dry_run {
-        api.handle.check_submission(id, spec)?
+        api.handle.check_submission(id, spec).map_err(in_syntax)?
     } else {
         request.audit(format!("submit job {id} ({})", spec.name));
-        api.handle.submit_or_find(id, spec)?
+        api.handle.submit_or_find(id, spec).map_err(in_syntax)?
     };
     let mut body = json!({ "jobid": job.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
     if !warnings.is_empty() {

@@ -94,6 +94,7 @@ impl From<Error> for RestError {
     fn from(error: Error) -> Self {
         let status = match &error {
             Error::InvalidJob { .. }
+            | Error::Resumable(_)
             | Error::InvalidObject { .. }
             | Error::Table { .. }
             | Error::Backup { .. }

@@ -237,6 +237,13 @@ pub const JOBS: &[Setting] = &[
         "a start with state [backfills](../operations/job-upgrades.md#when-a-start-is-refused) all keyed sinks, \
          even if that loses rows",
     ),
+    setting(
+        super::START_OVER,
+        Kind::Boolean,
+        "false",
+        "a job [starts without state](../operations/operations.md#job-names), although an ended job of its name can \
+         be resumed",
+    ),
 ];
 
 /// Restart strategy settings: whether and when a failed job restarts.

@@ -39,6 +39,9 @@ use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 use crate::snapshot::event_time::EventTimeReset;
 
+/// The key that lets a job start without state, although an ended job of its name can be resumed.
+pub const START_OVER: &str = "execution.state-recovery.start-over";
+
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";
 

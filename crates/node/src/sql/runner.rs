@@ -6,10 +6,18 @@
 //! - A bounded job counts as a running statement until it has finished. An unbounded job keeps running, so a
 //!   later statement that would drop its tables is rejected.
 
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql::session::{PlannedJob, RowEffect, Session, StatementResult, UsedTables, error_at};
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{ShowKind, Spanned, Statement};
+
+use super::job_files::set_script_directory;
+use super::job_spec;
+use super::session::{forbidden_reason, is_process_wide_key};
+
+/// Maximum total size of the statements of [`later_jobs`]. It leaves room below the limit of a request.
+const MAX_LATER_JOB_BYTES: usize = 1 << 20;
 
 /// The place where a script's statements take effect: this process, or a cluster.
 pub trait Target {
@@ -151,6 +159,72 @@ impl Runner {
         }
         Ok(())
     }
+}
+
+/// Plans the jobs of the `statements` that follow a script's first job, so that the cluster can check their claims
+/// before that job starts. `fork` is a [copy](Session::fork) of the script's session. `source` returns a statement's
+/// text. Bounded jobs without a name claim nothing, and are left out.
+pub fn later_jobs(
+    mut fork: Session,
+    statements: &[Spanned<Statement>],
+    source: &dyn Fn(&Spanned<Statement>) -> String,
+) -> Vec<JobSpec> {
+    let job_indexes = fork.job_statements(statements);
+    let statement_count = job_indexes.last().map_or(0, |last| last + 1);
+    let mut plan = ScriptPlan::default();
+    let mut specs = Vec::new();
+    let mut total_bytes = 0;
+    for (index, statement) in statements[..statement_count].iter().enumerate() {
+        let is_job = job_indexes.contains(&index);
+        let is_needed = match &statement.node {
+            // The claims of the jobs that follow depend on its outcome.
+            Statement::StopJob { .. } => break,
+            // A full RESET would also change the process's settings.
+            Statement::Reset(None) => {
+                let keys = Vec::from_iter(fork.config().entries().keys().cloned());
+                let mut keys = keys.into_iter().filter(|key| !is_process_wide_key(key));
+                if keys.any(|key| fork.execute(&Statement::Reset(Some(key))).is_err()) {
+                    break;
+                }
+                false
+            }
+            Statement::BeginStatementSet
+            | Statement::CreateCatalog { .. }
+            | Statement::CreateModel(_)
+            | Statement::UseCatalog(_) => true,
+            other => (is_job || fork.only_defines(other)) && forbidden_reason(other).is_none(),
+        };
+        if !is_needed {
+            continue;
+        }
+
+        // The script reports a statement's error and warnings when it executes that statement.
+        let result = plan.add(statement, &source(statement), &mut fork);
+        fork.take_warnings();
+        let job = match result {
+            Ok(StatementResult::Job(job)) if job.write().is_none() => job,
+            // The job may use a table that a skipped statement creates.
+            Err(_) if is_job => {
+                plan.take_job_statements();
+                continue;
+            }
+            Err(_) => break,
+            Ok(_) => continue,
+        };
+
+        let is_unbounded = job.graph.is_unbounded();
+        let mut spec =
+            job_spec::insert(*job, plan.take_job_statements(), fork.config(), fork.base_directory());
+        set_script_directory(&mut spec, fork.script_directory());
+        if is_unbounded || spec.given_name().is_some() {
+            total_bytes += spec.statements.iter().map(String::len).sum::<usize>();
+            if total_bytes > MAX_LATER_JOB_BYTES {
+                break;
+            }
+            specs.push(spec);
+        }
+    }
+    specs
 }
 
 /// Plans a script as a whole, for a client that stores its catalog changes before it starts any of its jobs.

@@ -1,6 +1,8 @@
 //! Runs a client's script in a JobManager. Each statement is planned like one of a SQL Gateway session.
 
-use streamkeeper_cluster::console::{RunOptions, ScriptError, ScriptEvent, ScriptHost, Settings};
+use streamkeeper_cluster::console::{
+    RunOptions, ScriptError, ScriptEvent, ScriptHost, Settings, StatementOutcome,
+};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_sql::session::DialectHint;
 use streamkeeper_sql_parser::error::SqlError;
@@ -8,13 +10,13 @@ use streamkeeper_sql_parser::parser::{Spanned, Statement, parse_statement, porta
 use streamkeeper_sql_planner::catalog::DEFAULT_CATALOG;
 
 use super::catalog;
-use super::runner::{Runner, RunningJob, Target};
+use super::runner::{Runner, RunningJob, Target, later_jobs};
 use super::scripts::{parse, to_script_error};
 use super::session::ClientSession;
 
 struct ServerScript<'a> {
     text: &'a str,
-    statement_count: usize,
+    statements: &'a [Spanned<Statement>],
     /// The indexes of the statements that start a job.
     job_statements: Vec<usize>,
     options: &'a RunOptions,
@@ -52,9 +54,9 @@ pub(super) fn run(
             .into());
     }
 
-    let statement_count = statements.len();
-    let mut script = ServerScript { text, statement_count, job_statements, options, hint, session, host };
-    Runner::default().run(&statements, &mut script)
+    let statements = &statements[..];
+    let mut script = ServerScript { text, statements, job_statements, options, hint, session, host };
+    Runner::default().run(statements, &mut script)
 }
 
 impl ServerScript<'_> {
@@ -87,11 +89,14 @@ impl Target for ServerScript<'_> {
     ) -> Result<Option<RunningJob>, ScriptError> {
         self.host.report(ScriptEvent::Statement {
             number: index + 1,
-            count: self.statement_count,
+            count: self.statements.len(),
             line: statement.line,
         });
-        let source =
-            portable_text(&statement.node, self.text.get(statement.span.clone()).unwrap_or_default());
+        let text = self.text;
+        let source_of = |statement: &Spanned<Statement>| {
+            portable_text(&statement.node, text.get(statement.span.clone()).unwrap_or_default())
+        };
+        let source = source_of(statement);
         let settings = self.settings(index, &statement.node);
         let catalog = self.host.catalog()?;
 
@@ -103,6 +108,19 @@ impl Target for ServerScript<'_> {
         notes.into_iter().for_each(|text| self.host.report(ScriptEvent::Note { text }));
 
         let (outcome, changes) = planned.map_err(|error| self.to_error(error))?;
+        if let (StatementOutcome::Job { spec, .. }, [first, _, ..]) = (&outcome, &self.job_statements[..])
+            && *first == index
+        {
+            let mut fork = self.session.session().fork();
+            catalog::load_from(&catalog, &mut fork);
+            for (key, value) in &settings {
+                fork.set(key, value).map_err(|error| self.to_error(error))?;
+            }
+            let later_specs = later_jobs(fork, &self.statements[index + 1..], &source_of);
+            if !later_specs.is_empty() {
+                self.host.check_claims([vec![spec.clone()], later_specs].concat())?;
+            }
+        }
         let job = self.host.execute(outcome, changes)?;
 
         let current = self.session.session().catalog().current();

@@ -260,6 +260,29 @@ impl Session {
         }
     }
 
+    /// A copy of the session's settings and objects, in which the later statements of a script can be planned. It
+    /// changes no external catalog.
+    pub fn fork(&self) -> Self {
+        let mut fork = Self {
+            initial_config: self.initial_config.clone(),
+            catalog: self.catalog.clone(),
+            functions: self.functions.clone(),
+            models: self.models.clone(),
+            base_dir: self.base_dir.clone(),
+            script_dir: self.script_dir.clone(),
+            materialized_table_mode: self.materialized_table_mode,
+            ..Self::new(self.config.clone())
+        };
+        fork.set_external_changes(ExternalChanges::Skipped);
+        fork.plan_provisionally();
+        fork
+    }
+
+    /// The directory against which relative table paths are resolved.
+    pub fn base_directory(&self) -> &std::path::Path {
+        &self.base_dir
+    }
+
     /// Sets the directory against which relative table paths are resolved. The default is the working
     /// directory.
     pub fn set_base_directory(&mut self, directory: PathBuf) {

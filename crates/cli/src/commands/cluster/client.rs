@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Serialize};
+use serde::de::{DeserializeOwned};
 use serde_json::{Value, json};
-use streamkeeper_cluster::rest::bodies::cluster::ErrorResponse;
+use streamkeeper_cluster::rest::bodies::cluster::{ErrorResponse};
+use streamkeeper_cluster_common::resumable::{Interface};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::client::RequestError;
@@ -99,6 +100,8 @@ pub(crate) struct Client {
     interrupted: Arc<AtomicBool>,
     /// A query parameter for all requests but GET.
     parameter: Option<String>,
+    /// The interface in whose syntax the cluster names the remedies for a rejected job.
+    pub(super) interface: Interface,
 }
 
 impl Client {
@@ -138,6 +141,7 @@ impl Client {
             address_is_confirmed,
             interrupted: Arc::default(),
             parameter: None,
+            interface: Interface::Run,
         })
     }
 

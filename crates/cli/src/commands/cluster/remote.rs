@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
 use streamkeeper_cluster::tables::plain::WriteSummary;
+use streamkeeper_cluster_common::resumable::Interface;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_node::sql::catalog::LoadedCatalog;
@@ -45,7 +46,8 @@ impl RemoteCluster {
         interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Failure> {
         let target = ClusterTarget { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
-        let client = Client::new(&target, session.config())?.with_interrupt_flag(interrupted);
+        let mut client = Client::new(&target, session.config())?.with_interrupt_flag(interrupted);
+        client.interface = Interface::Sql;
         let cluster = Self::with_client(client, session)?;
         cluster.discard_changes();
         Ok(cluster)
@@ -104,13 +106,14 @@ impl RemoteCluster {
     }
 
     /// Submits the job that `statement` has planned, and stores that statement's catalog changes. `id` is the id to
-    /// assign. Returns the job's id and the response.
+    /// assign. `later_specs` are the jobs that its script submits next. Returns the job's id and the response.
     pub(crate) fn submit(
         &self,
         job: PlannedJob,
         (statement, source): (&Statement, &str),
         session: &Session,
         id: Option<String>,
+        later_specs: Vec<JobSpec>,
         quiet: bool,
     ) -> Result<(String, Value), Failure> {
         let ends_set = matches!(statement, Statement::EndStatementSet);
@@ -118,8 +121,8 @@ impl RemoteCluster {
         statements.push(source.to_owned());
 
         let submission = Submission::new(job, statements, session, &self.directory);
-        let (id, response) =
-            submit::submit(&self.client, id, &submission.spec).inspect_err(|_| self.discard_changes())?;
+        let (id, response) = submit::submit_before(&self.client, id, &submission.spec, later_specs)
+            .inspect_err(|_| self.discard_changes())?;
         // The existing output of a job that already runs is its own.
         if !quiet && response["already"] != true {
             submission.print_notices(session.config().job().recovery_path.is_none());

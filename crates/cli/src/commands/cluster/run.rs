@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use streamkeeper_cluster_common::resumable::Interface;
 use streamkeeper_dataflow::config::{Config, FROM_NOW, RECOVERY_PATH, REREAD};
 use streamkeeper_flink_client::EntryPoint;
 
@@ -69,11 +70,14 @@ pub(crate) struct RunArgs {
     reread: bool,
     /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
     /// is queried for failure causes.
-    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot", "from_now", "reread"])]
+    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot", "from_now", "reread", "start_over"])]
     gateway: Option<String>,
     /// The output format for query results with --target [default: table on a terminal, changelog otherwise].
     #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]
     format: Option<Format>,
+    /// Name the remedies for a rejected job in the syntax of the Python package.
+    #[arg(long, hide = true)]
+    python_remedies: bool,
     #[command(flatten)]
     recovery: RecoveryArgs,
     #[command(flatten)]
@@ -109,7 +113,10 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     }
 
     args.script.apply(&mut config)?;
-    let client = Client::new(&args.target, &config)?;
+    let mut client = Client::new(&args.target, &config)?;
+    if args.python_remedies {
+        client.interface = Interface::Python;
+    }
     let source = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let session = script_session(config, args.file.as_deref());
     let options = ScriptOptions {

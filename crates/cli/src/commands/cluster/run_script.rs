@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 use streamkeeper_diagnostics::relay_warning;
-use streamkeeper_node::sql::runner::{JobConstraints, Runner, RunningJob, Target};
+use streamkeeper_node::sql::runner::{JobConstraints, Runner, RunningJob, Target, later_jobs};
 use streamkeeper_sql::config::dialect;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::error::SqlError;
@@ -160,20 +160,24 @@ impl ClusterScript<'_> {
         Ok(kind)
     }
 
-    fn submit(
-        &mut self,
-        job: PlannedJob,
-        statement: &Statement,
-        source: &str,
-    ) -> Result<RunningJob, Failure> {
+    fn submit(&mut self, job: PlannedJob, index: usize, source: &str) -> Result<RunningJob, Failure> {
         let ScriptOptions { job_id, detached, json, .. } = self.options;
         self.job_count += 1;
         self.options.check_job_count(self.job_count).inspect_err(|_| self.cluster.discard_changes())?;
 
         let constraints = JobConstraints::of(&job, &self.session);
         let name = job.name.clone();
-        let (id, response) =
-            self.cluster.submit(job, (statement, source), &self.session, job_id.clone(), *json)?;
+        let (statement, later) = (&self.script.statements[index].node, &self.script.statements[index + 1..]);
+        let later = if self.job_count == 1 { later } else { &[] };
+        let later_specs = later_jobs(self.session.fork(), later, &|statement| self.script.source(statement));
+        let (id, response) = self.cluster.submit(
+            job,
+            (statement, source),
+            &self.session,
+            job_id.clone(),
+            later_specs,
+            *json,
+        )?;
         print(&if *json { format!("{response}\n") } else { describe_submission(&response, &name) })?;
         Ok(RunningJob { id, constraints: if *detached { constraints.detached() } else { constraints } })
     }
@@ -182,7 +186,11 @@ impl ClusterScript<'_> {
 impl Target for ClusterScript<'_> {
     type Error = Failure;
 
-    fn execute(&mut self, _: usize, statement: &Spanned<Statement>) -> Result<Option<RunningJob>, Failure> {
+    fn execute(
+        &mut self,
+        index: usize,
+        statement: &Spanned<Statement>,
+    ) -> Result<Option<RunningJob>, Failure> {
         let only_defines = self.prepare_catalog(statement)? == StatementKind::Definition;
         let source = self.script.source(statement);
         let reject = |error, session: &Session| self.script.rejection(error, statement, session);
@@ -201,7 +209,7 @@ impl Target for ClusterScript<'_> {
                 let text = if self.options.json { json!(summary).to_string() } else { summary.message };
                 print(&format!("{text}\n"))?;
             }
-            StatementResult::Job(job) => return self.submit(*job, &statement.node, &source).map(Some),
+            StatementResult::Job(job) => return self.submit(*job, index, &source).map(Some),
             StatementResult::Table { columns, rows } => print(&table(&columns, &rows))?,
             StatementResult::Text(text) => print(&format!("{text}\n"))?,
             StatementResult::Ok(_) => {}

@@ -136,11 +136,24 @@ pub(super) fn submit(
     id: Option<String>,
     spec: &JobSpec,
 ) -> Result<(String, Value), Failure> {
+    submit_before(client, id, spec, Vec::new())
+}
+
+/// Like [`submit`], but starts no job if one of the `later_specs` of its script would be rejected for its claims.
+pub(super) fn submit_before(
+    client: &Client,
+    id: Option<String>,
+    spec: &JobSpec,
+    mut later_specs: Vec<JobSpec>,
+) -> Result<(String, Value), Failure> {
     // A client-generated id makes the submission safe to retry after a failover.
     let id = id.unwrap_or_else(|| JobId::random().to_string());
     let mut spec = spec.clone();
-    job_files::upload(client, &mut spec)?;
-    let response = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
+    for spec in [&mut spec].into_iter().chain(&mut later_specs) {
+        job_files::upload(client, spec)?;
+    }
+    let body = json!({ "id": id, "spec": spec, "later_specs": later_specs, "interface": client.interface });
+    let response = client.post("/v1/streamkeeper/jobs", &body)?;
     super::upgrade::print_warnings(&super::upgrade::warnings_of(&response));
     let id = response.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
     Ok((id, response))

@@ -169,6 +169,10 @@ impl ScriptHost for Host<'_> {
         executed.map_err(|error| error.message.into())
     }
 
+    fn check_claims(&self, specs: Vec<JobSpec>) -> Result<(), ScriptError> {
+        self.api.handle.check_script_claims(specs).map_err(|error| RestError::from(error).message.into())
+    }
+
     fn wait(&mut self, job: &str) -> Result<(), ScriptError> {
         self.report(ScriptEvent::Waiting { jobid: job.to_owned() });
         self.wait_for_job(job.parse().map_err(String::from)?).map_err(|error| error.message.into())
