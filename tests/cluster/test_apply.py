@@ -207,12 +207,17 @@ def test_edited_mirror_copies_its_table_again(small, postgres):
     postgres.ask("CREATE TABLE items (id INT PRIMARY KEY); INSERT INTO items VALUES (1), (2); CREATE SCHEMA copied")
     server = f"type: postgres, hostname: 127.0.0.1, port: {postgres.port}, username: postgres, password: unchecked, database: postgres"
 
-    def apply(minimum):
-        return small.apply("", files={"items.yaml": f"""
+    def apply(minimum, code=0):
+        return small.apply("", code=code, files={"items.yaml": f"""
             source: {{{server}, tables: public.items}}
             sink: {{{server}}}
             route: [{{source-table: public.items, sink-table: copied.items}}]
             transform: [{{source-table: public.items, filter: id >= {minimum}}}]"""})
+
+    postgres.ask("CREATE TABLE copied.items (id INT PRIMARY KEY); INSERT INTO copied.items VALUES (9)")
+    before = small.cluster.fingerprint()
+    assert apply(2, code=2)["items"] == "refuse" and "already has rows" in small.reasons and small.cluster.fingerprint() == before
+    postgres.ask("DROP TABLE copied.items")
 
     for minimum, action, ids in [(2, "create", ["2"]), (1, "backfill", ["1", "2"])]:
         assert apply(minimum)["items"] == action
@@ -292,3 +297,72 @@ def test_index_of_a_materialized_table_survives_applies(small):
     small.apply(script.format(3))
     small.await_rows("scaled WHERE m = 3", ["3"])
     assert "index=[by_m]" in "".join(small.cluster.query(f"EXPLAIN SELECT * FROM {small.name}.scaled WHERE m = 3"))
+
+
+def test_indexes_and_grants_are_created_changed_and_pruned(cluster, small):
+    def script(column, user, factor=1):
+        return f"""GRANT SELECT ON scaled, notes TO {user}; CREATE INDEX by_value ON scaled ({column}); CREATE UNIQUE INDEX ON notes (m);
+            CREATE MATERIALIZED TABLE scaled AS SELECT n * {factor} AS m, n + 1 AS k FROM numbers; CREATE TABLE notes (m INT);
+            CREATE MATERIALIZED TABLE above AS SELECT m FROM scaled;
+            SET 'pipeline.name' = 'indexed'; INSERT INTO copies SELECT n FROM numbers WHERE n NOT IN (-1, -2);"""
+
+    def members(verdicts):
+        return {name.replace(f"{small.name}.", ""): action for name, action in verdicts.items() if " to " in name or name.endswith(("_idx", "by_value"))}
+
+    def grants():
+        return [row.replace(f"{small.name},", "") for row in cluster.query("SHOW GRANTS") if small.name in row]
+
+    def is_indexed(table, column):
+        return "index=[" in "".join(cluster.query(f"EXPLAIN SELECT * FROM {small.name}.{table} WHERE {column} = 3"))
+
+    before = cluster.fingerprint()
+    planned = small.apply(script("m", "ann"), "--dry-run")
+    assert members(planned) == dict.fromkeys(["by_value", "notes_m_idx", "on scaled to ann", "on notes to ann"], "create")
+    assert cluster.fingerprint() == before and small.apply(script("m", "ann")) == planned
+    assert cluster.query(f"INSERT INTO {small.name}.notes VALUES (7)") == []
+    assert "duplicate" in cluster.query(f"INSERT INTO {small.name}.notes VALUES (7)")[0]
+    assert grants() == ["ann,notes", "ann,scaled"] and is_indexed("scaled", "m")
+    assert small.apply(script("m", "ann")) == {}
+
+    # Neither restarts a job. A removed grant stays until it is pruned.
+    jobs = cluster.fingerprint()[1:3]
+    changed = script("k", "bob") + f"CREATE INDEX by_note ON notes (m); GRANT SELECT ON SCHEMA {small.name} TO eve;"
+    assert small.apply(changed)["by_value"] == "from_now" and cluster.fingerprint()[1:3] == jobs
+    assert len(grants()) == 5 and is_indexed("scaled", "k") and not is_indexed("scaled", "m")
+    assert small.apply(changed) == {}
+
+    assert small.apply(script("k", "bob", factor=3), "--prune")["scaled"] == "backfill"
+    small.await_rows("scaled WHERE k = 2", ["3,2"])
+    assert grants() == ["bob,notes", "bob,scaled"] and is_indexed("scaled", "k")
+
+    tables_only = script("k", "bob", factor=3).partition("\n")[2]
+    assert set(members(small.apply(tables_only, "--prune")).values()) == {"drop"}
+    assert not grants() and not is_indexed("scaled", "k") and not is_indexed("notes", "m")
+    small.await_rows("notes", ["7"])
+    assert small.apply(tables_only) == {}
+    small.apply("", "--prune")
+
+
+def test_index_and_grant_on_a_table_outside_the_project(cluster, small):
+    assert cluster.query("CREATE TABLE outside (n INT); INSERT INTO outside VALUES (1)") == []
+    script = "CREATE INDEX of_outside ON public.outside (n); GRANT SELECT ON public.outside TO guest;"
+    for text, options, exists in (script, [], True), ("", ["--prune"], False):
+        small.apply(text, *options)
+        assert ("of_outside" in "".join(cluster.query("EXPLAIN SELECT * FROM outside WHERE n = 1"))) == exists
+        assert ("guest,default_database,outside" in cluster.query("SHOW GRANTS")) == exists
+        assert cluster.query("SELECT * FROM outside") == ["1"] and small.apply(text) == {}
+
+
+@pytest.mark.parametrize(("statement", "error"), [
+    ("CREATE INDEX ON notes (missing)", "missing"),
+    ("CREATE INDEX ON numbers (n)", "stored elsewhere"),
+    ("GRANT SELECT ON missing TO ann", "does not exist"),
+    ("GRANT SELECT ON ALL TABLES IN SCHEMA public TO ann", "GRANT SELECT ON SCHEMA"),
+    ("REVOKE SELECT ON notes FROM ann", "has only CREATE"),
+])
+def test_invalid_index_or_grant_changes_nothing(cluster, tmp_path, statement, error):
+    tables = "CREATE TABLE notes (n INT); CREATE TABLE numbers (n INT) WITH ('connector' = 'datagen');"
+    project = write_project(tmp_path, {"project.yaml": "name: invalid", "all.sql": f"{tables}\n{statement}", "config/early.yaml": "n: 1"})
+    before = cluster.fingerprint()
+    errors = cluster.command("apply", project, code=2)[1]
+    assert error in errors and "all.sql:2" in errors and cluster.fingerprint() == before

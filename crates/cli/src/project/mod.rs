@@ -84,6 +84,8 @@ pub(crate) enum Kind {
     View,
     MaterializedTable,
     Job,
+    Index,
+    Grant,
 }
 
 impl Kind {
@@ -112,6 +114,8 @@ impl fmt::Display for Kind {
             Self::View => "view",
             Self::MaterializedTable => "materialized table",
             Self::Job => "job",
+            Self::Index => "index",
+            Self::Grant => "grant",
         })
     }
 }

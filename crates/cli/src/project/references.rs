@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, Ident, ObjectName, Query, TableFactor, Visitor};
 use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
 use streamkeeper_sql_parser::parser::{
-    CreateTable, Insert, Statement, clauses, folded, postgres_source, walk,
+    CreateTable, Ddl, GrantTarget, Insert, Statement, clauses, folded, postgres_source, walk,
 };
 
 /// A name of a table or view.
@@ -51,6 +51,15 @@ impl Collector {
             Statement::Insert(insert) => self.add_insert(insert),
             Statement::StatementSet(inserts) => inserts.iter().for_each(|insert| self.add_insert(insert)),
             Statement::Execute(statement) => self.add_statement(statement),
+            Statement::PostgresDdl(statement) => {
+                let relations = match &statement.ddl {
+                    Ddl::CreateIndex(create) => std::slice::from_ref(&create.table),
+                    Ddl::Grants(change) if change.target == GrantTarget::Relations => &change.names,
+                    _ => &[],
+                };
+                let reference = |name| Reference { parts: name_parts(name), ignores_case: true };
+                self.found.extend(relations.iter().map(reference));
+            }
             _ => {}
         }
     }

@@ -8,7 +8,10 @@ use sqlparser::ast::{Ident, ObjectName};
 use sqlparser::tokenizer::{Location, Span};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_sql::session::{Session, StatementResult};
-use streamkeeper_sql_parser::parser::{DIALECT_KEY, Ddl, Dialect, Spanned, Statement};
+use streamkeeper_sql_parser::parser::{
+    CreateIndex, DIALECT_KEY, Ddl, Dialect, GrantAction, GrantChange, GrantTarget, PostgresDdl, Spanned,
+    Statement, folded,
+};
 use streamkeeper_sql_planner::catalog::{DEFAULT_CATALOG, DEFAULT_DATABASE, DatabasePath, ObjectPath};
 
 use super::files::SourceFile;
@@ -28,6 +31,8 @@ const EXTERNAL_DEFAULT_DATABASE: &str = "default";
 pub(crate) struct SqlObject {
     script: Rc<Script>,
     position: usize,
+    /// The statement that defines the object, if that is not the written one.
+    variant: Option<Statement>,
     context: Rc<Context>,
     /// The position of the SET that names a job.
     name_position: Option<usize>,
@@ -87,32 +92,25 @@ pub(super) fn parse(
                 Rc::make_mut(&mut context).update(node, position).map_err(|reason| error(&reason))?;
             }
             _ => {
-                let Identity { kind, mut name, path } = identify(node, &context.database).map_err(error)?;
-                let mut name_position = None;
-                if kind == Kind::Job {
-                    let missing = || error("a job needs a name: put SET 'pipeline.name' = 'NAME' before it");
-                    let (position, given) =
-                        job_name.take().filter(|(_, name)| !name.is_empty()).ok_or_else(missing)?;
-                    name_position = Some(position);
-                    name.clone_from(given);
-                }
+                for Identity { kind, mut name, path, variant } in
+                    identify_all(node, &context.database).map_err(error)?
+                {
+                    let mut name_position = None;
+                    if kind == Kind::Job {
+                        let missing =
+                            || error("a job needs a name: put SET 'pipeline.name' = 'NAME' before it");
+                        let (position, given) =
+                            job_name.take().filter(|(_, name)| !name.is_empty()).ok_or_else(missing)?;
+                        name_position = Some(position);
+                        name.clone_from(given);
+                    }
 
-                let statement = SqlObject {
-                    script: script.clone(),
-                    position,
-                    context: context.clone(),
-                    name_position,
-                    path,
-                };
-                let content = Content::Sql(statement);
-                objects.push(Object {
-                    kind,
-                    name,
-                    file: file.name.clone(),
-                    line: *line,
-                    inputs: Vec::new(),
-                    content,
-                });
+                    let (script, context) = (script.clone(), context.clone());
+                    let content =
+                        Content::Sql(SqlObject { script, position, variant, context, name_position, path });
+                    let file = file.name.clone();
+                    objects.push(Object { kind, name, file, line: *line, inputs: Vec::new(), content });
+                }
             }
         }
     }
@@ -152,14 +150,64 @@ struct Identity {
     kind: Kind,
     name: String,
     path: Option<ObjectPath>,
+    /// The statement that defines only this object, and names it.
+    variant: Option<Statement>,
 }
 
+/// The objects that a statement defines. A GRANT defines one for each of its relations and users.
+fn identify_all(statement: &Statement, current: &DatabasePath) -> Result<Vec<Identity>, &'static str> {
+    let Statement::PostgresDdl(written) = statement else { return Ok(vec![identify(statement, current)?]) };
+    let identity = |kind, name, ddl| {
+        let variant = Statement::PostgresDdl(Box::new(PostgresDdl { ddl, ..(**written).clone() }));
+        Identity { kind, name, path: None, variant: Some(variant) }
+    };
+
+    match &written.ddl {
+        Ddl::CreateIndex(create) => {
+            let table = object_path(&name_parts(&create.table), current);
+            let derived_name = || format!("{}_{}_idx", table.object, create.index.columns.join("_"));
+            let name = create.name.as_ref().map_or_else(derived_name, folded);
+            let named = CreateIndex { name: Some(Ident::with_quote('"', &name)), ..create.clone() };
+            Ok(vec![identity(
+                Kind::Index,
+                object_name(&table.parent().object(&name)),
+                Ddl::CreateIndex(named),
+            )])
+        }
+        // No user needs USAGE.
+        Ddl::Grants(change) if change.action == GrantAction::GrantUsage => Ok(Vec::new()),
+        Ddl::Grants(change) if change.action == GrantAction::Grant => {
+            let mut identities = Vec::new();
+            for name in &change.names {
+                let parts = name_parts(name);
+                let subject = match change.target {
+                    GrantTarget::Relations => object_name(&object_path(&parts, current)),
+                    GrantTarget::Schemas => {
+                        format!("schema {}", database_name(&database_path(&parts, current)))
+                    }
+                    GrantTarget::ExistingRelationsInSchemas => return Err(GRANT_ON_ALL_TABLES),
+                };
+                identities.extend(change.users.iter().map(|user| {
+                    let single =
+                        GrantChange { names: vec![name.clone()], users: vec![user.clone()], ..*change };
+                    identity(Kind::Grant, format!("on {subject} to {user}"), Ddl::Grants(single))
+                }));
+            }
+            Ok(identities)
+        }
+        _ => Ok(vec![identify(statement, current)?]),
+    }
+}
+
+const GRANT_ON_ALL_TABLES: &str = "a project cannot grant ALL TABLES IN SCHEMA, which depends on when it is applied: \
+    use GRANT SELECT ON SCHEMA, or list the tables";
+
 fn identify(statement: &Statement, current: &DatabasePath) -> Result<Identity, &'static str> {
-    let named = |kind, name: String| Ok(Identity { kind, name, path: None });
+    let named = |kind, name: String| Ok(Identity { kind, name, path: None, variant: None });
     let unqualified = |name: &ObjectName| name_parts(name).pop().unwrap_or_default();
     let relation = |kind, name: &ObjectName| {
         let path = object_path(&name_parts(name), current);
-        Ok(Identity { kind, name: object_name(&path), path: Some(path) })
+        Ok(Identity { kind, name: object_name(&path), path: Some(path), variant: None })
     };
     if let Some(parts) = database_parts(statement) {
         return named(Kind::Database, database_name(&database_path(&parts, current)));
@@ -195,8 +243,8 @@ fn database_parts(statement: &Statement) -> Option<Vec<String>> {
     }
 }
 
-const NOT_A_DEFINITION: &str = "a project describes what should exist, so it has only CREATE, INSERT, ADD JAR, SET \
-    and USE: edit or remove the object's CREATE statement instead, or run this one with `streamkeeper sql`";
+const NOT_A_DEFINITION: &str = "a project describes what should exist, so it has only CREATE, GRANT, INSERT, ADD \
+    JAR, SET and USE: edit or remove the object's statement instead, or run this one with `streamkeeper sql`";
 
 fn database_path(parts: &[String], current: &DatabasePath) -> DatabasePath {
     let (catalog, database) = match parts {
@@ -272,7 +320,7 @@ pub(crate) fn input_names(statement: &Statement, current: &DatabasePath) -> Vec<
 
 impl SqlObject {
     pub(crate) fn statement(&self) -> &Statement {
-        &self.script.statements[self.position].node
+        self.variant.as_ref().unwrap_or(&self.script.statements[self.position].node)
     }
 
     /// The full name of a connection, table, view or materialized table.

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_cluster_access::audit::catalog_object;
-use streamkeeper_cluster_common::error::{Error};
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_common::resumable::{Interface, ResumableJob};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};

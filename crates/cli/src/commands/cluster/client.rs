@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use serde::{Serialize};
-use serde::de::{DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use streamkeeper_cluster::rest::bodies::cluster::{ErrorResponse};
-use streamkeeper_cluster_common::resumable::{Interface};
+use streamkeeper_cluster::rest::bodies::cluster::ErrorResponse;
+use streamkeeper_cluster_common::resumable::Interface;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::client::RequestError;

@@ -56,13 +56,17 @@ pub(super) fn script_of(pipeline: &Pipeline, client: &Client) -> Result<String, 
     Ok(str_field(&client.post(INSPECT_PATH, &request)?, "script").to_owned())
 }
 
-/// Has the JobManager make the dry run of a pipeline, with secrets that only the cluster can read.
+/// Makes the dry run of a new pipeline. The JobManager makes it if only the cluster can read the pipeline's secrets.
 pub(crate) fn check_pipeline(
     pipeline: &Pipeline,
-    target: &ClusterTarget,
+    target: Option<&ClusterTarget>,
     config: &Config,
     resnapshots: bool,
 ) -> Result<DryRun, Failure> {
+    let Some(target) = target.filter(|_| pipeline.definition.has_cluster_secrets()) else {
+        let mut controller = pipeline.controller(&Session::new(config.clone()));
+        return controller.dry_run(resnapshots).map_err(|error| pipeline.failure(&error));
+    };
     check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
     let request = json!({
         "operation": "check_pipeline",

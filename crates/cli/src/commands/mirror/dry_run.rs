@@ -2,7 +2,6 @@
 
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{DryRun, PlannedTable, SizeEstimate};
-use streamkeeper_sql::session::Session;
 
 use crate::Failure;
 use crate::commands::cluster::{ClusterTarget, check_pipeline};
@@ -14,16 +13,10 @@ use crate::pipeline::Pipeline;
 pub(super) fn run(
     pipeline: &Pipeline,
     cluster: Option<&ClusterTarget>,
-    config: Config,
+    config: &Config,
     resnapshots: bool,
 ) -> Result<(), Failure> {
-    let report = match cluster.filter(|_| pipeline.definition.has_cluster_secrets()) {
-        Some(cluster) => check_pipeline(pipeline, cluster, &config, resnapshots)?,
-        None => {
-            let mut controller = pipeline.controller(&Session::new(config));
-            controller.dry_run(resnapshots).map_err(|error| pipeline.failure(&error))?
-        }
-    };
+    let report = check_pipeline(pipeline, cluster, config, resnapshots)?;
     print(&format_report(&report))?;
 
     match report.problems.len() {

@@ -148,7 +148,7 @@ pub(crate) fn mirror(args: &MirrorArgs) -> Result<(), Failure> {
 
     pipeline.configure(&mut config, args.parallelism)?;
     if args.dry_run {
-        return dry_run::run(&pipeline, args.cluster().as_ref(), config, args.resnapshot);
+        return dry_run::run(&pipeline, args.cluster().as_ref(), &config, args.resnapshot);
     }
     if args.resnapshot {
         set(&mut config, RESNAPSHOT, "true")?;

@@ -36,7 +36,11 @@ pub(super) fn last_part(name: &ObjectName) -> Ident {
 }
 
 impl Session {
-    pub(super) fn find_schema(&self, name: &ObjectName) -> Result<DatabasePath> {
+    /// Resolves the name of an existing schema.
+    ///
+    /// # Errors
+    /// When there is no such schema.
+    pub fn find_schema(&self, name: &ObjectName) -> Result<DatabasePath> {
         let schema = last_part(name);
         // Resolve it as a relation's qualifier, for which `public` and the client's database are aliases.
         let mut relation = name.clone();
@@ -87,7 +91,10 @@ impl Session {
     }
 
     /// Resolves the name of an existing table or view. One in an external catalog is not looked up.
-    pub(super) fn find_relation(&self, name: &ObjectName) -> Result<ObjectPath> {
+    ///
+    /// # Errors
+    /// When there is no such relation.
+    pub fn find_relation(&self, name: &ObjectName) -> Result<ObjectPath> {
         let as_written = self.catalog.path(name)?;
         // The PostgreSQL port has already folded the name.
         let is_exact = self.catalog.has_exact_names(&as_written.catalog);

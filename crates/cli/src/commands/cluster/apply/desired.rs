@@ -16,10 +16,12 @@ use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::parser::{CreateView, Statement, parse_statement};
 use streamkeeper_sql_planner::catalog::{
-    CatalogObject, DEFAULT_CATALOG, Database, DatabasePath, ExternalChanges, ObjectPath, permanent_path,
+    CatalogObject, CatalogTable, DEFAULT_CATALOG, Database, DatabasePath, ExternalChanges, ObjectPath,
+    permanent_path,
 };
 
 use super::Apply;
+use super::members::{self, ComparedMember, Member};
 use super::record::{Owned, digest, key};
 use crate::Failure;
 use crate::commands::cluster::{catalog, job_files, settings};
@@ -35,6 +37,8 @@ pub(super) enum Desired {
     Local(String),
     /// An entry of the cluster's catalog. A database has an empty name.
     Stored(ObjectName),
+    /// An index or a grant.
+    Member(ComparedMember),
     /// A database or table of an external catalog.
     External { exists: bool },
     /// An object that cannot be planned before this external one exists.
@@ -64,7 +68,7 @@ pub(super) struct PlannedProject {
 }
 
 impl Apply<'_> {
-    /// Plans the project, as if the `pruned` tables and views were gone.
+    /// Plans the project, as if the `pruned` objects were gone.
     pub(super) fn plan_objects(
         &self,
         pruned: &[&Owned],
@@ -109,7 +113,20 @@ impl Apply<'_> {
             objects.push(Planned { desired, refusal: planner.refusal.take(), warnings });
         }
 
-        let session = planner.session;
+        let mut session = planner.session;
+        for object in pruned {
+            // The files may name the same index or grant in another way now.
+            let is_defined = |member: &Member| {
+                objects
+                    .iter()
+                    .any(|other| matches!(&other.desired, Desired::Member(other) if other.member == *member))
+            };
+            if let Some(member) = object.member.as_ref().filter(|member| !is_defined(member)) {
+                member.remove(&mut session).map_err(|error| {
+                    Failure::usage(format!("cannot drop {} {}: {}", object.kind, object.name, error.message))
+                })?;
+            }
+        }
         let changes = loaded.prepared_changes_in(&session, |spec| files.complete(spec, &session))?;
         let changes = changes.into_iter().map(|change| (name_of(&change), change)).collect();
         Ok(PlannedProject { objects, changes, session, loaded })
@@ -149,6 +166,7 @@ impl ObjectPlanner<'_> {
 
         match (object.kind, sql.path()) {
             (Kind::Job, _) => self.plan_job(object, sql),
+            (Kind::Index | Kind::Grant, _) => members::plan(object, sql, &mut self.session),
             (Kind::Database, _) => Ok(self.plan_database(sql)?.unwrap_or_else(local)),
             (_, Some(path)) if !is_temporary(sql.statement()) => {
                 Ok(self.plan_catalog_object(object, sql, path)?.unwrap_or_else(local))
@@ -249,16 +267,23 @@ impl ObjectPlanner<'_> {
         let may_be_plain = stored
             .as_ref()
             .is_some_and(|stored| !stored.is_view && !stored.statement.contains("'connector' = '"));
-        let was_plain = !was_materialized
-            && may_be_plain
-            && matches!(catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
+        let plain_table = match (!was_materialized && may_be_plain).then(|| catalog.object(path)).flatten() {
+            Some(CatalogObject::Table(table)) if table.is_plain() => Some(table),
+            _ => None,
+        };
+        let was_plain = plain_table.is_some();
+        if let Some(stored) = plain_table
+            && self.defines_plain_table(sql, path, stored)?
+        {
+            return Ok(Some(Desired::Stored((path.database.clone(), path.object.clone()))));
+        }
         if !was_materialized || object.kind != Kind::MaterializedTable {
             self.session.forget_definition(path);
         }
         sql.execute(&repeatable(sql.statement(), false), &mut self.session)?;
 
         let definition = self.session.catalog().definition(path);
-        if was_plain && definition != stored {
+        if was_plain {
             self.refusal = Some(
                 "it stores rows, which another definition would lose. Change it with ALTER TABLE so that it equals \
                  its file, or drop it"
@@ -269,6 +294,28 @@ impl ObjectPlanner<'_> {
         }
         let is_stored = path.catalog == DEFAULT_CATALOG && definition.is_some();
         Ok(is_stored.then(|| Desired::Stored((path.database.clone(), path.object.clone()))))
+    }
+
+    /// Whether a statement defines the plain table that is `stored`, apart from that table's indexes.
+    fn defines_plain_table(
+        &self,
+        sql: &SqlObject,
+        path: &ObjectPath,
+        stored: &CatalogTable,
+    ) -> Result<bool, Failure> {
+        // Defining the table again in the session itself would discard its indexes.
+        let mut fork = self.session.fork();
+        fork.forget_definition(path);
+        sql.execute(&repeatable(sql.statement(), false), &mut fork)?;
+        let Some(CatalogObject::Table(defined)) = fork.catalog().object(path) else { return Ok(false) };
+
+        let [mut defined, mut stored] = [defined.clone(), stored.clone()];
+        let rules_of = |table: &CatalogTable| table.rules().map_err(|error| Failure::usage(error.message));
+        let (mut rules, stored_rules) = (rules_of(&defined)?, rules_of(&stored)?);
+        rules.indexes = stored_rules.indexes.clone().into_iter().chain(rules.indexes).collect();
+        defined.set_rules(&rules);
+        stored.set_rules(&stored_rules);
+        Ok(defined.show_create(path, false) == stored.show_create(path, false))
     }
 
     /// Why `object` cannot take the name of a materialized table.

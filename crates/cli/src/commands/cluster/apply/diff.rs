@@ -121,6 +121,7 @@ impl<'a> Apply<'a> {
             name: object.name.clone(),
             path: None,
             digest: None,
+            member: None,
             is_removed: false,
         };
         let mut entry = Entry {
@@ -143,6 +144,10 @@ impl<'a> Apply<'a> {
                 owned.digest = Some(digest.clone());
             }
             Desired::Stored(name) => owned.path = Some(name.clone()),
+            Desired::Member(compared) => {
+                (exists, is_same) = (compared.exists, compared.is_same);
+                owned.member = Some(compared.member.clone());
+            }
             Desired::External { exists: found } => {
                 exists = *found;
                 entry.is_external = true;

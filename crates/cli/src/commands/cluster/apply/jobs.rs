@@ -5,20 +5,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use streamkeeper_cluster::projects::{Comparison, NamedJob, NamedJobStatus};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::config::FROM_NOW;
+use streamkeeper_dataflow::config::{FROM_NOW, START_OVER};
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_start::sink_change::SinkAction;
 
 use super::Apply;
 use super::desired::{Desired, Planned};
+use super::diff::batches;
 use super::plan::{Action, Entry, JobStep, Outcome, Plan};
 use super::record::{JobHistory, Record};
 use crate::Failure;
+use crate::commands::cluster::pipeline::{check_pipeline, script_of};
 use crate::commands::cluster::{backfill, job_files};
 use crate::pipeline::Pipeline;
 use crate::project::{Content, Kind};
 
 const ALLOW_NON_RESTORED_STATE: &str = "execution.state-recovery.ignore-unclaimed-state";
+
+/// Maximum size of the jobs whose claims one request compares. It leaves room below the limit of a request.
+const MAX_CLAIMS_BYTES: usize = 2 << 20;
 
 pub(super) fn is_live(job: &NamedJob) -> bool {
     matches!(job.status, NamedJobStatus::Live | NamedJobStatus::Upgrading(_) | NamedJobStatus::Backfilling(_))
@@ -72,7 +77,7 @@ impl<'a> Apply<'a> {
                     None => self.decide_submission(entry, spec.clone(), replaced.is_some()),
                 },
                 (_, Content::Mirror(pipeline)) => {
-                    decide_mirror(&self.client, entry, existing, comparison.is_same, pipeline)
+                    self.decide_mirror(entry, existing, comparison.is_same, pipeline)
                 }
                 _ => continue,
             };
@@ -92,6 +97,7 @@ impl<'a> Apply<'a> {
                 plan.cancelled_jobs.extend(replaced)
             }
         }
+        self.check_claims(plan)?;
         Ok(upgraded_jobs)
     }
 
@@ -222,11 +228,17 @@ impl<'a> Apply<'a> {
         {
             spec.configuration.insert(RESNAPSHOT.to_owned(), true.to_string());
         }
+        if self.args.restart.contains(&entry.name) {
+            spec.configuration.insert(START_OVER.to_owned(), true.to_string());
+        }
         job_files::upload(&self.client, &mut spec)?;
 
         // The job that is about to be cancelled still has the name.
         if !replaces_live_job {
-            self.client.post("/v1/streamkeeper/jobs", &json!({ "spec": spec, "dry_run": true }))?;
+            self.client.post(
+                "/v1/streamkeeper/jobs",
+                &json!({ "spec": spec, "dry_run": true, "interface": self.client.interface }),
+            )?;
         }
         Ok(JobStep::Submit(spec))
     }
@@ -269,27 +281,57 @@ impl<'a> Apply<'a> {
         }
         Ok(JobStep::Upgrade { job: job.id.clone(), spec, options })
     }
+
+    fn decide_mirror(
+        &self,
+        entry: &mut Entry,
+        existing: Option<&NamedJob>,
+        is_same: bool,
+        pipeline: &'a Pipeline,
+    ) -> Result<JobStep<'a>, Failure> {
+        // Both checks read the source's tables, and change no target.
+        script_of(pipeline, &self.client)?;
+        let Some(job) = existing else {
+            let resnapshots = self.args.restart.contains(&entry.name);
+            let problems =
+                check_pipeline(pipeline, Some(&self.args.target), &self.config, resnapshots)?.problems;
+            if !problems.is_empty() {
+                return Err(Failure::usage(problems.join("; ")));
+            }
+            return Ok(JobStep::SubmitMirror(pipeline));
+        };
+
+        if is_same {
+            entry.decide(Action::Keep, RESUMES);
+        } else {
+            entry.decide(
+                Action::Backfill,
+                "it has changed, and copies the tables again whose rows can differ",
+            );
+        }
+        Ok(JobStep::EditMirror { job: job.id.clone(), pipeline })
+    }
+
+    /// Fails if two new jobs claim the same resource, such as a replication slot. Each has passed its own dry run.
+    fn check_claims(&self, plan: &Plan<'_>) -> Result<(), Failure> {
+        let specs = plan.jobs.iter().filter_map(|step| match step {
+            // A restarted job's predecessor may still run.
+            JobStep::Submit(spec) if !self.args.restart.contains(&spec.name) => Some(spec),
+            _ => None,
+        });
+        for batch in batches(specs, MAX_CLAIMS_BYTES, usize::MAX) {
+            if let [spec, later_specs @ ..] = &batch[..]
+                && !later_specs.is_empty()
+            {
+                let body = json!({ "spec": spec, "later_specs": later_specs, "dry_run": true });
+                self.client.post("/v1/streamkeeper/jobs", &body)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 const RESUMES: &str = "it has ended, and resumes from its last checkpoint";
-
-fn decide_mirror<'a>(
-    client: &crate::commands::cluster::client::Client,
-    entry: &mut Entry,
-    existing: Option<&NamedJob>,
-    is_same: bool,
-    pipeline: &'a Pipeline,
-) -> Result<JobStep<'a>, Failure> {
-    // This reads the source's tables, and changes no target.
-    crate::commands::cluster::pipeline::script_of(pipeline, client)?;
-    let Some(job) = existing else { return Ok(JobStep::SubmitMirror(pipeline)) };
-    if is_same {
-        entry.decide(Action::Keep, RESUMES);
-    } else {
-        entry.decide(Action::Backfill, "it has changed, and copies the tables again whose rows can differ");
-    }
-    Ok(JobStep::EditMirror { job: job.id.clone(), pipeline })
-}
 
 /// The cluster's refusal of a job, which names the flags of `upgrade` and `run`.
 fn with_flag_hint(failure: &Failure, entry: &Entry) -> String {

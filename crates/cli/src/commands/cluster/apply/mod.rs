@@ -1,6 +1,6 @@
 //! `streamkeeper apply`: makes a cluster run a [project](crate::project).
 //!
-//! - `desired`: plans the project's statements in a local session
+//! - `desired`: plans the project's statements in a local session; `members`: its indexes and grants
 //! - `diff`: compares the result with the cluster, and asks it for the verdict on each change; `tables` and `jobs`
 //!   do that for the catalog and for jobs
 //! - `plan`: the verdicts and the steps; `execution`: takes the steps; `waiting`: waits for their outcomes
@@ -13,12 +13,14 @@ mod desired;
 mod diff;
 mod execution;
 mod jobs;
+mod members;
 mod plan;
 mod record;
 mod tables;
 mod waiting;
 
 use clap::Args;
+use streamkeeper_cluster_common::resumable::Interface;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_sql_planner::catalog::ExternalChanges;
 
@@ -110,7 +112,8 @@ pub(crate) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let project = args.project.load()?;
     args.check_choices(&project)?;
     let config = configuration(&args.target.set)?;
-    let client = Client::new(&args.target, &config)?;
+    let mut client = Client::new(&args.target, &config)?;
+    client.interface = Interface::Apply;
     let records = Records::fetch(&client, &project.name)?;
     let apply = Apply { args, project: &project, config, client, records };
 

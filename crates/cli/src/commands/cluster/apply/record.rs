@@ -9,6 +9,7 @@ use serde_json::json;
 use streamkeeper_coordination::catalog::ObjectName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
+use super::members::Member;
 use crate::Failure;
 use crate::commands::cluster::client::Client;
 use crate::project::Kind;
@@ -49,6 +50,9 @@ pub(super) struct Owned {
     /// The digest of a definition that the cluster does not store, such as that of a function.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) digest: Option<String>,
+    /// The index or grant that the object is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) member: Option<Member>,
     /// Whether the files no longer define the object. Another project can then claim it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_removed: bool,

@@ -57,8 +57,8 @@ impl Apply<'_> {
         let (drops, others): (Vec<_>, Vec<_>) =
             std::mem::take(&mut planned.changes).into_values().partition(is_dropped_object);
         plan.changes.extend(drops);
-        // A database that the project does not declare changes if a dropped object had grants.
-        for change in others.into_iter().filter(|change| matches!(change, Change::Database { .. })) {
+        // A database or table that the project does not declare changes with its grants or indexes.
+        for change in others {
             if plan.changes.iter().all(|planned| name_of(planned) != name_of(&change)) {
                 plan.changes.push(change);
             }
