@@ -561,7 +561,7 @@ def test_remedy_of_a_failure_works(new_job, name):
 # An edit that makes a restore fail, the advice in the error, the options that it describes, and the sink afterwards.
 REJECTIONS = {
     "key-groups": (setting("pipeline.max-parallelism", "64"), "set pipeline.max-parallelism to 128", ("'64'", "'128'"), [], {1: 11, 2: 2}),
-    "lost-state": (("SUM(v)", "MIN(v)"), "use --allow-non-restored-state", None, ["--allow-non-restored-state", "--from-now"],
+    "lost-state": (("SUM(v)", "MIN(v)"), "--allow-non-restored-state", None, ["--allow-non-restored-state", "--from-now"],
                    {1: 10, 2: 2}),
 }
 

@@ -151,9 +151,10 @@ def test_dropping_state_does_not_permit_stale_rows_in_a_keyed_sink(job):
 
     changed = lake_job(job.directory, "SELECT cid, MAX(id), MIN(id) FROM o GROUP BY cid")
     flags = ["--allow-non-restored-state", "--reset-event-time"]
-    assert not runs(job, changed, *flags)
-    assert "--from-now" in job.log.read_text()
-    assert runs(job, changed, *flags, "--from-now"), job.log.read_text()
+    for choice in [], ["--from-now"]:
+        assert not runs(job, changed, *flags, *choice)
+        assert "No option overcomes that" in job.log.read_text()
+    assert "would start empty in the middle of a changelog" in job.log.read_text()
 
 
 def test_an_empty_aggregation_over_a_changelog_prints_no_partial_sums(job):
@@ -188,7 +189,7 @@ def test_an_empty_window_over_a_changelog_cannot_append_to_a_new_sink(job):
         END"""
     assert not runs(job, script)
     assert "could not match the retractions of earlier rows" in job.log.read_text()
-    assert runs(job, script, "--allow-non-restored-state"), job.log.read_text()
+    assert not runs(job, script, "--allow-non-restored-state")
 
 
 def test_normalized_and_materialized_rows_survive_compatible_changes(job):

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use streamkeeper_coordination::Error as CoordinationError;
+use streamkeeper_dataflow::base::refusal::{Refusal, Syntax};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_node::live_config;
 use streamkeeper_sql_parser::error::SqlError;
@@ -22,6 +23,8 @@ pub struct Failure {
     pub code: u8,
     /// The details of the SQL error, if a statement was rejected.
     pub(crate) sql: Option<Box<SqlDetails>>,
+    /// The message as data, if a start was refused. The message has the remedies in SQL.
+    pub(crate) refusal: Option<Box<Refusal>>,
 }
 
 /// The parts of a SQL error that JSON messages report separately.
@@ -41,12 +44,26 @@ impl From<streamkeeper_cluster_common::error::Error> for Failure {
 impl Failure {
     /// A failure whose message is printed without an `error: ` prefix.
     pub(crate) fn new(message: String, code: u8) -> Self {
-        Self { message, code, sql: None }
+        Self { message, code, sql: None, refusal: None }
     }
 
     /// Creates the failure for a failed job, with exit code 1.
     pub fn job(message: impl std::fmt::Display) -> Self {
         Self::new(format!("{ERROR_PREFIX}{message}"), 1)
+    }
+
+    /// Creates the failure for a refused start, with exit code 2.
+    pub(crate) fn refused(refusal: Refusal) -> Self {
+        let failure = Self::usage(&refusal);
+        Self { refusal: Some(Box::new(refusal)), ..failure }
+    }
+
+    /// Words the remedies of a refused start for a command that has flags for them.
+    pub(crate) fn with_flags(self) -> Self {
+        match self.refusal {
+            Some(refusal) => Self::usage(refusal.describe(Syntax::Flags)),
+            None => self,
+        }
     }
 
     /// Converts an error from loading configuration documents.

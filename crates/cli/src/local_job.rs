@@ -48,7 +48,7 @@ pub(crate) fn start_job(
     let reset = config.event_time_reset();
     let mut job = launch_with_reset(graph, &name, settings, restore_path, snapshot, reset).map_err(
         |error| match error {
-            Error::StartRefused(message) => Failure::usage(message),
+            Error::StartRefused(refusal) => Failure::refused(*refusal).with_flags(),
             error => Failure::job(error),
         },
     )?;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_diagnostics::CodedError;
 
 use crate::resumable::ResumableJob;
@@ -36,6 +37,8 @@ pub enum Error {
         job: String,
         /// Why planning failed.
         reason: CodedError,
+        /// The `reason` as data, if the start decision has refused the job.
+        refusal: Option<Box<Refusal>>,
     },
     /// The job would start without state, and repeat the output of an ended one.
     #[error("{0}")]
@@ -58,6 +61,8 @@ pub enum Error {
         table: String,
         /// The cause and the remedy.
         reason: CodedError,
+        /// The `reason` as data, if the start decision has refused the table's job.
+        refusal: Option<Box<Refusal>>,
     },
     /// A backup cannot be written or restored.
     #[error("backup {}: {reason}", directory.display())]
@@ -160,7 +165,30 @@ pub enum Error {
 impl Error {
     /// An [`Error::InvalidJob`].
     pub fn invalid_job(job: String, reason: impl Into<CodedError>) -> Self {
-        Self::InvalidJob { job, reason: reason.into() }
+        Self::InvalidJob { job, reason: reason.into(), refusal: None }
+    }
+
+    /// An [`Error::InvalidJob`] for a start that other options may let pass.
+    pub fn refused_job(job: String, refusal: Refusal) -> Self {
+        Self::InvalidJob { job, reason: refusal.to_string().into(), refusal: Some(Box::new(refusal)) }
+    }
+
+    /// The refusal, if the start decision has caused the error.
+    pub fn refusal(&self) -> Option<&Refusal> {
+        let (Self::InvalidJob { refusal, .. } | Self::Table { refusal, .. }) = self else { return None };
+        refusal.as_deref()
+    }
+
+    /// Changes the error's refusal, if it has one, and its message with it.
+    #[must_use]
+    pub fn edit_refusal(mut self, edit: impl FnOnce(&mut Refusal)) -> Self {
+        if let Self::InvalidJob { reason, refusal: Some(refusal), .. }
+        | Self::Table { reason, refusal: Some(refusal), .. } = &mut self
+        {
+            edit(refusal);
+            reason.message = refusal.to_string();
+        }
+        self
     }
 }
 

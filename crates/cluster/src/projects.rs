@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_queryable::TableName;
 
 /// The query parameter that marks a request as a step of an apply. Its value is `PROJECT:VERSION`.
@@ -92,6 +93,19 @@ pub struct CatalogPreview {
     pub continued: Vec<TableName>,
     /// The ids of the replaced jobs that could not read the changed tables, so they must end first.
     pub blocking_jobs: Vec<String>,
-    /// The `database.name` of the first object that would be refused, and why.
+    /// The tables that need another option. The other fields assume the first remedy of each.
+    pub refused: Vec<RefusedTable>,
+    /// The `database.name` of the first object that no option would let pass, and why.
     pub refusal: Option<(String, String)>,
+}
+
+/// A materialized table whose change needs another option.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RefusedTable {
+    /// The refused table.
+    pub table: TableName,
+    /// The table that takes the option: the refused one, or a changed table that is decided before it.
+    pub requester: TableName,
+    /// The cause and the remedies.
+    pub refusal: Refusal,
 }

@@ -2,17 +2,19 @@
 //! Upgrades, restores, reruns, new jobs and local runs all call [`Start::decide`]. It performs no I/O.
 //!
 //! Invariants: a keyed sink continues only if it holds its query's result. Without the user's choice, a backfill
-//! replaces only rows that it can compute again.
+//! replaces only rows that it can compute again. No choice lets a sink continue below an aggregation or a join that
+//! would miss the earlier rows of its changelog.
 
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::base::error::ConfigError;
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::snapshot::predecessors::{Version, find_predecessors, is_same_table};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_dataflow::snapshot::table_identity::{KnownSink, KnownSinks, SinkRows, TableIdentity};
 
-use super::sink_change::{Remedy, SinkAction, SinkChange};
+use super::sink_change::{SinkAction, SinkChange};
 
 /// When a start can backfill a sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +64,8 @@ pub struct SinkFindings {
     pub change: Option<String>,
     /// Why it may have rows that the state does not account for.
     pub doubt: Option<String>,
+    /// An operator upstream of it that needs its whole input changelog, but would start in the middle of it.
+    pub empty_operator: Option<String>,
     /// The rows that one of its inputs has discarded.
     pub gap: Option<String>,
     /// Another job that writes its table.
@@ -91,6 +95,22 @@ pub struct Decision {
     pub changes: Vec<SinkChange>,
     /// What the version must remember for the next decision, once its backfills have completed.
     pub known: KnownSinks,
+    /// Whether a sink is refused because another run still writes it.
+    has_live_run: bool,
+}
+
+impl Decision {
+    /// Why the start is refused, if a sink is, or if the state has this `mismatch`. The caller finds the remedies.
+    pub fn refusal(&self, mismatch: Option<String>) -> Option<Refusal> {
+        let refused = self.changes.iter().filter(|change| change.action == SinkAction::Refuse);
+        let reasons = Vec::from_iter(refused.map(ToString::to_string).chain(mismatch));
+        let last_resort = match self.has_live_run {
+            true => "stop that run first",
+            false => "run the query as a new job, into an empty table",
+        };
+        (!reasons.is_empty())
+            .then(|| Refusal { last_resort: Some(last_resort.to_owned()), ..reasons.join("; ").into() })
+    }
 }
 
 /// One sink of a [`Start`], with its predecessor.
@@ -135,9 +155,10 @@ impl Start<'_> {
             let case = Case { sink, found, old, known, has_same_table, sibling: siblings[at] };
 
             let change = match self.previous {
-                Some(_) => self.decide_with_state(&case),
+                Some(_) => case.unless_incomplete(self.decide_with_state(&case)),
                 None => self.decide_without_state(&case),
             };
+            decision.has_live_run |= case.live_run().is_some();
             let known = case.remember(&change);
             if known != unknown {
                 decision.known.insert(sink.name.clone(), known);
@@ -182,21 +203,13 @@ impl Start<'_> {
                 ..case.change(SinkAction::Keep, "the job starts without state")
             },
             Some(_) if *self.choice == Choice::FromNow => case.keep_rows("the job starts without state"),
-            Some(stale_rows) => case.refuse(
-                "the job starts without state",
-                &stale_rows,
-                &[Remedy::Resnapshot, Remedy::FromNow],
-            ),
+            Some(stale_rows) => case.refuse("the job starts without state", &stale_rows),
         }
     }
 
     fn decide_with_state(&self, case: &Case<'_>) -> SinkChange {
-        if let Some(run) = case.found.live_run.as_ref().filter(|_| case.has_same_table) {
-            return case.refuse(
-                &format!("{run} still writes it"),
-                "both would write each row",
-                &[Remedy::Stop],
-            );
+        if let Some(run) = case.live_run() {
+            return case.refuse(&format!("{run} still writes it"), "both would write each row");
         }
         if case.found.is_replaced {
             return case.change(SinkAction::Keep, "a new snapshot replaces its contents");
@@ -224,14 +237,8 @@ impl Start<'_> {
         }
 
         match (self.obstacle(case), case.loss(self.backfills)) {
-            (Some(obstacle), _) => {
-                let can_resnapshot = case.sink.adds_snapshot && case.writer().is_none();
-                let remedies = [Remedy::Resnapshot, Remedy::FromNow];
-                case.refuse(reason, &obstacle, if can_resnapshot { &remedies } else { &[Remedy::FromNow] })
-            }
-            (None, Some(loss)) if !is_reread => {
-                case.refuse(reason, &loss, &[Remedy::FromNow, Remedy::Reread])
-            }
+            (Some(obstacle), _) => case.refuse(reason, &obstacle),
+            (None, Some(loss)) if !is_reread => case.refuse(reason, &loss),
             (None, loss) => case.backfill(reason, loss, self.backfills),
         }
     }
@@ -274,11 +281,25 @@ impl Case<'_> {
         self.change(SinkAction::FromNow, &format!("{reason}; its existing rows are not corrected"))
     }
 
-    fn refuse(&self, reason: &str, obstacle: &str, remedies: &[Remedy]) -> SinkChange {
-        SinkChange {
-            remedies: remedies.to_vec(),
-            ..self.change(SinkAction::Refuse, &format!("{reason}, and {obstacle}"))
+    fn refuse(&self, reason: &str, obstacle: &str) -> SinkChange {
+        self.change(SinkAction::Refuse, &format!("{reason}, and {obstacle}"))
+    }
+
+    /// Refuses a `change` that lets the sink continue, if its rows would be computed from a part of a changelog.
+    fn unless_incomplete(&self, change: SinkChange) -> SinkChange {
+        let continues =
+            matches!(change.action, SinkAction::Keep | SinkAction::FromNow) && !self.found.is_replaced;
+        match self.found.empty_operator.as_ref().filter(|_| continues) {
+            Some(operator) => self.refuse(
+                &format!("{operator} would start empty in the middle of a changelog"),
+                "could not match the retractions of earlier rows",
+            ),
+            None => change,
         }
+    }
+
+    fn live_run(&self) -> Option<&String> {
+        self.found.live_run.as_ref().filter(|_| self.has_same_table)
     }
 
     fn backfill(&self, reason: &str, loss: Option<String>, backfills: Backfills<'_>) -> SinkChange {

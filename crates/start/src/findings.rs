@@ -7,6 +7,7 @@ use std::path::Path;
 use streamkeeper_dataflow::base::error::{Error, OperatorResult};
 use streamkeeper_dataflow::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
 use streamkeeper_dataflow::checkpoint::inherit::state_mapping;
+use streamkeeper_dataflow::checkpoint::plan::EmptyOperators;
 use streamkeeper_dataflow::checkpoint::undo_log::{StaleSink, has_initial_log};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::manifest::{Manifest, StoredPlan};
@@ -135,6 +136,21 @@ pub(super) fn mark_stateless_sinks(
     for (sink, found) in plan.results.iter().zip(findings) {
         found.inherits_no_state = !sink.operators.iter().any(|uid| restored.contains(uid));
     }
+}
+
+/// Records the operators that would miss the earlier rows of their changelog if `graph` restored `manifest`. Returns
+/// whether that is a new finding for any sink.
+pub fn mark_empty_operators(graph: &JobGraph, manifest: &Manifest, findings: &mut [SinkFindings]) -> bool {
+    let Some(plan) = graph.plan_info() else { return false };
+    let operators = EmptyOperators::of(graph, manifest).incomplete;
+    let mut has_found = false;
+    for (sink, found) in plan.results.iter().zip(findings).filter(|(_, found)| found.empty_operator.is_none())
+    {
+        let upstream = operators.iter().find(|(uid, _)| sink.operators.contains(*uid));
+        found.empty_operator = upstream.map(|(_, description)| description.clone());
+        has_found |= upstream.is_some();
+    }
+    has_found
 }
 
 /// The version of a job that wrote a checkpoint.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
+use streamkeeper_dataflow::base::refusal::StartOption;
 
 /// How a start treats a sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,36 +20,6 @@ pub enum SinkAction {
     Remove,
     /// The sink would differ from its query's result, and nothing would correct it.
     Refuse,
-}
-
-/// What the user can do about a refusal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Remedy {
-    /// Stop the run that is still alive.
-    Stop,
-    /// Keep the sink's rows.
-    FromNow,
-    /// Backfill the sink despite the loss.
-    Reread,
-    /// Start without state, and replace the sink's contents with a new snapshot.
-    Resnapshot,
-}
-
-impl fmt::Display for Remedy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Stop => write!(f, "stop that run first"),
-            Self::FromNow => {
-                write!(
-                    f,
-                    "keep the existing rows, and write only future ones, with --from-now ('{FROM_NOW}' = 'true')"
-                )
-            }
-            Self::Reread => write!(f, "backfill despite that loss, with --reread ('{REREAD}' = 'true')"),
-            Self::Resnapshot => write!(f, "replace all rows, by a start without state and with --resnapshot"),
-        }
-    }
 }
 
 /// The effect of a start on one sink.
@@ -68,9 +38,9 @@ pub struct SinkChange {
     /// Whether the backfill deletes all rows of the target that are not in the new result.
     #[serde(default)]
     pub deletes_other_rows: bool,
-    /// The choices that overcome a refusal.
+    /// The choices that overcome a refusal. Only the response to a dry run has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub remedies: Vec<Remedy>,
+    pub remedies: Vec<StartOption>,
 }
 
 impl SinkChange {
@@ -108,20 +78,6 @@ impl fmt::Display for SinkChange {
         }
         Ok(())
     }
-}
-
-/// The error of a start with these changes, if a sink is refused. It lists the choices that apply to all such sinks.
-pub fn refusal(changes: &[SinkChange]) -> Option<String> {
-    let refused = Vec::from_iter(changes.iter().filter(|change| change.action == SinkAction::Refuse));
-    let mut remedies = BTreeSet::from_iter(&refused.first()?.remedies);
-    remedies.retain(|remedy| refused.iter().all(|change| change.remedies.contains(remedy)));
-
-    let mut message = Vec::from_iter(refused.iter().map(ToString::to_string)).join("; ");
-    message += ". Nothing was changed. You can:";
-    for remedy in remedies {
-        message += &format!("\n- {remedy}");
-    }
-    Some(message + "\n- run the query as a new job, into an empty table")
 }
 
 /// Describes each sink that a start which is not refused does more with than continue.

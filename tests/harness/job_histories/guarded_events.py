@@ -306,12 +306,19 @@ class GuardedEvents(Events):
 
         # If the ledger may have an undo log, `--reread` may or may not backfill it.
         if self.has_irreplaceable_ledger() and (verdict is Verdict.EITHER or self.rng.random() < 0.5):
-            self.count("restore with --from-now")
-            start("--from-now")
-            self.allow_rereading()
-            self.job.upgrade(script, "-d", *self.reread_options(workload.version))
-        else:
-            self.count("restore with --reread")
-            if workload.ledger:
-                workload.ledger.record_backfill(workload.version.label)
-            start("--reread")
+            try:
+                start("--from-now")
+            except Rejected:
+                # An operator of the changed query may need the earlier rows of its changelog.
+                if not is_changed:
+                    raise
+            else:
+                self.count("restore with --from-now")
+                self.allow_rereading()
+                self.job.upgrade(script, "-d", *self.reread_options(workload.version))
+                return
+
+        self.count("restore with --reread")
+        if workload.ledger:
+            workload.ledger.record_backfill(workload.version.label)
+        start("--reread")

@@ -31,6 +31,7 @@ use streamkeeper_zookeeper::block_on;
 
 use super::abandoned;
 use super::backfill::running_comparisons::Comparisons;
+use super::backfill::submissions::state_refusal;
 use super::catalog::CatalogCache;
 use super::claims::Claims;
 use super::default_interval;
@@ -106,11 +107,19 @@ impl Submitted {
 pub(super) enum Sinks {
     /// The job is only checked, and not stored.
     Previewed,
+    /// Like `Previewed`, with the options of a remedy that the user may be offered.
+    Remedied,
     Undecided,
     /// Like `Undecided`, but the checkpoint that the job restores is [abandoned].
     Abandoned,
     /// An upgrade has compared it with the job that it resumes.
     Decided,
+}
+
+impl Sinks {
+    pub(super) fn is_dry_run(self) -> bool {
+        matches!(self, Self::Previewed | Self::Remedied)
+    }
 }
 
 impl JobManagerHandle {
@@ -185,6 +194,12 @@ impl JobManagerHandle {
     }
 
     pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
+        let submitted = self.try_submission(job, spec.clone(), sinks);
+        submitted.map_err(|error| self.with_submission_remedies(error, job, &spec))
+    }
+
+    /// Like [`Self::submit_job`], but a refusal has no remedies.
+    pub(super) fn try_submission(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
         let _deletion_guard = self.files().block_deletion();
@@ -220,7 +235,10 @@ impl JobManagerHandle {
             // An existing job may already have claimed and deleted its savepoint.
             && block_on(store.get(&job.to_string())).is_err()
         {
-            return Err(fail(reason));
+            return Err(match state_refusal(&plan, path) {
+                Some(refusal) => Error::refused_job(spec.name, refusal),
+                None => fail(reason),
+            });
         }
 
         if let (Sinks::Abandoned, Some(path)) = (sinks, &settings.recovery_path) {
@@ -235,16 +253,11 @@ impl JobManagerHandle {
             return Ok(Submitted::repetition_of(running));
         }
         let warnings = match sinks {
-            Sinks::Undecided | Sinks::Abandoned => self.decide_submission(job, &mut spec, &plan)?,
             Sinks::Decided => Vec::new(),
-            // The decision on a restore stores the backfills that it needs.
-            Sinks::Previewed if settings.recovery_path.is_some() => {
-                return Err(fail("a dry run cannot restore a savepoint".to_owned()));
-            }
-            Sinks::Previewed => self.decide_submission(job, &mut spec, &plan)?,
+            _ => self.decide_submission(job, &mut spec, &plan, sinks)?,
         };
         self.check_ended_claims(job, &spec, &claims)?;
-        if matches!(sinks, Sinks::Previewed) {
+        if sinks.is_dry_run() {
             return Ok(Submitted { job, outcome: SubmitOutcome::New, warnings });
         }
 

@@ -20,7 +20,7 @@
 //!   ended jobs; `files`: the files of a submitted job
 //! - `slot_releases`: drops unused replication slots until that succeeds; `intents`: such stored work
 //! - `table_sources`: releases the replication slots of retired refresh jobs
-//! - `upgrades`: validates and stores upgrade requests
+//! - `upgrades`: validates and stores upgrade requests; `remedies`: the options with which a refused start passes
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
 //! - `pipeline_registry`: the state that a pipeline's checks share; [`abandoned`]: the checkpoints of a dead cluster
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
@@ -69,6 +69,7 @@ pub(crate) mod pipeline_status;
 pub(crate) mod pipelines;
 mod plain_tables;
 mod projects;
+mod remedies;
 mod rerun;
 mod services;
 mod shared_readers;

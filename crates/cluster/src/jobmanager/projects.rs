@@ -14,6 +14,8 @@ use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{DesiredState, Job, JobSpec, JobState, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::refusal::Refusal;
+use streamkeeper_diagnostics::secret::hidden;
 use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
@@ -22,8 +24,8 @@ use super::backfill::record::BackfillRecord;
 use super::documents::desired::{last_upgrade, upgrade_request};
 use super::documents::{current_spec, restore_point, stop_savepoint};
 use super::handle::JobManagerHandle;
-use super::table_starts::TableStart;
-use crate::projects::{CatalogPreview, Comparison, DesiredObject, NamedJob, NamedJobStatus};
+use super::table_starts::{Position, TableStart, TableStarts, options_in, set_options};
+use crate::projects::{CatalogPreview, Comparison, DesiredObject, NamedJob, NamedJobStatus, RefusedTable};
 use crate::spec_equality::{has_same_definition, has_same_version};
 use crate::tables::{RefreshRequest, TableDetails};
 use crate::{documents, sealed};
@@ -76,18 +78,19 @@ impl JobManagerHandle {
         mut changes: Vec<Change>,
         replaced_jobs: &[String],
     ) -> Result<CatalogPreview> {
+        let mut refused = Vec::new();
         let decided = sealed::seal_changes(&mut changes, self.planner())
             .and_then(|()| self.validate_catalog_change(&changes))
-            .and_then(|()| self.decide_table_starts_without(&mut changes, replaced_jobs));
+            .and_then(|()| self.decide_past_refusals(&mut changes, replaced_jobs, &mut refused));
         let starts = match decided {
-            Err(Error::Table { table: object, reason } | Error::InvalidObject { object, reason }) => {
+            Err(Error::Table { table: object, reason, .. } | Error::InvalidObject { object, reason }) => {
                 let refusal = Some((object, reason.redacted().to_string()));
-                return Ok(CatalogPreview { refusal, ..CatalogPreview::default() });
+                return Ok(CatalogPreview { refusal, refused, ..CatalogPreview::default() });
             }
             decided => decided?,
         };
 
-        let mut preview = CatalogPreview::default();
+        let mut preview = CatalogPreview { refused, ..CatalogPreview::default() };
         for (table, (start, _)) in starts.tables {
             match start {
                 TableStart::Rebuild { .. } => preview.rebuilt.push(table),
@@ -113,6 +116,37 @@ impl JobManagerHandle {
             }
         }
         Ok(preview)
+    }
+
+    /// Decides on the tables of a project. It continues after a refusal that has a remedy, as if the user had taken
+    /// the first one, so that one apply reports all tables that need an option.
+    fn decide_past_refusals(
+        &self,
+        changes: &mut Vec<Change>,
+        replaced_jobs: &[String],
+        refused: &mut Vec<RefusedTable>,
+    ) -> Result<TableStarts> {
+        loop {
+            let mut position = Position::default();
+            let error = match self.decide_table_starts_without(changes, replaced_jobs, &mut position) {
+                Ok(starts) => return Ok(starts),
+                Err(error) => error,
+            };
+            let (Some(refusal), Some(table), Some(requester)) =
+                (error.refusal(), position.table, position.requester)
+            else {
+                return Err(error);
+            };
+            let is_repeated = refused.iter().any(|earlier| earlier.requester == requester);
+            let Some(remedy) = refusal.remedies.first().filter(|_| !is_repeated) else { return Err(error) };
+
+            let mut options = options_in(changes, &requester);
+            options.retain(|option| !remedy.without.contains(option));
+            options.extend(&remedy.with);
+            set_options(changes, &requester, &options);
+            let refusal = Refusal { reason: hidden(&refusal.reason).into_owned(), ..refusal.clone() };
+            refused.push(RefusedTable { table, requester, refusal });
+        }
     }
 }
 

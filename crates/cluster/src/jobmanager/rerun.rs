@@ -149,7 +149,15 @@ impl JobManagerHandle {
     /// Makes the checks of [`Self::upgrade_ended`], and changes nothing.
     pub(super) fn check_resumption(&self, job: JobId, wanted: UpgradeRequest) -> Result<()> {
         let id = wanted.id.clone();
-        self.plan_successor(job, &id, wanted).map(drop)
+        let Successor { spec, current, point, .. } = self.plan_successor(job, &id, wanted)?;
+        if current.is_some() {
+            return Ok(());
+        }
+
+        // Without the old spec, the submission decides on the sinks.
+        let restore_path = point.map(|point| point.path().display().to_string());
+        let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
+        self.try_submission(id.parse().unwrap_or_else(|_| JobId::random()), spec, Sinks::Previewed).map(drop)
     }
 
     fn plan_successor(&self, job: JobId, id: &str, wanted: UpgradeRequest) -> Result<Successor> {

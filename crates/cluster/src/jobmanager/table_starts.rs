@@ -13,6 +13,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::refusal::{Refusal, StartOption};
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, REREAD};
 use streamkeeper_diagnostics::sql_state::SqlState;
@@ -22,6 +23,7 @@ use streamkeeper_start::sink_change::SinkAction;
 use super::documents::current_spec;
 use super::documents::desired::UpgradeRequest;
 use super::handle::JobManagerHandle;
+use super::remedies::{options_of, with_options};
 use super::tables::{has_rows, table_error};
 use crate::planner::Planner;
 use crate::planner::TableDraft;
@@ -54,6 +56,14 @@ pub(super) struct TableStarts {
     /// The start of each table, with the jobs that the table had when it was decided.
     pub(super) tables: BTreeMap<TableName, (TableStart, Vec<JobId>)>,
     pub(super) notices: Vec<String>,
+}
+
+/// The table at which the decisions on a catalog change have stopped.
+#[derive(Default)]
+pub(super) struct Position {
+    pub(super) table: Option<TableName>,
+    /// The table whose request has the options for `table`. A dependent takes those of the request before it.
+    pub(super) requester: Option<TableName>,
 }
 
 /// The start decision for a table's job.
@@ -227,20 +237,86 @@ fn store_definition(changes: &mut Vec<Change>, table: &StoredTable, statement: S
 }
 
 fn refusal(table: &TableName, state: SqlState, message: String) -> Error {
-    Error::Table { table: table.to_string(), reason: state.error(message) }
+    Error::Table { table: table.to_string(), reason: state.error(message), refusal: None }
+}
+
+/// Like [`refusal`], if a start option may overcome it.
+fn optional_refusal(table: &TableName, state: SqlState, reason: String, last_resort: String) -> Error {
+    let refusal = Refusal { last_resort: Some(last_resort), ..reason.into() };
+    Error::Table {
+        table: table.to_string(),
+        reason: state.error(refusal.to_string()),
+        refusal: Some(Box::new(refusal)),
+    }
+}
+
+/// The start options in the request for `table`.
+pub(super) fn options_in(changes: &[Change], table: &TableName) -> Vec<StartOption> {
+    let request = change_of(changes, table).and_then(|(_, content)| RefreshRequest::of(content?));
+    request.map(|request| options_of(&request.spec)).unwrap_or_default()
+}
+
+/// Gives `table` other start options. A session's options apply to all of its requests, but those of a project to one.
+pub(super) fn set_options(changes: &mut [Change], table: &TableName, options: &[StartOption]) {
+    for change in changes {
+        if let Change::Object { database, object, content: Some(content), .. } = change
+            && let Some(request) = RefreshRequest::of(content)
+            && (!request.is_exact || (*database == table.database && *object == table.name))
+        {
+            RefreshRequest { spec: with_options(request.spec, options), ..request }.attach(content);
+        }
+    }
 }
 
 impl JobManagerHandle {
     /// Decides on the requests among `changes`. Adds the changes of dependents, and removes those without effect.
     pub(super) fn decide_table_starts(&self, changes: &mut Vec<Change>) -> Result<TableStarts> {
-        self.decide_table_starts_without(changes, &[])
+        self.decide_table_starts_without(changes, &[], &mut Position::default())
     }
 
-    /// Like [`Self::decide_table_starts`], as if the `ignored_jobs` had ended.
+    /// Like [`Self::decide_table_starts`], as if the `ignored_jobs` had ended. An error leaves the `changes` as they
+    /// were, and sets the `position`.
     pub(super) fn decide_table_starts_without(
         &self,
         changes: &mut Vec<Change>,
         ignored_jobs: &[String],
+        position: &mut Position,
+    ) -> Result<TableStarts> {
+        let requested = changes.clone();
+        let error = match self.decide_tables(changes, ignored_jobs, position) {
+            Ok(starts) => return Ok(starts),
+            Err(error) => error,
+        };
+        *changes = requested;
+        let Some(requester) = &position.requester else { return Err(error) };
+
+        let current = options_in(changes, requester);
+        // A table's state includes its rows, so none of it may be discarded.
+        let is_available = |option: &StartOption| {
+            matches!(option, StartOption::FromNow | StartOption::Reread) || current.contains(option)
+        };
+        let is_exact =
+            requests_in(changes, self.planner()).get(requester).is_some_and(|request| request.is_exact);
+        let passes = |options: &[StartOption]| {
+            let mut changes = changes.clone();
+            set_options(&mut changes, requester, options);
+            let mut reached = Position::default();
+            // In a project, a later table has options of its own.
+            self.decide_tables(&mut changes, ignored_jobs, &mut reached).err().is_none_or(|error| {
+                is_exact && error.refusal().is_some() && reached.requester != position.requester
+            })
+        };
+        Err(error.edit_refusal(|refusal| {
+            refusal
+                .find_remedies(&current, &mut |options| options.iter().all(is_available) && passes(options));
+        }))
+    }
+
+    fn decide_tables(
+        &self,
+        changes: &mut Vec<Change>,
+        ignored_jobs: &[String],
+        position: &mut Position,
     ) -> Result<TableStarts> {
         let mut requests = requests_in(changes, self.planner());
         if requests.is_empty() {
@@ -279,6 +355,10 @@ impl JobManagerHandle {
 
             let request = requests.remove(&name);
             let request_position = change.filter(|_| request.is_some()).map(|(position, _)| position);
+            position.table = Some(name.clone());
+            if request.is_some() {
+                position.requester = Some(name.clone());
+            }
             let decision = match request {
                 Some(request) => decider.decide_request(&table, request, definition)?,
                 None => decider.decide_dependent(&table, definition)?,
@@ -331,10 +411,11 @@ impl JobManagerHandle {
 
         spec.details.known_sinks.clone_from(&planned.request.spec.details.known_sinks);
         let with_action = |action| planned.sinks.iter().find(|change| change.action == action);
-        Ok(match (with_action(SinkAction::Refuse), with_action(SinkAction::Backfill)) {
-            (Some(refused), _) => Verdict::Refuse(refused.reason.clone()),
-            (None, Some(_)) => Verdict::Rebuild,
-            (None, None) => Verdict::Continue,
+        Ok(match (with_action(SinkAction::Refuse), with_action(SinkAction::Backfill), &planned.refusal) {
+            (Some(refused), ..) => Verdict::Refuse(refused.reason.clone()),
+            (None, Some(_), _) => Verdict::Rebuild,
+            (None, None, Some(refusal)) => Verdict::Refuse(refusal.reason.clone()),
+            (None, None, None) => Verdict::Continue,
         })
     }
 }
@@ -354,6 +435,9 @@ impl Decider<'_> {
                 && request.spec.configuration.contains_key(RECOVERY_PATH);
         if restores && self.consent.is_from_now {
             request.settings.insert(FROM_NOW.to_owned(), true.to_string());
+        }
+        if restores && options_of(&request.spec).contains(&StartOption::DiscardState) {
+            request.settings.insert(StartOption::DiscardState.key().to_owned(), true.to_string());
         }
 
         match request.wish {
@@ -550,12 +634,11 @@ impl Decider<'_> {
         if self.consent.rereads {
             return Ok(true);
         }
-        let message = format!(
-            "its job cannot read the new key or columns of its input, and it cannot be backfilled: {reason}. To \
-             compute it from what its inputs hold now, SET '{REREAD}' = 'true' and repeat the statement; or \
-             DROP MATERIALIZED TABLE {name} first"
+        let reason = format!(
+            "its job cannot read the new key or columns of its input, and it cannot be backfilled: {reason}"
         );
-        Err(refusal(name, SqlState::DependentObjectsStillExist, message))
+        let last_resort = format!("DROP MATERIALIZED TABLE {name} first");
+        Err(optional_refusal(name, SqlState::DependentObjectsStillExist, reason, last_resort))
     }
 
     /// Refuses a definition that would make a running job fail. Only its owner can upgrade that job.
@@ -596,12 +679,10 @@ impl Decider<'_> {
         if self.consent.rereads || !table.has_state() {
             return Ok(());
         }
-        let message = format!(
-            "it cannot be backfilled: {reason}. To compute it from what its inputs hold now, SET '{REREAD}' = \
-             'true' and repeat the statement. If its columns and key stay, SET '{FROM_NOW}' = 'true' keeps its \
-             rows instead, and changes only future ones"
-        );
-        Err(refusal(&table.name, SqlState::ObjectNotInPrerequisiteState, message))
+        let obstacle = if self.consent.is_from_now { "keep its rows" } else { "be backfilled" };
+        let reason = format!("it cannot {obstacle}: {reason}");
+        let last_resort = "create another materialized table for the new query".to_owned();
+        Err(optional_refusal(&table.name, SqlState::ObjectNotInPrerequisiteState, reason, last_resort))
     }
 
     fn choice(&self) -> Choice {

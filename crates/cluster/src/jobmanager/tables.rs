@@ -64,7 +64,7 @@ pub(super) struct TableSwap<'a> {
 }
 
 pub(super) fn table_error(table: &TableName, reason: impl ToString) -> Error {
-    Error::Table { table: table.to_string(), reason: reason.to_string().into() }
+    Error::Table { table: table.to_string(), reason: reason.to_string().into(), refusal: None }
 }
 
 impl JobManagerHandle {
@@ -133,9 +133,13 @@ impl JobManagerHandle {
         Ok(starts.notices)
     }
 
-    /// Decides on the materialized tables of a catalog change, but changes nothing. Returns the notices.
+    /// Makes the checks of a catalog change, and changes nothing. Returns the notices.
     pub(crate) fn preview_catalog_change(&self, changes: &[Change]) -> Result<Vec<String>> {
-        Ok(self.decide_table_starts(&mut changes.to_vec())?.notices)
+        let mut changes = changes.to_vec();
+        sealed::seal_changes(&mut changes, self.planner())?;
+        let starts = self.decide_table_starts(&mut changes)?;
+        self.validate_catalog_change(&changes)?;
+        Ok(starts.notices)
     }
 
     /// Moves a change past the leader's writes that have left the table's definition and jobs as they were.

@@ -140,7 +140,7 @@ impl ApiState {
         };
         match self.handle.resolve_job(job) {
             Ok(id) => *job = id.to_string(),
-            Err(Error::InvalidJob { job, reason }) => {
+            Err(Error::InvalidJob { job, reason, .. }) => {
                 return Err(RestError::new(StatusCode::CONFLICT, format!("job {job}: {reason}")));
             }
             // The handler rejects the parameter as Flink does.

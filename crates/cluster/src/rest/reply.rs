@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_diagnostics::secret::hidden;
 
 use super::bodies::cluster::ErrorResponse;
@@ -74,11 +75,13 @@ impl IntoResponse for Reply {
 pub(super) struct RestError {
     pub(super) status: StatusCode,
     pub(super) message: String,
+    /// The message as data, if a start was refused.
+    refusal: Option<Box<Refusal>>,
 }
 
 impl RestError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: hidden(&message.into()).into_owned() }
+        Self { status, message: hidden(&message.into()).into_owned(), refusal: None }
     }
 
     pub(super) fn not_found(message: impl Into<String>) -> Self {
@@ -123,7 +126,7 @@ impl From<Error> for RestError {
             }
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, error.to_string())
+        Self { refusal: refusal_body(&error).map(Box::new), ..Self::new(status, error.to_string()) }
     }
 }
 
@@ -135,6 +138,23 @@ impl From<CoordinationError> for RestError {
 
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        Reply::new(self.status, &ErrorResponse { errors: vec![self.message], code: None }).into_response()
+        Reply::new(
+            self.status,
+            &ErrorResponse { errors: vec![self.message], code: None, refusal_details: self.refusal },
+        )
+        .into_response()
     }
+}
+
+/// The refusal in an error, for a client that words its remedies. The reason names the job or the table.
+pub(super) fn refusal_body(error: &Error) -> Option<Refusal> {
+    let refusal = error.refusal()?.clone();
+    let named = match error {
+        Error::InvalidJob { job, .. } => Error::invalid_job(job.clone(), refusal.reason),
+        Error::Table { table, .. } => {
+            Error::Table { table: table.clone(), reason: refusal.reason.into(), refusal: None }
+        }
+        _ => return None,
+    };
+    Some(Refusal { reason: hidden(&named.to_string()).into_owned(), ..refusal })
 }

@@ -11,11 +11,11 @@ use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::config::Choice;
-use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
-use streamkeeper_start::sink_change::SinkAction;
+use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::bodies::upgrades::{BackfillStatus, UpgradeReport};
+use super::reply::refusal_body;
 use super::{ownership, savepoints, scripts};
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
@@ -103,12 +103,7 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         None => Choice::Automatic,
     };
     // The submission decides on an ended job whose script was not retained, and reads the choice from the spec.
-    let choice_key = match &choice {
-        Choice::FromNow => Some(FROM_NOW),
-        Choice::Reread(names) if names.is_empty() => Some(REREAD),
-        Choice::Reread(_) | Choice::Automatic => None,
-    };
-    spec.configuration.extend(choice_key.map(|key| (key.to_owned(), true.to_string())));
+    spec.configuration.extend(choice.option().map(|option| (option.key().to_owned(), true.to_string())));
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
@@ -130,7 +125,12 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
         return Ok(Attempt::Answered(Reply::Json(StatusCode::ACCEPTED, body)));
     }
-    let planned = api.handle.plan_upgrade(request.job()?, upgrade, choice)?;
+    let job_id = request.job()?;
+    let requested = upgrade.clone();
+    let with_remedies =
+        |error, changes: &[SinkChange]| api.handle.with_upgrade_remedies(error, job_id, &requested, changes);
+    let planned =
+        api.handle.plan_upgrade(job_id, upgrade, choice).map_err(|error| with_remedies(error, &[]))?;
     let upgrade = planned.request.clone();
     let keeps_job =
         planned.sinks.iter().all(|sink| matches!(sink.action, SinkAction::Keep | SinkAction::FromNow));
@@ -152,8 +152,20 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
     body["sinks"] = json!(planned.sinks);
     if dry_run {
         // A refusal is part of the response, because the reader needs the rest to choose.
-        match api.handle.check_upgrade(request.job()?, &planned, job.state.is_terminal()) {
-            Err(error @ Error::InvalidJob { .. }) => body["refusal"] = error.to_string().into(),
+        match api.handle.check_upgrade(job_id, &planned).map_err(|error| with_remedies(error, &planned.sinks))
+        {
+            Err(error @ Error::InvalidJob { .. }) => {
+                body["refusal"] = error.to_string().into();
+                if let Some(refusal) = refusal_body(&error) {
+                    let mut sinks = planned.sinks;
+                    for sink in sinks.iter_mut().filter(|sink| sink.action == SinkAction::Refuse) {
+                        sink.remedies
+                            .extend(refusal.remedies.iter().filter_map(|remedy| remedy.with.first()));
+                    }
+                    body["sinks"] = json!(sinks);
+                    body["refusal_details"] = json!(refusal);
+                }
+            }
             checked => checked?,
         }
         return Ok(Attempt::Answered(body.into()));
@@ -166,7 +178,7 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         Err(error) if api.handle.is_overtaken(request.job()?, &planned)? => {
             return Ok(Attempt::Overtaken(error));
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(with_remedies(error, &planned.sinks).into()),
     };
     Ok(Attempt::Answered(reply))
 }

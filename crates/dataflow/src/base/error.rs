@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use streamkeeper_diagnostics::CodedError;
 
 use super::ids::CheckpointId;
+use super::refusal::Refusal;
 
 /// The result of a call to an operator, a source or a sink.
 pub type OperatorResult<T> = Result<T, OperatorError>;
@@ -250,9 +251,9 @@ pub enum Error {
     /// The job graph or the configuration is invalid.
     #[error("{0}")]
     InvalidJob(String),
-    /// A sink would not hold its query's result, so the job has not started. The message lists the choices.
+    /// The job has not started, because it would lose state or write wrong rows.
     #[error("{0}")]
-    StartRefused(String),
+    StartRefused(Box<Refusal>),
     /// The process lacks the threads or the memory to run the job.
     #[error("{0}")]
     Resources(CodedError),
@@ -285,6 +286,11 @@ fn task_label(operator: &str, subtask: usize, attempt: u32) -> String {
 }
 
 impl Error {
+    /// An [`Error::StartRefused`].
+    pub fn start_refused(refusal: impl Into<Refusal>) -> Self {
+        Self::StartRefused(Box::new(refusal.into()))
+    }
+
     /// Whether the restart strategy applies. A read failure is recoverable, because the checkpoint directory
     /// may be temporarily unavailable.
     pub fn is_recoverable(&self) -> bool {

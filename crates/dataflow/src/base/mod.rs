@@ -1,7 +1,7 @@
 //! The lowest layer: ids, errors, clocks and small utilities.
 //!
 //! - [`ids`], [`job_id`], [`random`]: identifiers
-//! - [`error`]: failures; [`notice`]: non-fatal warnings from a job to its user; [`fault`]: fault injection
+//! - [`error`], [`refusal`]: failures; [`notice`]: non-fatal warnings from a job to its user; [`fault`]: fault injection
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
@@ -16,6 +16,7 @@ pub mod notice;
 pub mod print;
 pub mod random;
 pub mod read_ahead;
+pub mod refusal;
 pub mod renumbering;
 pub mod shared_file;
 pub mod time;

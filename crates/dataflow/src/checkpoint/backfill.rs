@@ -219,7 +219,12 @@ fn retain_operators(manifest: &mut Manifest, is_retained: impl Fn(&String) -> bo
 
 /// Maps uids of `old` to those under which `new` would restore their state. Unchanged uids are omitted.
 pub fn inheriting_operators(old: &JobGraph, new: &JobGraph) -> BTreeMap<String, String> {
-    let manifest = Manifest {
+    state_mapping(new, &next_manifest(old))
+}
+
+/// Describes the operators of the next checkpoint that a running job takes, without their state.
+pub fn next_manifest(old: &JobGraph) -> Manifest {
+    Manifest {
         v: VERSION,
         chain_id: String::new(),
         job: String::new(),
@@ -234,8 +239,7 @@ pub fn inheriting_operators(old: &JobGraph, new: &JobGraph) -> BTreeMap<String, 
         meanings: old.meanings.clone(),
         finished: Vec::new(),
         states: Vec::new(),
-    };
-    state_mapping(new, &manifest)
+    }
 }
 
 /// The uids in a checkpoint of `graph` whose state none of its `needed` operators restores.

@@ -5,7 +5,7 @@
 //!
 //! Invariant: no stateful operator starts empty in the middle of a restored changelog without being reported.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::inherit::{StateCompatibility, state_mapping};
 use crate::api::sink::COMMITTABLES;
@@ -95,10 +95,12 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 #[derive(Debug, Default)]
 pub struct EmptyOperators {
     /// The operators that the planner added, and whose downstream sink or state already holds rows of the
-    /// changelog. Also those whose incomplete results an append-only sink would store or print.
+    /// changelog. Also those of an append-only sink, and the `incomplete` ones.
     pub(crate) harmful: Vec<String>,
     /// The other operators. The user has let their keyed sinks [continue](crate::snapshot::start).
     pub tolerated: Vec<String>,
+    /// The operators of the query whose results would be wrong, such as aggregations and joins, by uid.
+    pub incomplete: BTreeMap<String, String>,
 }
 
 impl EmptyOperators {
@@ -118,7 +120,13 @@ impl EmptyOperators {
             let description = graph.meanings[consumer.uid].what.clone();
             let is_implicit = info.changelog_consumers[consumer.uid] == ChangelogConsumer::Implicit;
             let mut appending_sinks = info.results.iter().filter(|sink| sink.is_append_only);
-            if (has_rows_downstream && is_implicit)
+            let is_incomplete =
+                !is_implicit && consumer.misses_changes && !info.sink_state.contains_key(consumer.uid);
+            if is_incomplete {
+                found.incomplete.insert(consumer.uid.clone(), description.clone());
+            }
+            if is_incomplete
+                || (has_rows_downstream && is_implicit)
                 || appending_sinks.any(|sink| sink.operators.contains(consumer.uid))
             {
                 found.harmful.push(description);
@@ -135,6 +143,9 @@ struct OperatorPosition<'a> {
     uid: &'a String,
     vertex: VertexId,
     index: usize,
+    /// Whether a continued input is a changelog. A join may instead continue an insert-only input, and read its
+    /// changelog from the start.
+    misses_changes: bool,
 }
 
 /// Finds the operators that consume a changelog but have no restored state, although their input continues
@@ -149,15 +160,22 @@ fn empty_consumers<'a>(graph: &'a JobGraph, restored: &BTreeSet<&String>) -> Vec
         } else {
             vertex.inputs().iter().any(|edge| output_continues[edge.from])
         };
+        let continues_changelog = vertex.inputs().iter().any(|edge| {
+            let producer = graph.vertices[edge.from].operators.last();
+            output_continues[edge.from]
+                && producer.is_none_or(|uid| !info.insert_only_operators.contains(uid))
+        });
         for (index, uid) in vertex.operators.iter().enumerate() {
             if !graph.meanings.contains_key(uid) {
                 continue;
             }
-            if continues && !restored.contains(uid) && info.changelog_consumers.contains_key(uid) {
-                found.push(OperatorPosition { uid, vertex: id, index });
+            let is_empty = continues && !restored.contains(uid) && info.changelog_consumers.contains_key(uid);
+            let misses_changes = is_empty && (index > 0 || continues_changelog);
+            if is_empty {
+                found.push(OperatorPosition { uid, vertex: id, index, misses_changes });
             }
-            // An operator without restored state starts a new changelog instead of continuing the old one.
-            continues = restored.contains(uid);
+            // An operator that misses changes passes that gap on. Any other one without state starts a new changelog.
+            continues = restored.contains(uid) || misses_changes;
         }
         output_continues.push(continues);
     }

@@ -29,6 +29,7 @@ pub use self::ports::parse_ports;
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
 use crate::base::error::ConfigError;
+use crate::base::refusal::StartOption;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
@@ -77,10 +78,10 @@ pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 pub const RECOVERY_PATH: &str = "execution.state-recovery.path";
 
 /// Key of the choice to keep the rows of the sinks.
-pub const FROM_NOW: &str = "execution.state-recovery.from-now";
+pub const FROM_NOW: &str = StartOption::FromNow.key();
 
 /// Key of the choice to backfill all keyed sinks.
-pub const REREAD: &str = "execution.state-recovery.reread";
+pub const REREAD: &str = StartOption::Reread.key();
 
 /// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
@@ -437,6 +438,28 @@ pub enum Choice {
     /// These sinks are backfilled in any case; without a name, all keyed sinks. A name may omit its catalog and
     /// database.
     Reread(Vec<String>),
+}
+
+impl Choice {
+    /// The choice that these options make.
+    pub fn of(options: &[StartOption]) -> Self {
+        if options.contains(&StartOption::FromNow) {
+            Self::FromNow
+        } else if options.contains(&StartOption::Reread) {
+            Self::Reread(Vec::new())
+        } else {
+            Self::Automatic
+        }
+    }
+
+    /// The option that makes this choice. None restricts a reread to some sinks.
+    pub fn option(&self) -> Option<StartOption> {
+        match self {
+            Self::FromNow => Some(StartOption::FromNow),
+            Self::Reread(names) if names.is_empty() => Some(StartOption::Reread),
+            Self::Reread(_) | Self::Automatic => None,
+        }
+    }
 }
 
 /// The typed execution settings of a job.

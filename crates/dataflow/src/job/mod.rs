@@ -34,7 +34,9 @@ use streamkeeper_diagnostics::{OptIn, warn};
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{abort_pending_output, check_next_version, commit_checkpoint, fit_next_version};
-pub use self::version::{check_switch, commit_pending_output, has_pending_output, loses_in_flight_rows};
+pub use self::version::{
+    as_switched, check_switch, commit_pending_output, has_pending_output, loses_in_flight_rows,
+};
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, WorkerId};
@@ -472,7 +474,14 @@ fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -
         let reason = format!("it belongs to the run {}, not to {}", manifest.chain_id, config.chain_id);
         return Err(Error::CheckpointRead { location, reason });
     }
-    check_compatible(graph, manifest, location, config.allow_non_restored_state)
+    check_compatible(graph, manifest, location.clone(), config.allow_non_restored_state)?;
+    if let Some(mismatch) = state_mismatch(graph, manifest) {
+        warn!(
+            Chosen(OptIn::AllowNonRestoredState),
+            "{location} does not fully match the job, which continues with the remaining state: {mismatch}"
+        );
+    }
+    Ok(())
 }
 
 /// Checks that the checkpoint or savepoint at `path` is intact and compatible with the job. `allow` permits
@@ -501,7 +510,7 @@ pub fn check_not_drained(path: &Path) -> Result<(), Error> {
     let is_drained =
         manifest.kind == BarrierKind::Stop { drain: true } && EventTimeReset::of(&manifest).is_none();
     if is_drained && storage.has_ended_event_time(manifest.checkpoint)? {
-        return Err(Error::StartRefused(format!(
+        return Err(Error::start_refused(format!(
             "savepoint {} is of a drained job, so every further row would be late. Start the job without a \
              savepoint, or restore it with --reset-event-time, which lets the last windows fire a second time",
             path.display()
@@ -604,7 +613,17 @@ fn check_compatible(
             manifest.max_parallelism, graph.max_parallelism
         ));
     }
+    match state_mismatch(graph, manifest).filter(|_| !allow_non_restored_state) {
+        Some(mismatch) => fail(format!(
+            "{mismatch}. To continue without that state, use --allow-non-restored-state \
+             (execution.state-recovery.ignore-unclaimed-state)"
+        )),
+        None => Ok(()),
+    }
+}
 
+/// Describes the state that `graph` would lose or lack if it restored `manifest`.
+pub fn state_mismatch(graph: &JobGraph, manifest: &Manifest) -> Option<String> {
     let fit = StateCompatibility::of(graph, manifest);
     let mut reasons = Vec::new();
     if !fit.lost.is_empty() {
@@ -626,52 +645,24 @@ fn check_compatible(
             empty.harmful.join("; ")
         ));
     }
-
-    let reasons = reasons.join("; ");
-    if !empty.tolerated.is_empty() && (reasons.is_empty() || allow_non_restored_state) {
-        warn!(
-            Chosen(OptIn::FromNow),
-            "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
-            empty.tolerated.join("; ")
-        );
-    }
     if reasons.is_empty() {
-        return Ok(());
-    }
-    if allow_non_restored_state {
-        warn!(
-            Chosen(OptIn::AllowNonRestoredState),
-            "{location} does not fully match the job, which continues with the remaining state: {reasons}"
-        );
-        return Ok(());
+        return None;
     }
 
-    let fresh = match fit.fresh.as_slice() {
-        [] => String::new(),
-        fresh => format!("; these operators would start without state: {}", fresh.join("; ")),
-    };
-    let unexplained = match fit.unexplained {
-        true => {
-            " (It has no description of its state, so only unchanged operators can be matched: \
-             restore the unchanged job from it, take a new savepoint, and start the changed job from \
-             that.)"
-        }
-        false => "",
-    };
-    let cause = mismatch_cause(graph, manifest);
-    let has_cdc_source = graph.plan_info().is_some_and(|info| info.has_cdc_source);
-    let rebuild = if version::loses_pending_output(graph, manifest) {
-        " To commit the last rows of a removed sink or dead-letter table, restore the checkpoint with that table, \
-         and stop the job with a savepoint."
-    } else if has_cdc_source {
-        " To rebuild the state and the sinks, run with --resnapshot."
-    } else {
-        ""
-    };
-    fail(format!(
-        "{reasons}; {cause}{fresh}.{rebuild} To continue without that state, use \
-         --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"
-    ))
+    reasons.push(mismatch_cause(graph, manifest));
+    if !fit.fresh.is_empty() {
+        reasons.push(format!("these operators would start without state: {}", fit.fresh.join("; ")));
+    }
+    let mut mismatch = reasons.join("; ");
+    if version::loses_pending_output(graph, manifest) {
+        mismatch += ". To commit the last rows of a removed sink or dead-letter table, restore the checkpoint with \
+                     that table, and stop the job with a savepoint";
+    }
+    if fit.unexplained {
+        mismatch += ". It has no description of its state, so only unchanged operators can be matched: restore the \
+                     unchanged job from it, take a new savepoint, and start the changed job from that";
+    }
+    Some(mismatch)
 }
 
 /// The likely reason why a graph is incompatible with a checkpoint.

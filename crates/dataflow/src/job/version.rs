@@ -69,15 +69,18 @@ pub fn fit_next_version(
     Ok(StateCompatibility::of(graph, &without_committables(directory, chain_id, checkpoint)?))
 }
 
-/// The manifest as it will be after the upgrade's aligned checkpoint and [`commit_checkpoint`].
 fn without_committables(
     directory: &Path,
     chain_id: &str,
     checkpoint: CheckpointId,
 ) -> Result<Manifest, Error> {
-    let mut manifest = CheckpointStorage::directory(directory, chain_id)?.manifest(checkpoint)?;
+    Ok(as_switched(CheckpointStorage::directory(directory, chain_id)?.manifest(checkpoint)?))
+}
+
+/// A manifest as it will be after an upgrade's aligned checkpoint and [`commit_checkpoint`].
+pub fn as_switched(mut manifest: Manifest) -> Manifest {
     manifest.states.retain(|state| state.name != COMMITTABLES.0 && state.uid != IN_FLIGHT_UID);
-    Ok(manifest)
+    manifest
 }
 
 /// Commits a checkpoint's pending output, and removes the committables from its manifest. `checkpoint`

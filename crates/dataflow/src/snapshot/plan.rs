@@ -99,7 +99,8 @@ impl Default for PlanRecord {
 /// Whether the query or the planner added a stateful operator that must see its whole input changelog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangelogConsumer {
-    /// The query specifies the operator. It may start without state if the user keeps the rows of its keyed sink.
+    /// The query specifies the operator. Without its state, its results are wrong. A sink's materializer of
+    /// insert-only rows has this kind too, but only misses conflicts.
     Explicit,
     /// The planner added the operator. Without its state, the operator cannot match retractions to the rows
     /// that it has already sent downstream.
@@ -124,6 +125,8 @@ pub struct PlanInfo {
     pub lossy_construct: Option<String>,
     /// The stateful operators that read a changelog, by uid.
     pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
+    /// The uids of the operators that emit no changelog.
+    pub insert_only_operators: BTreeSet<String>,
     /// An id of each sink table, which does not depend on the query.
     pub sinks: BTreeSet<String>,
     /// Maps the uid of each operator whose state serves only one sink to that sink's id.

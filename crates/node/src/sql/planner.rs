@@ -341,12 +341,8 @@ impl Planner for SqlPlanner {
         let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
         let mut gaps = BTreeMap::new();
         for table in job.sources() {
-            let gap = find_gap(table, &progress).map_err(|error| {
-                format!(
-                    "cannot check whether {} is complete: {error}. --from-now needs no backfill",
-                    table.name
-                )
-            })?;
+            let gap = find_gap(table, &progress)
+                .map_err(|error| format!("cannot check whether {} is complete: {error}", table.name))?;
             gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
         }
         Ok(gaps)

@@ -4,6 +4,7 @@
 //! - [`sorted`]: any other order or frame; results are updated when rows arrive. [`sorted_rows`] orders the
 //!   rows; [`neighborhood`], [`stored_peers`] and [`top_ranks`] find the affected ones, and [`changes`]
 //!   derives the changelog
+//! - [`unused`]: what remains of a [`timed`] window without functions in an older plan
 //! - [`whole`]: batch mode, on complete partitions
 //! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
 //!   [`extended_frames`]: GROUPS and EXCLUDE; [`frame_tree`]: aggregates without subtraction
@@ -25,6 +26,7 @@ mod stored_peers;
 mod tests;
 pub mod timed;
 mod top_ranks;
+pub mod unused;
 pub mod whole;
 
 use streamkeeper_sql_expr::spec::{AggregateCall, Frame, SortKey};

@@ -8,10 +8,13 @@ use std::collections::BTreeSet;
 use super::calc::{calc_over, simplify_calc};
 use super::sharing::{TopDownRule, Walk};
 use crate::plan::columns::ColumnUse;
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Plan, Schema, column};
 
-pub(super) struct ColumnPruning;
+pub(super) struct ColumnPruning {
+    pub(super) features: PlanFeatures,
+}
 
 impl TopDownRule for ColumnPruning {
     /// The positions of the needed columns, ascending.
@@ -22,7 +25,16 @@ impl TopDownRule for ColumnPruning {
     }
 
     fn rewrite(&self, plan: Plan, needed: Self::Demand, walk: &mut Walk<'_, Self>) -> Plan {
-        prune(plan, &needed, walk)
+        let input = plan.extended_input().filter(|input| needed.iter().all(|at| *at < input.schema.len()));
+        let Some(input) = input.filter(|_| self.features.has(Feature::UnusedOperators)) else {
+            return prune(plan, &needed, walk);
+        };
+
+        // The consumer reads none of the columns that the node appends, so the node is removed.
+        let schema = needed.iter().map(|at| plan.schema[*at].clone()).collect();
+        let input = walk.adapt(input.clone(), needed);
+        let projection = (0..input.schema.len()).map(|at| column(&input.schema, at)).collect();
+        calc_over(input, None, projection, schema)
     }
 
     fn can_share(_plan: &Plan, _needed: &Self::Demand) -> bool {

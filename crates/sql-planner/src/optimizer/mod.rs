@@ -149,13 +149,13 @@ impl<'a> Optimizer<'a> {
                 .map(|plan| plan.rewrite_up(&mut |node| self.with_as_of_join(node)))
                 .collect();
         }
-        plans = self.apply(&ColumnPruning, plans);
+        plans = self.apply(&ColumnPruning { features: self.features }, plans);
 
         if has_joins && self.features.has(Feature::JoinReordering) {
             let is_changed =
                 joins::reorder(&mut plans, self.features, &mut self.estimator, &mut self.decisions);
             if is_changed {
-                plans = self.apply(&ColumnPruning, plans);
+                plans = self.apply(&ColumnPruning { features: self.features }, plans);
             }
         }
         if has_joins && self.features.has(Feature::BatchHashJoin) {

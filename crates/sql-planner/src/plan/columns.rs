@@ -8,7 +8,7 @@
 
 use streamkeeper_sql_expr::expr::ScalarExpr;
 use streamkeeper_sql_expr::pattern::Condition;
-use streamkeeper_sql_expr::spec::{AggregateCall, SortKey, WindowKind};
+use streamkeeper_sql_expr::spec::{AggregateCall, JoinKind, SortKey, WindowKind};
 
 use super::{Node, Plan, WindowSource};
 
@@ -100,6 +100,20 @@ impl Plan {
             position -= operand.schema.len();
         }
         None
+    }
+
+    /// The input whose rows a stateful node emits once each, with further columns appended. A consumer that reads
+    /// none of these can read that input instead.
+    pub(crate) fn extended_input(&self) -> Option<&Plan> {
+        match &self.node {
+            Node::Over { input, .. }
+            | Node::RowNumber { input, .. }
+            | Node::TemporalJoin { left: input, kind: JoinKind::Left, .. } => Some(input),
+            Node::WindowTvf { input, window, .. } if matches!(window.kind, WindowKind::Session { .. }) => {
+                Some(input)
+            }
+            _ => None,
+        }
     }
 
     /// Stops computing the columns that are not in `needed`, where the node allows it. `needed` must be

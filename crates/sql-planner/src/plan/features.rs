@@ -61,6 +61,7 @@ features! {
     ImpliedKeys since 4 as "implied-keys": "join keys that follow from equalities with a third table",
     AsOfJoins since 4 as "as-of-joins": "as-of lookups that join only the nearest rows",
     SubquerySummaries since 4 as "subquery-summaries": "NOT IN and EXISTS that do not count all matches",
+    UnusedOperators since 6 as "unused-operators": "no operators for windows and temporal joins whose columns are not read",
     JoinReordering since 3 as "join-reordering": "join orders without cross products, or by cost",
 
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",

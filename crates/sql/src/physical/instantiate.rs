@@ -23,6 +23,7 @@ use streamkeeper_sql_operators::join::hash::BUILD_STATE;
 use streamkeeper_sql_operators::keyed::legacy::EditedKeys;
 use streamkeeper_sql_operators::keys::HashKeys;
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_planner::plan::changelog::ChangelogMode;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 
 use super::dag::{PhysicalPlan, Task};
@@ -302,6 +303,10 @@ impl PhysicalPlan {
             let uid = &node.uid;
             if let Some(description) = &node.description {
                 graph.descriptions.insert(uid.clone(), truncate_description(description.clone()));
+            }
+
+            if node.changelog_mode == ChangelogMode::INSERT_ONLY {
+                info.insert_only_operators.insert(uid.clone());
             }
 
             let Some(state) = node.state.clone() else { continue };

@@ -499,7 +499,7 @@ fn incompatible_state_is_rejected_and_named() {
     for part in [
         "it holds state of operators that this job does not have: WindowAggregate(groupBy=[k], ",
         "(`watermark`, `window-aggs`); the query was changed; these operators would start without state: WindowAggregate(groupBy=[a], ",
-        "--allow-non-restored-state",
+        "SET 'execution.state-recovery.ignore-unclaimed-state' = 'true'",
     ] {
         assert!(error.contains(part), "{error}");
     }

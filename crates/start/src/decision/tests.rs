@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::sink_change::refusal;
 
 fn table(server: &str) -> TableIdentity {
     TableIdentity { server: server.to_owned(), name: "public.t".to_owned(), id: Some("16384".to_owned()) }
@@ -38,6 +37,8 @@ const OTHER_UDFS: Edit =
 const KEPT: Edit = |it| it.known.rows = SinkRows::Kept;
 const OTHER_WRITER: Edit = |it| it.found.other_writer = Some("job 2".to_owned());
 const GAP: Edit = |it| it.found.gap = Some("its topic has expired".to_owned());
+const EMPTY_OPERATOR: Edit = |it| it.found.empty_operator = Some("GroupAggregate".to_owned());
+const FROM_NOW: Edit = |it| it.choice = Choice::FromNow;
 const LIVE_RUN: Edit = |it| it.found.live_run = Some("job 1".to_owned());
 const LOCAL: Edit = |it| it.backfills = Backfills::Impossible("only a cluster can backfill it");
 const RESTORE: Edit = |it| it.backfills = Backfills::WhileWriting;
@@ -118,6 +119,11 @@ fn usual_starts_get_their_verdict() {
         (&[OTHER_INPUT, APPEND_ONLY], Refuse),
         (&[OTHER_INPUT, CHANGED, APPEND_ONLY], Refuse),
         (&[LIVE_RUN, APPEND_ONLY], Refuse),
+        (&[CHANGED, FROM_NOW], FromNow),
+        (&[CHANGED, EMPTY_OPERATOR], Backfill),
+        (&[CHANGED, EMPTY_OPERATOR, FROM_NOW], Refuse),
+        (&[CHANGED, EMPTY_OPERATOR, APPEND_ONLY], Refuse),
+        (&[EMPTY_OPERATOR], Refuse),
         (&[STATELESS], Refuse),
         (&[STATELESS, EMPTY], Keep),
     ];
@@ -128,7 +134,7 @@ fn usual_starts_get_their_verdict() {
 }
 
 #[test]
-fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
+fn no_combination_loses_rows_or_leaves_them_stale() {
     const EDITS: [Edit; 14] = [
         CHANGED,
         DOUBTED,
@@ -151,7 +157,7 @@ fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
             std::array::from_fn(has);
         let [live_run, empty, _, local] = std::array::from_fn(|at| has(9 + at));
         let live_run = live_run && !other_server;
-        let mut scenario = Scenario::with((0..EDITS.len()).filter(|at| has(*at)).map(|at| &EDITS[at]));
+        let scenario = Scenario::with((0..EDITS.len()).filter(|at| has(*at)).map(|at| &EDITS[at]));
 
         let (change, rows) = scenario.decide();
         let differs = changed || doubted || other_server || other_input;
@@ -168,29 +174,8 @@ fn no_combination_loses_rows_or_leaves_them_stale_and_each_remedy_works() {
                     "{bits:b}: {change}"
                 );
             }
-            SinkAction::Refuse => assert!(!change.remedies.is_empty(), "{bits:b}: {change}"),
+            SinkAction::Refuse => assert!(differs || live_run, "{bits:b}: {change}"),
             SinkAction::FromNow | SinkAction::Remove => panic!("{bits:b}: {change}"),
         }
-
-        for (remedy, choice, action) in [
-            (Remedy::FromNow, Choice::FromNow, SinkAction::FromNow),
-            (Remedy::Reread, Choice::Reread(vec!["t".to_owned()]), SinkAction::Backfill),
-        ] {
-            if change.remedies.contains(&remedy) {
-                scenario.choice = choice;
-                assert_eq!(scenario.decide().0.action, action, "{bits:b}: {change}");
-            }
-        }
     }
-}
-
-#[test]
-fn refusal_names_the_operator_and_only_choices_that_apply_to_each_sink() {
-    let (lossy, _) = Scenario::with(&[CHANGED, NEW_IRREPRODUCIBLE]).decide();
-    let (shared, _) = Scenario::with(&[CHANGED, OTHER_WRITER]).decide();
-
-    let message = refusal(std::slice::from_ref(&lossy)).unwrap();
-    assert!(["lookup join", "--from-now", "--reread"].iter().all(|part| message.contains(part)), "{message}");
-    let message = refusal(&[lossy, shared]).unwrap();
-    assert!(message.contains("--from-now") && !message.contains("--reread"), "{message}");
 }

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use streamkeeper_cluster::UpgradeState;
 use streamkeeper_cluster::rest::bodies::upgrades::{BackfillPhase, BackfillStatus, UpgradeReport};
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use super::ClusterTarget;
@@ -36,8 +37,12 @@ pub(super) fn has_backfill(response: &Value) -> bool {
     sink_changes(response).any(|change| change.action == SinkAction::Backfill)
 }
 
-pub(super) fn has_refusal(response: &Value) -> bool {
-    sink_changes(response).any(|change| change.action == SinkAction::Refuse)
+/// The failure of the upgrade whose dry run has this response, if it would be refused.
+pub(super) fn refusal(response: &Value) -> Option<Failure> {
+    match Refusal::deserialize(&response["refusal_details"]) {
+        Ok(refusal) => Some(Failure::refused(refusal)),
+        Err(_) => response["refusal"].as_str().map(Failure::usage),
+    }
 }
 
 /// The job's latest backfill.

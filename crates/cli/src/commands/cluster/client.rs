@@ -319,8 +319,11 @@ impl Client {
             return Ok(value);
         }
 
-        let ErrorResponse { errors, code } =
+        let ErrorResponse { errors, code, refusal_details } =
             Response::parse(value).map(|error| error.body).unwrap_or_default();
+        if let Some(refusal) = refusal_details {
+            return Err(Failure::refused(*refusal));
+        }
         let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
         if status == StatusCode::UNAUTHORIZED {
             reason = format!("{reason}\n{}", rest_client::LOGIN_HINT);

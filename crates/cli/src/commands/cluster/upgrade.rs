@@ -12,7 +12,7 @@ use streamkeeper_cluster::rest::bodies::upgrades::UpgradeReport;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
-use streamkeeper_dataflow::config::REREAD;
+use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
@@ -128,8 +128,10 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
     let job_table = table_of(&client, &job)?;
-    if job_table.is_some() && args.reread.is_some() {
-        config.set(REREAD, "true").map_err(Failure::usage)?;
+    for (key, is_chosen) in [(REREAD, args.reread.is_some()), (FROM_NOW, args.from_now)] {
+        if job_table.is_some() && is_chosen {
+            config.set(key, "true").map_err(Failure::usage)?;
+        }
     }
     args.script.apply(&mut config)?;
     args.event_time.apply(&mut config)?;
@@ -174,13 +176,12 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         let mut preview = body.clone();
         preview["dry_run"] = Value::Bool(true);
         preview["reread"] = Value::Null;
-        let rereads =
-            spec.configuration.remove(REREAD).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        spec.configuration.remove(REREAD);
         preview["spec"] = json!(spec);
         let response = client.post(&path, &preview)?;
 
-        // Storing the table's definition together with its job backfills it, and its dependents.
-        if backfill::has_backfill(&response) || rereads && backfill::has_refusal(&response) {
+        // Storing the table's definition together with its job backfills it and its dependents, or finds the remedies.
+        if backfill::has_backfill(&response) || !response["refusal_details"].is_null() {
             if args.dry_run {
                 let report = || backfill::describe_sinks(&response);
                 print(&if args.target.json { format!("{response}\n") } else { report() })?;
@@ -207,9 +208,8 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
     if args.dry_run {
         print(&if args.target.json { format!("{response}\n") } else { report })?;
-        return match response["refusal"].as_str() {
-            Some(refusal) => Err(Failure::usage(refusal)),
-            None if session.table_jobs().is_empty() => Ok(()),
+        return match backfill::refusal(&response) {
+            Some(failure) => Err(failure),
             None => catalog::preview(&loaded_catalog, &client, &session),
         };
     }

@@ -10,6 +10,7 @@ use streamkeeper_cluster::{JobManagerHandle, PlanError, Planner};
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::refusal::Syntax;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config, RECOVERY_PATH, RETENTION};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_mirror::{JobObservation, Rereads, State};
@@ -87,6 +88,9 @@ pub(super) fn run(
     let earlier_chains = mirror.directory.chain_ids()?;
     let job = JobId::random();
     handle.submit_after_abandoned(job, spec).map_err(|error| match error {
+        ClusterError::InvalidJob { refusal: Some(refusal), .. } => {
+            Failure::job(refusal.describe(Syntax::Flags))
+        }
         ClusterError::InvalidJob { reason, .. } => Failure::job(reason),
         other => Failure::job(other),
     })?;

@@ -17,6 +17,7 @@ use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::predecessors::Version;
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_start::decision::{Backfills, Decision, SinkFindings, Start};
+use streamkeeper_start::findings::mark_empty_operators;
 use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use crate::job_files::files_of;
@@ -67,6 +68,8 @@ pub(super) struct Analysis<'a> {
     /// The version that has written the state. In an upgrade, that is `old`.
     pub(super) previous: Version<'a>,
     pub(super) checkpoint: Option<&'a Manifest>,
+    /// Describes the operators whose state the new version restores. A running job takes a checkpoint first.
+    pub(super) restored: Option<&'a Manifest>,
     /// Reads the progress of the sources from the latest checkpoint.
     pub(super) read_progress: &'a dyn Fn() -> Result<Vec<SourceProgress>, String>,
     pub(super) find_writers: WriterSearch<'a>,
@@ -165,6 +168,9 @@ impl Analysis<'_> {
                 store_planned(&mut next, &graph);
             }
             if self.find_lost_state(&graph, changes, &mut findings, &mut pinned_sinks) {
+                continue;
+            }
+            if self.restored.is_some_and(|restored| mark_empty_operators(&graph, restored, &mut findings)) {
                 continue;
             }
             if !self.find_gaps(&next, &graph, changes, &mut findings)? {

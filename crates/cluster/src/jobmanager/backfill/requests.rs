@@ -11,18 +11,20 @@ use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobStore, NAME_KEY};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::checkpoint::backfill::source_progress;
+use streamkeeper_dataflow::base::refusal::Refusal;
+use streamkeeper_dataflow::checkpoint::backfill::{next_manifest, source_progress};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::{as_switched, state_mismatch};
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_dataflow::snapshot::predecessors::Version;
 use streamkeeper_dataflow::snapshot::table_identity::KnownSinks;
 use streamkeeper_start::decision::{Backfills, SinkFindings};
 use streamkeeper_start::findings::{identify_sinks, probe_sinks};
-use streamkeeper_start::sink_change::{SinkChange, refusal};
+use streamkeeper_start::sink_change::SinkChange;
 use streamkeeper_zookeeper::block_on;
 
 use super::analysis::{Analysis, CurrentVersion, results, udf_digest};
@@ -56,6 +58,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct PlannedUpgrade {
     pub(crate) request: UpgradeRequest,
     pub(crate) sinks: Vec<SinkChange>,
+    /// Why a sink or the state rules the upgrade out, without remedies.
+    pub(crate) refusal: Option<Refusal>,
     /// The version that the requested one was compared with.
     pub(crate) current: Option<JobSpec>,
     /// The plan of the current version, unless the comparison was skipped.
@@ -76,13 +80,12 @@ impl PlannedUpgrade {
     }
 
     fn check_refusals(&self) -> Result<()> {
-        if let Some(message) = refusal(&self.sinks) {
-            return Err(self.error(message));
+        if let Some(refusal) = &self.refusal {
+            return Err(Error::refused_job(self.request.spec.name.clone(), refusal.clone()));
         }
         if self.has_backfill() && self.request.spec.role().is_table() {
             return Err(self.error(
-                "the change alters the table's rows: execute CREATE OR ALTER MATERIALIZED TABLE to recompute them, or \
-                 apply it only to future rows, with --from-now (`from_now`)",
+                "the change alters the table's rows: execute CREATE OR ALTER MATERIALIZED TABLE to recompute them",
             ));
         }
         Ok(())
@@ -131,6 +134,7 @@ impl JobManagerHandle {
         let mut planned = PlannedUpgrade {
             request,
             sinks: Vec::new(),
+            refusal: None,
             current,
             old_plan: None,
             new_plan: None,
@@ -206,9 +210,8 @@ impl JobManagerHandle {
                 return Ok(planned);
             }
             Err(error) => {
-                return Err(planned.error(format!(
-                    "cannot plan the current version to compare it: {error}. --from-now skips the comparison"
-                )));
+                let reason = format!("cannot plan the current version to compare it: {error}");
+                return Err(Error::refused_job(planned.request.spec.name, reason.into()));
             }
         };
 
@@ -234,11 +237,13 @@ impl JobManagerHandle {
             self.examine_restore(&spec, &plan, &point.path(), manifest, &mut findings)?;
         }
 
+        let running = documents.result.is_none().then(|| next_manifest(&old.graph));
         let analysis = Analysis {
             planner: self.planner(),
             old: CurrentVersion::new(&old_spec, &old.graph),
             previous: Version { sinks: results(&old.graph), known: &known },
             checkpoint: checkpoint.as_ref(),
+            restored: running.as_ref().or(checkpoint.as_ref()),
             read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
             find_writers: &|findings| {
                 self.find_other_writers(&id, info, findings).map_err(|error| error.to_string())
@@ -253,7 +258,11 @@ impl JobManagerHandle {
             planned.request.spec = next.spec;
         }
         plan_version::store_decision(&mut planned.request.spec, &next.decision.known);
+        let checkpoint = checkpoint.filter(|_| !plan.settings.allow_non_restored_state);
+        let mismatch = checkpoint.and_then(|manifest| state_mismatch(&next.graph, &as_switched(manifest)));
+        let mismatch = mismatch.map(|mismatch| format!("its checkpoint cannot be restored: {mismatch}"));
         Ok(PlannedUpgrade {
+            refusal: next.decision.refusal(mismatch),
             sinks: next.decision.changes,
             targets: next.backfilled_targets,
             old_plan: Some(old),
@@ -347,9 +356,9 @@ impl JobManagerHandle {
 
     /// Makes all checks of the upgrade, and changes nothing. The request is accepted if and only if this succeeds,
     /// unless the job changes in between.
-    pub(crate) fn check_upgrade(&self, job: JobId, planned: &PlannedUpgrade, has_ended: bool) -> Result<()> {
+    pub(crate) fn check_upgrade(&self, job: JobId, planned: &PlannedUpgrade) -> Result<()> {
         planned.check_refusals()?;
-        if has_ended {
+        if self.read_job_documents(job)?.is_some_and(|documents| documents.result.is_some()) {
             return self.check_resumption(job, planned.request.clone());
         }
         self.check_upgrade_request(job, planned.request.clone())
@@ -365,8 +374,7 @@ impl JobManagerHandle {
         let mut record = None;
         if planned.has_backfill() {
             // The takeover repeats these checks, but only after the whole input has been read.
-            let has_ended = self.read_job_documents(job)?.is_some_and(|documents| documents.result.is_some());
-            self.check_upgrade(job, planned, has_ended)?;
+            self.check_upgrade(job, planned)?;
             record = Some(self.new_backfill(job, planned)?);
         }
         // A client that has timed out repeats its request while the first one is still being planned.

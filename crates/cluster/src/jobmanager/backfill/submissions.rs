@@ -10,13 +10,14 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobKind, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
 use streamkeeper_dataflow::checkpoint::plan::EmptyOperators;
 use streamkeeper_dataflow::checkpoint::undo_log::find_stale_sinks;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::job::{is_flink_savepoint, open};
+use streamkeeper_dataflow::job::{is_flink_savepoint, open, state_mismatch};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
@@ -24,13 +25,13 @@ use streamkeeper_start::decision::{Backfills, Decision, SinkFindings, Start};
 use streamkeeper_start::findings::{
     RestoredVersion, discount_logged_rows, doubt_stale_sinks, mark_live_run, probe_sinks,
 };
-use streamkeeper_start::sink_change::{SinkAction, SinkChange, notices, refusal};
+use streamkeeper_start::sink_change::{SinkAction, SinkChange, notices};
 
 use super::analysis::{Analysis, CurrentVersion, identify_udfs};
 use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
-use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::handle::{JobManagerHandle, Sinks};
 use crate::plan_version::{generations, known_sinks, store_decision};
 use crate::planner::JobPlan;
 use crate::tables::generation;
@@ -46,6 +47,7 @@ impl JobManagerHandle {
         job: JobId,
         spec: &mut JobSpec,
         plan: &JobPlan,
+        sinks: Sinks,
     ) -> Result<Vec<String>> {
         // A shared reader's copies never change, a plain table has no query, and a shadow job writes no sink.
         let is_decided = matches!(spec.role(), JobRole::SharedReader { .. } | JobRole::PlainTable(_))
@@ -62,11 +64,11 @@ impl JobManagerHandle {
         let mut decision = match &plan.settings.recovery_path {
             // The job continues the output of one on Flink, which has left no description of its sinks.
             Some(path) if is_flink_savepoint(path) => Decision::default(),
-            Some(path) => self.decide_restore(job, spec, plan, info, path)?,
+            Some(path) => self.decide_restore(job, spec, plan, info, path, sinks)?,
             None => self.decide_new_job(spec, plan, info)?,
         };
-        if let Some(message) = refusal(&decision.changes) {
-            return Err(invalid(spec, message));
+        if let Some(refusal) = decision.refusal(None) {
+            return Err(Error::refused_job(spec.name.clone(), refusal));
         }
 
         let is_backfilled = |change: &&SinkChange| change.action == SinkAction::Backfill;
@@ -75,7 +77,7 @@ impl JobManagerHandle {
             decision.known.entry(change.sink.clone()).or_default().rows = SinkRows::Mixed;
         }
         store_decision(spec, &decision.known);
-        if !backfilled.is_empty() {
+        if !backfilled.is_empty() && !sinks.is_dry_run() {
             self.store_restore_backfill(job, spec, info, backfilled)?;
         }
         // A pipeline's controller has reported its changes.
@@ -110,6 +112,7 @@ impl JobManagerHandle {
         plan: &JobPlan,
         info: &PlanInfo,
         path: &Path,
+        sinks: Sinks,
     ) -> Result<Decision> {
         let (storage, manifest) = open(path).map_err(|error| invalid(spec, error.to_string()))?;
         let mut findings = probe_sinks(info, |_| true);
@@ -135,6 +138,7 @@ impl JobManagerHandle {
             old: CurrentVersion::new(spec, &plan.graph),
             previous: restored.version(),
             checkpoint: Some(&manifest),
+            restored: Some(&manifest),
             read_progress: &|| {
                 source_progress(&plan.graph, &storage, manifest.checkpoint).map_err(|error| error.to_string())
             },
@@ -149,7 +153,7 @@ impl JobManagerHandle {
         };
         let decision = analysis.run(spec, plan, findings).map_err(|reason| invalid(spec, reason))?.decision;
         if decision.changes.iter().any(|change| change.action == SinkAction::Backfill) {
-            check_runs_until_takeover(spec, plan, &manifest)?;
+            check_runs_until_takeover(spec, plan, &manifest, sinks)?;
         }
         Ok(decision)
     }
@@ -271,20 +275,46 @@ impl JobManagerHandle {
     }
 }
 
-/// Rejects a restored job that could fail at an unmatched retraction while it waits for its backfill.
-fn check_runs_until_takeover(spec: &JobSpec, plan: &JobPlan, manifest: &Manifest) -> Result<()> {
-    let operators = EmptyOperators::of(&plan.graph, manifest).tolerated;
-    if operators.is_empty() || plan.settings.allow_non_restored_state {
+/// The refusal of a job that would lose or lack state if it restored `path`. `None` if the restore has another obstacle.
+pub(in crate::jobmanager) fn state_refusal(plan: &JobPlan, path: &Path) -> Option<Refusal> {
+    let (_, manifest) = open(path).ok()?;
+    let is_decisive =
+        !plan.settings.allow_non_restored_state && manifest.max_parallelism == plan.graph.max_parallelism;
+    let mismatch = state_mismatch(&plan.graph, &manifest).filter(|_| is_decisive)?;
+    Some(restore_refusal(format!("checkpoint {} cannot be restored: {mismatch}", path.display())))
+}
+
+/// Rejects a restored job that could fail at an unmatched retraction while it waits for its backfill. The user may
+/// accept that, but wrong results are no remedy to offer.
+fn check_runs_until_takeover(
+    spec: &JobSpec,
+    plan: &JobPlan,
+    manifest: &Manifest,
+    sinks: Sinks,
+) -> Result<()> {
+    let empty = EmptyOperators::of(&plan.graph, manifest);
+    let operators = match (plan.settings.allow_non_restored_state, sinks) {
+        (false, _) => empty.tolerated,
+        (true, Sinks::Remedied) => empty.incomplete.into_values().collect(),
+        (true, _) => Vec::new(),
+    };
+    if operators.is_empty() {
         return Ok(());
     }
 
     let reason = format!(
         "the restored job would run until its backfill takes over, but has no state for these operators, which \
-         could not match the retractions of earlier rows: {}. Restore the previous query, and then upgrade the \
-         job. To accept wrong rows until the takeover, use --allow-non-restored-state",
+         could not match the retractions of earlier rows: {}",
         operators.join("; ")
     );
-    Err(invalid(spec, reason))
+    Err(Error::refused_job(spec.name.clone(), restore_refusal(reason)))
+}
+
+fn restore_refusal(reason: String) -> Refusal {
+    Refusal {
+        last_resort: Some("restore the previous query, and then upgrade the job".to_owned()),
+        ..reason.into()
+    }
 }
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {

@@ -9,6 +9,7 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::refusal::{StartOption, Syntax};
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
 use streamkeeper_dataflow::job::open;
@@ -189,10 +190,18 @@ impl JobManagerHandle {
             {
                 let choice = if request.reread { REREAD } else { FROM_NOW };
                 spec.configuration.insert(choice.to_owned(), true.to_string());
-                self.submit_or_find(job, spec)?
+                self.submit_or_find(job, spec)
             }
-            submitted => submitted?,
+            submitted => submitted,
         };
+        let submitted = submitted.map_err(|error| {
+            let Some(mut refusal) = error.refusal().cloned() else { return error };
+            // `restore` has flags for only these options.
+            refusal
+                .remedies
+                .retain(|remedy| matches!(remedy.with[..], [StartOption::FromNow | StartOption::Reread]));
+            Error::invalid_job(saved.spec.name.clone(), refusal.describe(Syntax::Flags))
+        })?;
         let outcome = if is_suspended { RestoreOutcome::Suspended } else { RestoreOutcome::Resumed };
         let restored = RestoredJob::new(saved, Some(submitted.job), outcome, None);
         Ok(RestoredJob { warnings: submitted.warnings, ..restored })

@@ -78,8 +78,6 @@ impl BackfillVersion<'_> {
     ) -> Result<(), String> {
         let progress = source_progress(current, storage, checkpoint).map_err(|error| error.to_string())?;
         let Some((_, gap)) = self.input_gaps(progress)?.pop_first() else { return Ok(()) };
-        Err(format!(
-            "{gap}. Restore that input, or apply the change only to future rows, with --from-now (`from_now`)"
-        ))
+        Err(format!("{gap}. Restore that input, or repeat the upgrade to see which options remain"))
     }
 }

@@ -5,6 +5,7 @@ use serde_json::Value;
 use streamkeeper_cluster_common::journal::ClusterEvent;
 use streamkeeper_cluster_common::logs::LogFile;
 use streamkeeper_cluster_common::process_warning::ProcessWarning;
+use streamkeeper_dataflow::base::refusal::Refusal;
 
 /// The body of each response with an error status.
 #[derive(Default, Serialize, Deserialize)]
@@ -14,6 +15,9 @@ pub struct ErrorResponse {
     /// Identifies an error for which a client has a remedy.
     #[serde(skip_serializing)]
     pub code: Option<String>,
+    /// The error as data, if a start was refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal_details: Option<Box<Refusal>>,
 }
 
 #[derive(Serialize, Deserialize)]

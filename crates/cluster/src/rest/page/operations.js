@@ -205,7 +205,8 @@ export const upgrade = async (job, spec, changes, showJob) => {
   const choice = (value) => el("input", { type: canReread ? "radio" : "checkbox", name: "from_now", value, required: refused.length > 0 });
   const fromNowBox = choice("from_now");
   const rereadBox = choice("reread");
-  const fromNow = (refused.length > 0 || has("BACKFILL", preview)) && el("label", {}, fromNowBox, " Apply the change only to future rows");
+  const canKeepRows = refused.length > 0 ? refused.every((sink) => sink.remedies?.includes("FROM_NOW")) : has("BACKFILL", preview);
+  const fromNow = canKeepRows && el("label", {}, fromNowBox, " Apply the change only to future rows");
   const reread = canReread && el("label", {}, rereadBox, " Backfill despite the loss");
   const values = await confirm(
     `${hasEnded ? "Resume" : "Upgrade"} ${job.name}`,

@@ -247,7 +247,7 @@ impl Master {
     ) -> Result<Self, Error> {
         let MasterSetup { graph, config: job, storage, pointer, workers, on_status, .. } = setup;
         if let Some(reason) = graph.plan_info().and_then(|plan| plan.refusal()) {
-            return Err(Error::StartRefused(reason));
+            return Err(Error::start_refused(reason));
         }
 
         let MasterEnvironment { clock, spawn, has_threads } = environment;

@@ -8,6 +8,7 @@ use streamkeeper_sql_expr::spec::{AggregateCall, ExtendedFrame, Frame, SortKey};
 use streamkeeper_sql_operators::input_screen::ValueRule;
 use streamkeeper_sql_operators::over::sorted::SortedOver;
 use streamkeeper_sql_operators::over::timed::TimedOver;
+use streamkeeper_sql_operators::over::unused::UnusedOver;
 use streamkeeper_sql_operators::over::whole::BatchOver;
 use streamkeeper_sql_operators::over::{OverSpec, has_bounded_reach};
 use streamkeeper_sql_parser::error::SqlError;
@@ -57,7 +58,8 @@ impl Lowering<'_> {
             spec.order = (!input.schema[time.column].proctime).then_some(time);
             let stream = self.build(input, false)?;
             let mut node = self.operator_node(plan, OperatorKind::OverAggregate, move |settings| {
-                Box::new(TimedOver::new(spec.clone()).with_ttl(settings.ttl()))
+                let window = TimedOver::new(spec.clone()).with_ttl(settings.ttl());
+                if spec.aggregates.is_empty() { Box::new(UnusedOver::new(window)) } else { Box::new(window) }
             });
 
             let lags = calls.iter().filter(|call| call.function == AggregateFunction::Lag);

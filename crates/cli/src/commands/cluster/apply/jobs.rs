@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use streamkeeper_cluster::projects::{Comparison, NamedJob, NamedJobStatus};
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::base::refusal::{StartOption, Syntax};
 use streamkeeper_dataflow::config::{FROM_NOW, START_OVER};
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_start::sink_change::SinkAction;
@@ -19,8 +20,6 @@ use crate::commands::cluster::pipeline::{check_pipeline, script_of};
 use crate::commands::cluster::{backfill, job_files};
 use crate::pipeline::Pipeline;
 use crate::project::{Content, Kind};
-
-const ALLOW_NON_RESTORED_STATE: &str = "execution.state-recovery.ignore-unclaimed-state";
 
 /// Maximum size of the jobs whose claims one request compares. It leaves room below the limit of a request.
 const MAX_CLAIMS_BYTES: usize = 2 << 20;
@@ -85,7 +84,9 @@ impl<'a> Apply<'a> {
             match step {
                 // The cluster has rejected the request, as opposed to failing to process it.
                 Err(failure) if failure.code == 2 => {
-                    entry.decide(Action::Refuse, with_flag_hint(&failure, entry));
+                    let described =
+                        failure.refusal.as_ref().map(|it| it.describe(Syntax::Project(&entry.name)));
+                    entry.decide(Action::Refuse, described.unwrap_or_else(|| failure.reason().to_owned()));
                 }
                 Err(failure) => return Err(failure),
                 Ok(step) if object.kind == Kind::Mirror => plan.mirrors.push(step),
@@ -250,7 +251,7 @@ impl<'a> Apply<'a> {
         mut spec: Box<JobSpec>,
     ) -> Result<JobStep<'a>, Failure> {
         if self.args.allow_non_restored_state.contains(&entry.name) {
-            spec.configuration.insert(ALLOW_NON_RESTORED_STATE.to_owned(), true.to_string());
+            spec.configuration.insert(StartOption::DiscardState.key().to_owned(), true.to_string());
         }
         job_files::upload(&self.client, &mut spec)?;
         let options = json!({
@@ -263,8 +264,8 @@ impl<'a> Apply<'a> {
         body["spec"] = json!(spec);
         body["dry_run"] = Value::Bool(true);
         let response = self.client.post(&format!("/v1/streamkeeper/jobs/{}/upgrade", job.id), &body)?;
-        if let Some(refusal) = response["refusal"].as_str() {
-            return Err(Failure::usage(refusal));
+        if let Some(failure) = backfill::refusal(&response) {
+            return Err(failure);
         }
 
         let changed =
@@ -332,13 +333,3 @@ impl<'a> Apply<'a> {
 }
 
 const RESUMES: &str = "it has ended, and resumes from its last checkpoint";
-
-/// The cluster's refusal of a job, which names the flags of `upgrade` and `run`.
-fn with_flag_hint(failure: &Failure, entry: &Entry) -> String {
-    let reason = failure.reason().trim_end_matches('.');
-    if entry.kind == Kind::Mirror {
-        reason.to_owned()
-    } else {
-        format!("{reason}. With apply, each flag takes the name {}", entry.name)
-    }
-}

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use streamkeeper_cluster::projects::{CatalogPreview, Comparison};
+use streamkeeper_cluster::projects::{CatalogPreview, Comparison, RefusedTable};
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest};
 use streamkeeper_coordination::catalog::{Change, ObjectName};
+use streamkeeper_dataflow::base::refusal::Syntax;
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
 use streamkeeper_queryable::TableName;
 use streamkeeper_sql::session::Session;
@@ -69,11 +70,17 @@ impl Apply<'_> {
         }
 
         let preview = self.preview(&plan.changes, &[replaced_jobs, &plan.cancelled_jobs].concat())?;
-        if let Some((table, reason)) = &preview.refusal {
-            refuse_table(plan, &positions, table, reason);
-            return Ok(());
+        match &preview.refusal {
+            Some((table, reason)) => {
+                mark_undecided(plan, table);
+                refuse_table(plan, &positions, table, reason.clone());
+            }
+            None => self.add_table_verdicts(plan, &positions, comparisons, &preview),
         }
-        self.add_table_verdicts(plan, &positions, comparisons, &preview);
+        for RefusedTable { table, requester, refusal } in &preview.refused {
+            let name = object_name(&permanent_path(&requester.database, &requester.name));
+            refuse_table(plan, &positions, &table.to_string(), refusal.describe(Syntax::Project(&name)));
+        }
         for job in preview.blocking_jobs {
             let position = comparisons.iter().position(|found| {
                 found.as_ref().and_then(|found| found.job.as_ref()).is_some_and(|found| found.id == job)
@@ -211,14 +218,17 @@ fn outside_entry<'p>(plan: &'p mut Plan<'_>, name: String) -> &'p mut Entry {
     &mut plan.entries[position]
 }
 
-/// Records the cluster's refusal of `table`, which is a `database.name`. It has left the other tables undecided.
-fn refuse_table(plan: &mut Plan<'_>, positions: &Positions, table: &str, reason: &str) {
+/// Records that the cluster has stopped deciding on the tables at the refused `table`.
+fn mark_undecided(plan: &mut Plan<'_>, table: &str) {
     for entry in &mut plan.entries {
         if entry.kind == Kind::MaterializedTable && entry.action == Action::FromNow {
             entry.decide(Action::Keep, format!("it is not decided, because {table} is refused"));
         }
     }
+}
 
+/// Records the cluster's refusal of `table`, which is a `database.name`.
+fn refuse_table(plan: &mut Plan<'_>, positions: &Positions, table: &str, reason: String) {
     let is_refused =
         |(database, name): &ObjectName| format!("{database}.{name}").trim_end_matches('.') == table;
     let entry = match positions.iter().find(|(name, _)| is_refused(name)) {
@@ -228,12 +238,7 @@ fn refuse_table(plan: &mut Plan<'_>, positions: &Positions, table: &str, reason:
             table.strip_prefix(&format!("{DEFAULT_DATABASE}.")).unwrap_or(table).to_owned(),
         ),
     };
-    let has_choices = entry.kind == Kind::MaterializedTable && entry.file.is_some();
-    let name = &entry.name;
-    let remedy =
-        format!(". With apply, the flags --reread {name} and --from-now {name} stand for those settings");
-    let remedy = if has_choices && reason.contains(REREAD) { remedy } else { String::new() };
-    entry.decide(Action::Refuse, format!("{reason}{remedy}"));
+    entry.decide(Action::Refuse, reason);
 }
 
 /// Refuses the drops of objects that a remaining one uses. `dropped` has the entries' positions by lower-case name.
