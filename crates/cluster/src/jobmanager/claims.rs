@@ -55,6 +55,8 @@ pub(super) struct Claims {
     sinks: Vec<SinkResult>,
     /// Those `sinks` that the job would fill from the start, although the user has not asked for that.
     restarted_sinks: Vec<SinkResult>,
+    /// The ids of the live jobs that end before this one starts.
+    replaced_jobs: Vec<String>,
 }
 
 impl Claims {
@@ -65,6 +67,10 @@ impl Claims {
         }
         let name = spec.given_name().map(str::to_owned);
         Self { name, predecessor: predecessor(spec).map(str::to_owned), ..Self::default() }
+    }
+
+    pub(super) fn replacing(self, jobs: &[String]) -> Self {
+        Self { replaced_jobs: jobs.to_vec(), ..self }
     }
 
     fn is_empty(&self) -> bool {
@@ -394,7 +400,7 @@ impl JobManagerHandle {
     ) -> Result<Option<JobId>> {
         let cached = self.job_documents()?.unwrap_or_default();
         let mut error = None;
-        for id in &listed.ids {
+        for id in listed.ids.iter().filter(|id| !claims.replaced_jobs.contains(id)) {
             let Some(other) = id.parse::<JobId>().ok().filter(|other| *other != job) else { continue };
             // The cache may lack a job that was submitted a moment ago.
             let known = cached.job(id).filter(|job| job.spec.is_some() || job.result.is_some()).cloned();

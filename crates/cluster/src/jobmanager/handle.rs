@@ -104,11 +104,11 @@ impl Submitted {
 
 /// Whether the start decision has been applied to a job that is being submitted.
 #[derive(Clone, Copy)]
-pub(super) enum Sinks {
-    /// The job is only checked, and not stored.
-    Previewed,
+pub(super) enum Sinks<'a> {
+    /// The job is only checked, as if the jobs with these ids had ended.
+    Previewed(&'a [String]),
     /// Like `Previewed`, with the options of a remedy that the user may be offered.
-    Remedied,
+    Remedied(&'a [String]),
     Undecided,
     /// Like `Undecided`, but the checkpoint that the job restores is [abandoned].
     Abandoned,
@@ -116,9 +116,13 @@ pub(super) enum Sinks {
     Decided,
 }
 
-impl Sinks {
+impl<'a> Sinks<'a> {
     pub(super) fn is_dry_run(self) -> bool {
-        matches!(self, Self::Previewed | Self::Remedied)
+        matches!(self, Self::Previewed(_) | Self::Remedied(_))
+    }
+
+    pub(super) fn replaced_jobs(self) -> &'a [String] {
+        if let Self::Previewed(jobs) | Self::Remedied(jobs) = self { jobs } else { &[] }
     }
 }
 
@@ -188,24 +192,30 @@ impl JobManagerHandle {
         self.submit_job(job, spec, Sinks::Undecided)
     }
 
-    /// Makes the checks of [`Self::submit_or_find`], and changes nothing.
-    pub(crate) fn check_submission(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
-        self.submit_job(job, spec, Sinks::Previewed)
+    /// Makes the checks of [`Self::submit_or_find`], as if the `replaced_jobs` had ended. Changes nothing.
+    pub(crate) fn check_submission(
+        &self,
+        job: JobId,
+        spec: JobSpec,
+        replaced_jobs: &[String],
+    ) -> Result<Submitted> {
+        self.submit_job(job, spec, Sinks::Previewed(replaced_jobs))
     }
 
-    pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
+    pub(super) fn submit_job(&self, job: JobId, spec: JobSpec, sinks: Sinks<'_>) -> Result<Submitted> {
         let submitted = self.try_submission(job, spec.clone(), sinks);
-        submitted.map_err(|error| self.with_submission_remedies(error, job, &spec))
+        submitted.map_err(|error| self.with_submission_remedies(error, job, &spec, sinks.replaced_jobs()))
     }
 
     /// Like [`Self::submit_job`], but a refusal has no remedies.
-    pub(super) fn try_submission(&self, job: JobId, spec: JobSpec, sinks: Sinks) -> Result<Submitted> {
+    pub(super) fn try_submission(&self, job: JobId, spec: JobSpec, sinks: Sinks<'_>) -> Result<Submitted> {
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
         let _deletion_guard = self.files().block_deletion();
         let (mut spec, local_files) = self.complete_submission(spec, &existing)?;
         // The savepoint from which the running job has started may be gone, and the planning needs it.
-        if let Some(running) = self.check_claims(job, &spec, &Claims::of_spec(&spec))? {
+        let claims = Claims::of_spec(&spec).replacing(sinks.replaced_jobs());
+        if let Some(running) = self.check_claims(job, &spec, &claims)? {
             return Ok(Submitted::repetition_of(running));
         }
         let planned = self.plan_submission(&mut spec, existing);
@@ -246,7 +256,7 @@ impl JobManagerHandle {
         }
 
         // The decision on a restored job has the more precise refusal: it names the sink that is still written.
-        let claims = self.claims_of(&spec, &plan)?;
+        let claims = self.claims_of(&spec, &plan)?.replacing(sinks.replaced_jobs());
         if settings.recovery_path.is_none()
             && let Some(running) = self.check_claims(job, &spec, &claims)?
         {
@@ -258,7 +268,9 @@ impl JobManagerHandle {
         };
         self.check_ended_claims(job, &spec, &claims)?;
         if sinks.is_dry_run() {
-            return Ok(Submitted { job, outcome: SubmitOutcome::New, warnings });
+            let running = self.check_claims(job, &spec, &claims)?;
+            return Ok(running
+                .map_or(Submitted { job, outcome: SubmitOutcome::New, warnings }, Submitted::repetition_of));
         }
 
         // Store the files again: if this is a standby, the leader may have deleted them during planning.

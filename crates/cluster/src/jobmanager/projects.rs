@@ -93,7 +93,16 @@ impl JobManagerHandle {
         let mut preview = CatalogPreview { refused, ..CatalogPreview::default() };
         for (table, (start, _)) in starts.tables {
             match start {
-                TableStart::Rebuild { .. } => preview.rebuilt.push(table),
+                TableStart::Rebuild { job, spec, .. } => {
+                    match self.check_submission(job, spec, replaced_jobs) {
+                        Ok(_) => preview.rebuilt.push(table),
+                        Err(Error::InvalidJob { reason, .. }) => {
+                            preview.refusal = Some((table.to_string(), reason.redacted().to_string()));
+                            return Ok(preview);
+                        }
+                        Err(error) => return Err(error),
+                    }
+                }
                 TableStart::Continue { .. } => preview.continued.push(table),
             }
         }

@@ -29,7 +29,13 @@ pub(super) fn with_options(mut spec: JobSpec, options: &[StartOption]) -> JobSpe
 
 impl JobManagerHandle {
     /// Adds the remedies to the `error` of a submission, if that is a refusal.
-    pub(super) fn with_submission_remedies(&self, error: Error, job: JobId, spec: &JobSpec) -> Error {
+    pub(super) fn with_submission_remedies(
+        &self,
+        error: Error,
+        job: JobId,
+        spec: &JobSpec,
+        replaced_jobs: &[String],
+    ) -> Error {
         // The commands that continue a job lack some of the options.
         let is_rerun = spec.details.reruns.is_some();
         let is_continued = is_rerun || spec.details.resumes.is_some() || spec.role().is_table();
@@ -44,7 +50,13 @@ impl JobManagerHandle {
         error.edit_refusal(|refusal| {
             refusal.find_remedies(&current, &mut |options| {
                 options.iter().all(is_available)
-                    && self.try_submission(job, with_options(spec.clone(), options), Sinks::Remedied).is_ok()
+                    && self
+                        .try_submission(
+                            job,
+                            with_options(spec.clone(), options),
+                            Sinks::Remedied(replaced_jobs),
+                        )
+                        .is_ok()
             });
         })
     }

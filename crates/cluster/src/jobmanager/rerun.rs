@@ -53,6 +53,7 @@ impl JobManagerHandle {
         id: JobId,
         reset: Option<&str>,
         choice: Option<&str>,
+        is_dry_run: bool,
     ) -> Result<(Resumption, Vec<String>)> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let stop = documents.result.as_ref().and_then(|result| stop_savepoint::load(&result.value));
@@ -85,8 +86,13 @@ impl JobManagerHandle {
             set_reset(&mut spec, reset);
         }
         spec.configuration.extend(choice.map(|key| (key.to_owned(), true.to_string())));
-        self.supersede_backfills(job)?;
-        let submitted = self.submit_or_find(id, for_rerun(spec, restore_path.as_deref()))?;
+        let spec = for_rerun(spec, restore_path.as_deref());
+        let submitted = if is_dry_run {
+            self.check_submission(id, spec, &[])?
+        } else {
+            self.supersede_backfills(job)?;
+            self.submit_or_find(id, spec)?
+        };
         Ok(((submitted.outcome, restore_path), submitted.warnings))
     }
 
@@ -157,7 +163,8 @@ impl JobManagerHandle {
         // Without the old spec, the submission decides on the sinks.
         let restore_path = point.map(|point| point.path().display().to_string());
         let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
-        self.try_submission(id.parse().unwrap_or_else(|_| JobId::random()), spec, Sinks::Previewed).map(drop)
+        self.try_submission(id.parse().unwrap_or_else(|_| JobId::random()), spec, Sinks::Previewed(&[]))
+            .map(drop)
     }
 
     fn plan_successor(&self, job: JobId, id: &str, wanted: UpgradeRequest) -> Result<Successor> {

@@ -37,6 +37,9 @@ struct SubmitJobRequest {
     spec: JobSpec,
     #[serde(default)]
     dry_run: bool,
+    /// The ids of the jobs that a dry run takes as ended.
+    #[serde(default)]
+    replaced_jobs: Vec<String>,
     /// The jobs that the client's script submits after this one.
     #[serde(default)]
     later_specs: Vec<JobSpec>,
@@ -46,7 +49,7 @@ struct SubmitJobRequest {
 
 /// `POST /v1/streamkeeper/jobs`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let SubmitJobRequest { id, spec, dry_run, later_specs, interface } =
+    let SubmitJobRequest { id, spec, dry_run, replaced_jobs, later_specs, interface } =
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
     let id = match id {
@@ -62,7 +65,7 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         api.handle.check_script_claims([vec![spec.clone()], later_specs].concat()).map_err(in_syntax)?;
     }
     let Submitted { job, outcome, warnings } = if dry_run {
-        api.handle.check_submission(id, spec).map_err(in_syntax)?
+        api.handle.check_submission(id, spec, &replaced_jobs).map_err(in_syntax)?
     } else {
         request.audit(format!("submit job {id} ({})", spec.name));
         api.handle.submit_or_find(id, spec).map_err(in_syntax)?

@@ -23,11 +23,14 @@ struct RerunRequest {
     from_now: bool,
     #[serde(default)]
     reread: bool,
+    /// Only checks the rerun of an ended job.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/rerun`.
 pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let RerunRequest { id, reset_event_time, from_now, reread } = match request.body.is_empty() {
+    let RerunRequest { id, reset_event_time, from_now, reread, dry_run } = match request.body.is_empty() {
         true => RerunRequest::default(),
         false => serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
@@ -50,7 +53,10 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
         (false, false) => None,
     };
 
-    let ((submitted, from), notices) = match api.handle.rerun_ended(job, new_id, reset, choice) {
+    let ((submitted, from), notices) = match api.handle.rerun_ended(job, new_id, reset, choice, dry_run) {
+        Err(error @ Error::StillRuns(_)) if dry_run => {
+            return Err(RestError::new(StatusCode::CONFLICT, error.to_string()));
+        }
         Err(Error::StillRuns(_)) if reread => {
             let message = format!(
                 "job {job} has not ended: backfill it with `streamkeeper upgrade {job} -f FILE --reread`"
@@ -78,10 +84,12 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
         warnings.push(warning.text);
     }
 
-    request.audit(format!("submit job {new_id}"));
+    if !dry_run {
+        request.audit(format!("submit job {new_id}"));
+    }
     let already = submitted == SubmitOutcome::AlreadyThere;
     Ok(Reply::Json(
-        StatusCode::CREATED,
+        if dry_run { StatusCode::OK } else { StatusCode::CREATED },
         json!({ "jobid": id, "already": already, "from": from, "warnings": warnings }),
     ))
 }

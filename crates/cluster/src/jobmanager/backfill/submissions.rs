@@ -47,7 +47,7 @@ impl JobManagerHandle {
         job: JobId,
         spec: &mut JobSpec,
         plan: &JobPlan,
-        sinks: Sinks,
+        sinks: Sinks<'_>,
     ) -> Result<Vec<String>> {
         // A shared reader's copies never change, a plain table has no query, and a shadow job writes no sink.
         let is_decided = matches!(spec.role(), JobRole::SharedReader { .. } | JobRole::PlainTable(_))
@@ -112,7 +112,7 @@ impl JobManagerHandle {
         plan: &JobPlan,
         info: &PlanInfo,
         path: &Path,
-        sinks: Sinks,
+        sinks: Sinks<'_>,
     ) -> Result<Decision> {
         let (storage, manifest) = open(path).map_err(|error| invalid(spec, error.to_string()))?;
         let mut findings = probe_sinks(info, |_| true);
@@ -290,12 +290,12 @@ fn check_runs_until_takeover(
     spec: &JobSpec,
     plan: &JobPlan,
     manifest: &Manifest,
-    sinks: Sinks,
+    sinks: Sinks<'_>,
 ) -> Result<()> {
     let empty = EmptyOperators::of(&plan.graph, manifest);
     let operators = match (plan.settings.allow_non_restored_state, sinks) {
         (false, _) => empty.tolerated,
-        (true, Sinks::Remedied) => empty.incomplete.into_values().collect(),
+        (true, Sinks::Remedied(_)) => empty.incomplete.into_values().collect(),
         (true, _) => Vec::new(),
     };
     if operators.is_empty() {

@@ -79,7 +79,7 @@ impl Apply<'_> {
                 let (job, _) = expand_and_submit(pipeline, client, self.mirror_config(pipeline)?, None)?;
                 Ok(Outcome::Start { job })
             }
-            JobStep::Rerun { job } => request(client, job, "rerun", json!({})),
+            JobStep::Rerun { job, options } => request(client, job, "rerun", options.clone()),
             JobStep::EditMirror { job, pipeline } => {
                 request(client, job, "pipeline", json!({ "definition": pipeline.definition }))
             }

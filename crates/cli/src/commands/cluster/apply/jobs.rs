@@ -36,6 +36,8 @@ enum Transition<'a> {
     /// It starts without state.
     Start,
     Upgrade(&'a NamedJob),
+    /// It resumes from the savepoint of its stop.
+    Rerun(&'a NamedJob),
 }
 
 impl<'a> Apply<'a> {
@@ -67,13 +69,23 @@ impl<'a> Apply<'a> {
                     plan.jobs.push(step);
                     continue;
                 }
+                Transition::Rerun(job) => {
+                    match self.decide_rerun(entry, job) {
+                        Ok(step) => plan.jobs.push(step),
+                        Err(failure) => refuse(entry, failure)?,
+                    }
+                    continue;
+                }
                 Transition::Start => None,
                 Transition::Upgrade(job) => Some(job),
             };
             let step = match (desired, &object.content) {
                 (Desired::Job { spec, .. }, _) => match existing {
                     Some(job) => self.decide_upgrade(entry, job, spec.clone()),
-                    None => self.decide_submission(entry, spec.clone(), replaced.is_some()),
+                    None => {
+                        let replaced_jobs = Vec::from_iter(plan.cancelled_jobs.iter().chain(&replaced));
+                        self.decide_submission(entry, spec.clone(), &replaced_jobs)
+                    }
                 },
                 (_, Content::Mirror(pipeline)) => {
                     self.decide_mirror(entry, existing, comparison.is_same, pipeline)
@@ -82,13 +94,7 @@ impl<'a> Apply<'a> {
             };
 
             match step {
-                // The cluster has rejected the request, as opposed to failing to process it.
-                Err(failure) if failure.code == 2 => {
-                    let described =
-                        failure.refusal.as_ref().map(|it| it.describe(Syntax::Project(&entry.name)));
-                    entry.decide(Action::Refuse, described.unwrap_or_else(|| failure.reason().to_owned()));
-                }
-                Err(failure) => return Err(failure),
+                Err(failure) => refuse(entry, failure)?,
                 Ok(step) if object.kind == Kind::Mirror => plan.mirrors.push(step),
                 Ok(step) => plan.jobs.push(step),
             }
@@ -203,7 +209,7 @@ impl<'a> Apply<'a> {
             }
             NamedJobStatus::Stopped if comparison.is_same => {
                 entry.decide(Action::Keep, "it was stopped, and resumes from its savepoint");
-                Transition::Step(JobStep::Rerun { job: id })
+                Transition::Rerun(job)
             }
             NamedJobStatus::Stopped => {
                 entry.decide(
@@ -220,7 +226,7 @@ impl<'a> Apply<'a> {
         &self,
         entry: &Entry,
         mut spec: Box<JobSpec>,
-        replaces_live_job: bool,
+        replaced_jobs: &[&String],
     ) -> Result<JobStep<'a>, Failure> {
         if self.args.from_now.contains(&entry.name) {
             spec.configuration.insert(FROM_NOW.to_owned(), true.to_string());
@@ -234,14 +240,22 @@ impl<'a> Apply<'a> {
         }
         job_files::upload(&self.client, &mut spec)?;
 
-        // The job that is about to be cancelled still has the name.
-        if !replaces_live_job {
-            self.client.post(
-                "/v1/streamkeeper/jobs",
-                &json!({ "spec": spec, "dry_run": true, "interface": self.client.interface }),
-            )?;
-        }
+        let interface = self.client.interface;
+        let body =
+            json!({ "spec": spec, "dry_run": true, "replaced_jobs": replaced_jobs, "interface": interface });
+        self.client.post("/v1/streamkeeper/jobs", &body)?;
         Ok(JobStep::Submit(spec))
+    }
+
+    fn decide_rerun(&self, entry: &Entry, job: &NamedJob) -> Result<JobStep<'a>, Failure> {
+        let options = json!({
+            "from_now": self.args.from_now.contains(&entry.name),
+            "reread": self.args.reread.contains(&entry.name),
+        });
+        let mut body = options.clone();
+        body["dry_run"] = Value::Bool(true);
+        self.client.post(&format!("/v1/streamkeeper/jobs/{}/rerun", job.id), &body)?;
+        Ok(JobStep::Rerun { job: job.id.clone(), options })
     }
 
     fn decide_upgrade(
@@ -330,6 +344,16 @@ impl<'a> Apply<'a> {
         }
         Ok(())
     }
+}
+
+/// Records that the cluster has rejected a dry run. Returns any failure to process it.
+fn refuse(entry: &mut Entry, failure: Failure) -> Result<(), Failure> {
+    if failure.code != 2 {
+        return Err(failure);
+    }
+    let described = failure.refusal.as_ref().map(|refusal| refusal.describe(Syntax::Project(&entry.name)));
+    entry.decide(Action::Refuse, described.unwrap_or_else(|| failure.reason().to_owned()));
+    Ok(())
 }
 
 const RESUMES: &str = "it has ended, and resumes from its last checkpoint";

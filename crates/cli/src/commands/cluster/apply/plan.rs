@@ -91,6 +91,7 @@ pub(super) enum JobStep<'a> {
     /// Resumes a stopped job from its savepoint.
     Rerun {
         job: String,
+        options: Value,
     },
     /// Waits for an upgrade that an interrupted apply has requested.
     Await(Outcome),

@@ -23,6 +23,9 @@ use crate::Failure;
 use crate::commands::cluster::job_files;
 use crate::project::{Kind, input_names, object_name};
 
+/// Maximum size of the new materialized tables whose jobs a dry run checks.
+const MAX_NEW_TABLE_BYTES: usize = 512 << 10;
+
 /// The position of each catalog object's entry in the plan.
 type Positions = BTreeMap<ObjectName, usize>;
 
@@ -136,11 +139,13 @@ impl Apply<'_> {
     }
 
     fn preview(&self, changes: &[Change], replaced_jobs: &[String]) -> Result<CatalogPreview, Failure> {
-        // A new table needs no verdict, and without their jobs, thousands of them fit into the request.
+        // A new table needs no verdict. Thousands of them fit into the request only without their jobs.
         let mut changes = changes.to_vec();
-        for change in &mut changes {
-            if let Change::Object { content: Some(content), .. } = change
-                && RefreshRequest::of(content).is_some_and(|request| request.wish == RefreshAction::Create)
+        let mut bytes = 0;
+        for change in changes.iter_mut().filter(|change| is_new_table(change)) {
+            bytes += json!(change).to_string().len();
+            if bytes > MAX_NEW_TABLE_BYTES
+                && let Change::Object { content: Some(content), .. } = change
             {
                 RefreshRequest::default().attach(content);
             }
