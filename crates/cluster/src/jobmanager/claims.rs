@@ -1,5 +1,5 @@
-//! Keeps two live jobs from sharing a name, a replication slot, a transactional id prefix or a resumed state, and
-//! a new job from repeating the output of an ended one that can be resumed.
+//! Keeps two live jobs from sharing a name, a replication slot, a transactional id prefix or a resumed state.
+//! [Ended jobs](super::ended_claims) keep only the claim to their output.
 //!
 //! A derived name only lists a job's sinks, so different jobs can have the same one. It is claimed only against a
 //! job that would write the same input to the same external table.
@@ -7,13 +7,9 @@
 //! A job's claims follow from its spec, so they need no znode. Invariant: a job with claims is stored only if no
 //! other such job was stored since its check, whichever JobManager accepts them.
 
-use std::cmp::Reverse;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_cluster_common::error::{Error, Result};
-use streamkeeper_cluster_common::resumable::{Interface, ResumableJob};
-use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{
     DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
@@ -24,8 +20,7 @@ use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::successors::{direct_successor, first_predecessor, predecessor};
-use super::documents::{current_spec, expiry, restore_point, stop_savepoint};
+use super::documents::successors::{first_predecessor, predecessor};
 use super::handle::JobManagerHandle;
 use super::job::pipeline_rules::has_same_definition;
 use super::names::RESNAPSHOT_KEY;
@@ -54,7 +49,7 @@ pub(super) struct Claims {
     /// The external sinks of an unbounded job, to which no job of its name may write the same input.
     sinks: Vec<SinkResult>,
     /// Those `sinks` that the job would fill from the start, although the user has not asked for that.
-    restarted_sinks: Vec<SinkResult>,
+    pub(super) restarted_sinks: Vec<SinkResult>,
     /// The ids of the live jobs that end before this one starts.
     replaced_jobs: Vec<String>,
 }
@@ -144,24 +139,12 @@ fn external_sinks(plan: &JobPlan) -> impl Iterator<Item = &SinkResult> {
     plan.graph.plan_info().into_iter().flat_map(|info| &info.results).filter(|sink| sink.is_external)
 }
 
-fn is_set(spec: &JobSpec, key: &str) -> bool {
-    spec.configuration.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+pub(super) fn is_same_table(first: &SinkResult, second: &SinkResult) -> bool {
+    first.address == second.address && first.target == second.target
 }
 
-/// Whether an ended job can be resumed from its state. `None` if it never had any, or has read all its input.
-fn is_resumable(job: &Job) -> Option<bool> {
-    let result = &job.result.as_ref()?.value;
-    if let Some(savepoint) = stop_savepoint::load(result) {
-        return Some(!savepoint.is_drained);
-    }
-    if result.state == JobState::Finished {
-        return None;
-    }
-    if result.checkpoint.latest().is_some() || expiry::load(result).is_some() {
-        return Some(restore_point(job, now_ms()).is_some());
-    }
-    // A job without a checkpoint of its own resumes from the state that it has restored.
-    current_spec(job)?.configuration.contains_key(RECOVERY_PATH).then_some(true)
+fn is_set(spec: &JobSpec, key: &str) -> bool {
+    spec.configuration.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
 fn mentions(spec: &JobSpec, word: &str) -> bool {
@@ -229,70 +212,8 @@ impl JobManagerHandle {
         Ok(())
     }
 
-    /// Rejects a job that would write the output of an ended one again, while that one can be resumed.
-    pub(super) fn check_ended_claims(&self, job: JobId, spec: &JobSpec, claims: &Claims) -> Result<()> {
-        if claims.restarted_sinks.is_empty() {
-            return Ok(());
-        }
-        let listed = block_on(JobStore::new(self.cluster().clone()).ids())?;
-        if listed.ids.contains(&job.to_string()) {
-            return Ok(());
-        }
-
-        let cached = self.job_documents()?.unwrap_or_default();
-        let mut ended = Vec::new();
-        for id in &listed.ids {
-            let Ok(other) = id.parse::<JobId>() else { continue };
-            let documents = match cached.job(id) {
-                Some(known) if known.result.is_some() => Some(known.clone()),
-                Some(known) if known.spec.as_ref().is_some_and(|live| live.value.name != spec.name) => None,
-                // The cache may lack the result of a job that has ended a moment ago.
-                _ => self.read_job_documents(other)?.map(Arc::new),
-            };
-            let Some(documents) = documents else { continue };
-            let Some(result) = documents.result.as_ref().filter(|result| result.value.name == spec.name)
-            else {
-                continue;
-            };
-            if let Some(is_resumable) = is_resumable(&documents)
-                && direct_successor(&cached, id).is_none()
-            {
-                let is_stopped = stop_savepoint::load(&result.value).is_some();
-                let ended_ms = result.value.ended_ms;
-                ended.push(EndedJob { id: other, ended_ms, is_resumable, is_stopped, documents });
-            }
-        }
-
-        // Only the latest writer counts, because a job that has started over replaces the earlier ones.
-        ended.sort_by_key(|ended| Reverse(ended.ended_ms));
-        let candidate_count = ended.iter().rposition(|ended| ended.is_resumable).map_or(0, |last| last + 1);
-        for EndedJob { id, is_resumable, is_stopped, documents, .. } in
-            ended.into_iter().take(candidate_count)
-        {
-            let theirs = current_spec(&documents);
-            if theirs
-                .as_ref()
-                .is_some_and(|theirs| !self.shares_output(spec, &claims.restarted_sinks, theirs))
-            {
-                continue;
-            }
-            if !is_resumable {
-                break;
-            }
-            return Err(Error::Resumable(ResumableJob {
-                name: spec.name.clone(),
-                id,
-                is_stopped,
-                can_rerun: theirs.is_some(),
-                is_mirror: spec.role().is_pipeline(),
-                interface: Interface::Sql,
-            }));
-        }
-        Ok(())
-    }
-
     /// Whether `theirs`, which has the name of `spec`, is unbounded and writes the same rows to one of its `sinks`.
-    fn shares_output(&self, spec: &JobSpec, sinks: &[SinkResult], theirs: &JobSpec) -> bool {
+    pub(super) fn shares_output(&self, spec: &JobSpec, sinks: &[SinkResult], theirs: &JobSpec) -> bool {
         if sinks.is_empty() || !has_claims(theirs) {
             return false;
         }
@@ -308,7 +229,7 @@ impl JobManagerHandle {
             let has_same_input = spec.given_name().is_some()
                 || !ours.inputs.is_disjoint(&other.inputs)
                 || ours.has_same_rows(other);
-            ours.address == other.address && ours.target == other.target && has_same_input
+            is_same_table(ours, other) && has_same_input
         };
         plan.graph.is_unbounded()
             && external_sinks(&plan).any(|other| sinks.iter().any(|ours| is_shared(ours, other)))
@@ -508,16 +429,6 @@ impl JobManagerHandle {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-}
-
-/// An ended job that has had state, and that no other job has continued.
-struct EndedJob {
-    id: JobId,
-    ended_ms: u64,
-    is_resumable: bool,
-    /// Whether the job was stopped with a savepoint.
-    is_stopped: bool,
-    documents: Arc<Job>,
 }
 
 /// The spec of a job that has not ended.

@@ -47,6 +47,7 @@ mod depose;
 mod dispatcher;
 pub(crate) mod documents;
 pub mod embedded;
+mod ended_claims;
 mod event;
 mod fence;
 mod files;
