@@ -14,6 +14,7 @@ use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::error::ConfigError;
+use streamkeeper_diagnostics::CodedError;
 
 use crate::lineage::Lineage;
 
@@ -346,9 +347,9 @@ pub enum RowFormat {
     PlainText,
 }
 
-/// Serializes a query's rows as JSON, in the format of Flink's SQL Gateway.
-pub trait RowSerializer: Send {
-    /// The columns' names and types.
+/// Serializes the batches of a query's result.
+pub trait RowSerializer: Send + Sync {
+    /// The columns' names and types, in the format of Flink's SQL Gateway.
     fn columns(&self) -> &Value;
 
     /// Appends up to `most` rows of these batches as a JSON array, and returns their number.
@@ -361,7 +362,13 @@ pub trait RowSerializer: Send {
         most: u64,
         format: RowFormat,
         out: &mut Vec<u8>,
-    ) -> Result<u64, String>;
+    ) -> Result<u64, CodedError>;
+
+    /// Formats the rows of these batches as text.
+    ///
+    /// # Errors
+    /// When a batch is corrupt.
+    fn text_rows(&self, batches: &[Vec<u8>]) -> Result<Vec<Row>, CodedError>;
 }
 
 /// Plans scripts and opens SQL sessions inside a JobManager's process.
@@ -402,17 +409,6 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// # Errors
     /// When a value is not of its key's type.
     fn session(&self, settings: &Settings) -> Result<Box<dyn Session>, ConfigError>;
-
-    /// Decodes a query's fetched batches into rows. `spec` supplies the job's spec if it is no longer cached.
-    ///
-    /// # Errors
-    /// When the job is not a query, or its spec is unavailable.
-    fn rows(
-        &self,
-        job: &str,
-        spec: &dyn Fn() -> Result<JobSpec, String>,
-        batches: &[Vec<u8>],
-    ) -> Result<Vec<Row>, String>;
 
     /// Renders a job as a script, without passwords. It includes only the settings that differ from the
     /// cluster's `configuration`.

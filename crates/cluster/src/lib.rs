@@ -14,7 +14,8 @@
 //! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
 //! - [`console`]: server-side SQL planning; [`lineage`]: what reads and writes a table; `trends`: recent metric history
-//! - `isolated_planning`: planning that is isolated from the process; `sealed`: encryption of passwords in SQL
+//! - `process_planner`: a process's planner, with its `known_plans` and `isolated_planning`
+//! - `sql_services`: the SQL engine apart from planning; `sealed`: encryption of passwords in SQL
 //! - `rpc`: commands, reports and heartbeats; `cluster_key`: mutual authentication of processes
 //! - `leader_report`, `storage_probe`: whether TaskManagers reach the leader, and share its storage
 //! - [`projects`]: the messages of `streamkeeper apply`; `spec_equality`: recognizes its unchanged objects
@@ -38,6 +39,7 @@ pub mod gc;
 mod isolated_planning;
 pub mod job_files;
 pub mod jobmanager;
+mod known_plans;
 mod leader_report;
 pub mod lineage;
 pub mod peer;
@@ -46,12 +48,14 @@ pub mod pipeline;
 mod plan_version;
 mod planner;
 mod ports;
+mod process_planner;
 pub mod projects;
 pub mod rest;
 mod rpc;
 mod sealed;
 mod spec_details;
 mod spec_equality;
+mod sql_services;
 mod storage_probe;
 pub mod tables;
 pub mod taskmanager;
@@ -62,10 +66,10 @@ pub use jobmanager::{
     UpgradeStatus,
 };
 pub use jobmanager::{Submitted, name_conflict_reason};
-pub use plan_version::{known_sinks, plan_record};
+pub use plan_version::plan_record;
 pub(crate) use planner::PLAN_VERSION;
-pub use planner::{ExternalResource, ReplicationSlot, SHADOW_SUFFIX, TableDraft};
-pub use planner::{JobPlan, PlanError, Planner};
+pub use planner::{ExternalResource, ReplicationSlot, SHADOW_SUFFIX};
+pub use planner::{JobInputs, JobPlan, PlanError, Planner};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::Heartbeat;
 pub use rpc::reencode_frame;
@@ -74,4 +78,5 @@ pub use sealed::{
     has_plain_passwords, is_sealed, open_definition, open_options, opened, opened_secret, seal_options,
     seal_statement, shown_script, with_supplied_secrets,
 };
+pub use sql_services::{SqlServices, TableDraft};
 pub use taskmanager::{TaskManager, TaskManagerOptions};

@@ -19,7 +19,8 @@ use streamkeeper_dataflow::snapshot::plan::{
 };
 use streamkeeper_dataflow::snapshot::table_identity::{KnownSink, KnownSinks};
 
-use crate::planner::{PLAN_VERSION, Planner};
+use crate::planner::PLAN_VERSION;
+use crate::process_planner::ProcessPlanner;
 
 /// The configuration key with which the user moves a job to a later version.
 pub(crate) const CONFIG_KEY: &str = "table.plan.version";
@@ -67,7 +68,7 @@ pub(crate) fn store_generations(spec: &mut JobSpec, generations: &Generations) {
 }
 
 /// What the decision to start the spec's version has found. An entry that cannot be read counts as unknown.
-pub fn known_sinks(spec: &JobSpec) -> KnownSinks {
+pub(crate) fn known_sinks(spec: &JobSpec) -> KnownSinks {
     let read = |(name, known): (&String, &Value)| Some((name.clone(), KnownSink::deserialize(known).ok()?));
     spec.details.known_sinks.iter().filter_map(read).collect()
 }
@@ -130,19 +131,18 @@ fn requested(spec: &JobSpec, state_plan: &PlanRecord) -> Result<PlanRecord, OldP
     }
 }
 
-/// Stores the [requested] plan in a spec. Returns whether the spec changed.
-pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> Result<bool, OldPlanVersion> {
+/// Stores the [requested] plan in a spec.
+pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> Result<(), OldPlanVersion> {
     let inherited = requested(spec, state_plan)?;
-    let changes = plan_record(spec) != inherited;
-    if changes {
+    if plan_record(spec) != inherited {
         store(spec, &inherited);
     }
-    Ok(changes)
+    Ok(())
 }
 
 /// The plan of the checkpoint or savepoint at `path`. `None` if the restore will report that it is unreadable.
 pub(crate) fn plan_at_path(
-    planner: &dyn Planner,
+    planner: &ProcessPlanner,
     spec: &JobSpec,
     path: &Path,
 ) -> Result<Option<PlanRecord>, String> {
@@ -151,7 +151,7 @@ pub(crate) fn plan_at_path(
 
 /// The plan of a running job whose spec stores no version, given its latest checkpoint.
 pub(crate) fn infer_unversioned_plan(
-    planner: &dyn Planner,
+    planner: &ProcessPlanner,
     spec: &JobSpec,
     manifest: &Manifest,
 ) -> PlanRecord {
@@ -171,9 +171,10 @@ pub(crate) fn check_database_values(info: &PlanInfo, state_plan: Option<&PlanRec
     ))
 }
 
-fn graph_at_version(planner: &dyn Planner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
+fn graph_at_version(planner: &ProcessPlanner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
     let mut trial = spec.clone();
     store(&mut trial, &PlanRecord::of_version(version));
+    // A version that rejects the job cannot have written its state.
     planner.plan(&trial).ok().map(|plan| plan.graph)
 }
 

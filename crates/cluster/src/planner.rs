@@ -1,11 +1,10 @@
-//! The [`Planner`] trait, which turns a job's spec into its graph. It is implemented outside this crate.
+//! The [`Planner`] trait, which turns a job's spec into its [`JobPlan`]. It is implemented outside this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamkeeper_cluster_common::journal::JobJournal;
-use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::error::ConfigError;
@@ -14,34 +13,91 @@ use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_diagnostics::CodedError;
-use streamkeeper_diagnostics::sql_options::OptionList;
-use streamkeeper_queryable::TableName;
-use streamkeeper_queryable::writes::TableHost;
 
-use crate::console::SqlConsole;
-use crate::job_files::content::PackedFile;
+use crate::console::RowSerializer;
 use crate::lineage::Flow;
-use crate::pipeline::PipelineController;
-use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
-use crate::tables::subscriptions::{Connection, CopyDefinition, SubscriptionRequest};
+use crate::sql_services::SqlServices;
+use crate::tables::subscriptions::SubscriptionRequest;
 
 /// The key under which a process advertises its newest plan version.
 pub(crate) const PLAN_VERSION: &str = "plan_version";
 
-/// A planned job: its graph and settings.
+/// A planned job. It depends only on the spec: secret references, the live configuration and the state of external
+/// systems are read when they are used.
+#[derive(Clone)]
 pub struct JobPlan {
     /// The job's name.
     pub name: String,
-    /// The job graph.
+    /// The job graph. Its [`plan_info`](JobGraph::plan_info) describes the sinks.
     pub graph: JobGraph,
     /// The job's runtime settings.
     pub settings: JobSettings,
-    /// The initial snapshot of the live configuration.
-    pub config: Arc<ConfigSnapshot>,
     /// The names of the live configuration documents that the job reads.
     pub config_documents: BTreeSet<String>,
     /// The tables that a user's SQL job or mirror reads and writes. Empty for any other job.
     pub flows: Vec<Flow>,
+    /// The result columns of a query, and the serializer of its rows.
+    pub result: Option<Arc<dyn RowSerializer>>,
+    /// The replication slots that the job reads.
+    pub slots: Vec<ReplicationSlot>,
+    /// The replication slots and transactional id prefixes that the job claims.
+    pub resources: Vec<ExternalResource>,
+    /// What a refresh job needs of shared readers.
+    pub subscriptions: Vec<SubscriptionRequest>,
+    /// The definitions that only the job's settings refer to. A version that inherits the settings needs them too.
+    pub setting_definitions: Vec<String>,
+    /// The input tables of a SQL job.
+    pub inputs: Option<Arc<dyn JobInputs>>,
+}
+
+impl JobPlan {
+    /// The plan of a job that has nothing but a graph and settings.
+    pub fn new(name: String, graph: JobGraph, settings: JobSettings) -> Self {
+        Self {
+            name,
+            graph,
+            settings,
+            config_documents: BTreeSet::new(),
+            flows: Vec::new(),
+            result: None,
+            slots: Vec::new(),
+            resources: Vec::new(),
+            subscriptions: Vec::new(),
+            setting_definitions: Vec::new(),
+            inputs: None,
+        }
+    }
+}
+
+/// The input tables of a planned job. Each call examines their current state.
+pub trait JobInputs: Send + Sync {
+    /// Describes the rows that the tables have discarded, by table name. `progress` is what the job's previous
+    /// version has read.
+    ///
+    /// # Errors
+    /// When an input cannot be reached.
+    fn gaps(&self, progress: &[SourceProgress]) -> Result<BTreeMap<String, String>, PlanError>;
+
+    /// Describes why the sources cannot resume from their `progress`, because a change log has moved past it.
+    ///
+    /// # Errors
+    /// When an input cannot be reached.
+    fn lost_changes(&self, _progress: &[SourceProgress]) -> Result<Option<String>, PlanError> {
+        Ok(None)
+    }
+
+    /// Whether the job can keep running if the materialized tables that it reads get these definitions.
+    ///
+    /// # Errors
+    /// When a definition is invalid.
+    fn can_read(&self, _definitions: &[String]) -> Result<bool, PlanError> {
+        Ok(true)
+    }
+
+    /// Drops the replication slots of an ended refresh job. Returns a message for each slot that remains.
+    fn release(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// Follows a job's name in the name of its backfill's shadow job.
@@ -81,15 +137,6 @@ pub struct ExternalResource {
     pub option: &'static str,
     /// The option's value. `None` for a default from which each job derives a resource of its own.
     pub value: Option<String>,
-}
-
-/// A materialized table's job, and the statement of its catalog object.
-#[derive(Debug, Clone)]
-pub struct TableDraft {
-    /// The job's spec.
-    pub spec: JobSpec,
-    /// The `CREATE MATERIALIZED TABLE` statement.
-    pub definition: String,
 }
 
 /// Why a job cannot be planned.
@@ -146,188 +193,34 @@ pub trait Planner: Send + Sync {
         spec
     }
 
-    /// Whether the value of the option `name` must be encrypted, in a list of these `options`.
-    fn is_secret_option(&self, options: &OptionList, name: &str) -> bool {
-        streamkeeper_diagnostics::sql_options::is_secret_by_name(options, name)
-    }
-
     /// Plans a job.
     ///
     /// # Errors
     /// When the job cannot be planned.
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError>;
 
-    /// Adds to `spec`, which has new statements but the settings of `old`, the definitions that only those
-    /// settings refer to.
+    /// Reads the current configuration documents of a job whose plan names some.
     ///
     /// # Errors
-    /// When `old` cannot be planned.
-    fn inherit_definitions(&self, _old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
-        Ok(spec.clone())
+    /// When a document is invalid, or ZooKeeper is unavailable.
+    fn read_config(&self, _spec: &JobSpec, _plan: &JobPlan) -> Result<Arc<ConfigSnapshot>, PlanError> {
+        Ok(Arc::default())
     }
 
-    /// The size limit of the files that one job carries; 0: jobs carry none.
-    fn max_file_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Reads those files of a job that exist on this host.
-    ///
-    /// # Errors
-    /// When the files are unreadable or too large.
-    fn local_files(&self, _spec: &JobSpec) -> Result<Vec<PackedFile>, String> {
-        Ok(Vec::new())
-    }
-
-    /// Validates tables and views, and returns the error of each one that must not be used. A view over
-    /// missing tables is invalid only if `complete` is set.
-    fn check_catalog(&self, _catalog: &Catalog, _complete: bool) -> BTreeMap<ObjectName, String> {
-        BTreeMap::new()
-    }
-
-    /// Releases an ended job's resources in external systems, such as replication slots. Returns a message
-    /// for each resource that remains.
-    fn release(&self, _spec: &JobSpec) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// The replication slots that a job reads.
-    ///
-    /// # Errors
-    /// When the job cannot be planned.
-    fn replication_slots(&self, _spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
-        Ok(Vec::new())
-    }
-
-    /// The replication slots and transactional id prefixes of a job.
-    ///
-    /// # Errors
-    /// When the job cannot be planned.
-    fn external_resources(&self, _spec: &JobSpec) -> Result<Vec<ExternalResource>, PlanError> {
-        Ok(Vec::new())
-    }
-
-    /// Drops a slot, if it exists, in the database of the `source` slot, and with its credentials.
-    ///
-    /// # Errors
-    /// When the slot remains.
-    fn drop_slot(&self, _name: &str, _source: &ReplicationSlot) -> Result<(), String> {
-        Ok(())
-    }
-
-    /// Describes the rows that a job's input tables have discarded, by table name. `progress` is what the job's
-    /// previous version has read.
-    ///
-    /// # Errors
-    /// When the job cannot be planned, or an input cannot be reached.
-    fn input_gaps(
+    /// Watches the configuration documents that a running job reads, until the returned guard is dropped. The
+    /// outcome of each update is journaled.
+    fn follow_config(
         &self,
         _spec: &JobSpec,
-        _progress: Vec<SourceProgress>,
-    ) -> Result<BTreeMap<String, String>, PlanError> {
-        Ok(BTreeMap::new())
-    }
-
-    /// Describes why a job's sources cannot resume from their `progress`, because a change log has moved past it.
-    ///
-    /// # Errors
-    /// When the job cannot be planned, or an input cannot be reached.
-    fn lost_changes(
-        &self,
-        _spec: &JobSpec,
-        _progress: Vec<SourceProgress>,
-    ) -> Result<Option<String>, PlanError> {
-        Ok(None)
-    }
-
-    /// What a refresh job needs of shared readers.
-    ///
-    /// # Errors
-    /// When the job cannot be planned.
-    fn subscriptions(&self, _spec: &JobSpec) -> Result<Vec<SubscriptionRequest>, PlanError> {
-        Ok(Vec::new())
-    }
-
-    /// The statement that declares the source of a copy in the spec of a shared reader.
-    fn declare_copy(&self, _name: &str, _copy: &CopyDefinition, _connection: &Connection) -> String {
-        String::new()
-    }
-
-    /// The materialized tables that a job reads.
-    fn input_tables(&self, _spec: &JobSpec) -> Vec<TableName> {
-        Vec::new()
-    }
-
-    /// Adapts a materialized table to these definitions of the materialized tables that it reads. If they differ
-    /// from its job's, its columns and key are derived again.
-    ///
-    /// # Errors
-    /// When its query does not fit them.
-    fn adapt_to_inputs(&self, draft: TableDraft, _inputs: &[String]) -> Result<TableDraft, PlanError> {
-        Ok(draft)
-    }
-
-    /// Whether a job can keep running if the materialized tables that it reads get these definitions.
-    ///
-    /// # Errors
-    /// When the job cannot be planned.
-    fn can_read(&self, _spec: &JobSpec, _inputs: &[String]) -> Result<bool, PlanError> {
-        Ok(true)
-    }
-
-    /// Whether two statements that define a materialized table are equal except for their queries.
-    fn differ_only_in_query(&self, _old: &str, _new: &str) -> bool {
-        false
-    }
-
-    /// Plans and runs a write to a plain table, or a FLUSH.
-    ///
-    /// # Errors
-    /// When the statement is invalid, or fails.
-    fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, CodedError> {
-        Err("this cluster runs a compiled program, and has no tables".into())
-    }
-
-    /// Copies the rows of altered plain tables. Their predecessors stay locked until the result is dropped.
-    ///
-    /// # Errors
-    /// When a table is unavailable, or a row does not fit its new definition.
-    fn copy_rows(
-        &self,
-        _tables: Vec<(TableName, InheritedRows)>,
-        _host: &dyn TableHost,
-    ) -> Result<Box<dyn NewRows>, CodedError> {
-        Err("this cluster runs a compiled program, and has no tables".into())
-    }
-
-    /// Executes a client's planning step that needs the values of secrets, such as reading a table's columns.
-    ///
-    /// # Errors
-    /// When the request is invalid, or the external system fails.
-    fn inspect(&self, _request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
-        Err("this cluster runs a compiled program, and has no tables".into())
-    }
-
-    /// Creates the controller of a pipeline job; `None` if the cluster does not run SQL jobs.
-    fn pipeline_controller(&self) -> Option<Box<dyn PipelineController>> {
-        None
-    }
-
-    /// The server-side SQL console; `None` if the cluster does not run SQL jobs.
-    fn console(&self) -> Option<Arc<dyn SqlConsole>> {
-        None
-    }
-
-    /// Watches the configuration documents that a running job reads, until the returned guard is dropped.
-    /// The `name` and the `documents` are those of the job's plan. The outcome of each update is journaled.
-    fn follow(
-        &self,
-        _spec: &JobSpec,
-        _name: &str,
-        _documents: &BTreeSet<String>,
+        _plan: &JobPlan,
         _job: Reconfigurer,
         _journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
+        None
+    }
+
+    /// The services of a cluster that runs SQL jobs; `None` if it runs a compiled program.
+    fn sql(&self) -> Option<Arc<dyn SqlServices>> {
         None
     }
 }

@@ -1,7 +1,7 @@
 //! Encrypts (seals) passwords in SQL before they are stored in ZooKeeper or in anything derived from it.
 //!
 //! A JobManager that has a key (`STREAMKEEPER_SECRET_KEY`, or one passed at startup) encrypts, in every
-//! statement that it accepts, the values of [secret options](Planner::is_secret_option), the secrets in URL options
+//! statement that it accepts, the values of [secret options](ProcessPlanner::is_secret_option), the secrets in URL options
 //! (`http://user:…@host?code=…`), and the secret entries of `pipeline.global-job-parameters`. The process that plans
 //! the job decrypts them. Documents, REST responses and savepoints therefore contain only ciphertext, which
 //! clients pass on unchanged. A JobManager without a key rejects such statements. A reference to a secret is
@@ -24,7 +24,7 @@ use streamkeeper_diagnostics::sql_options::{
     OptionList, OptionOwner, SecretRule, is_secret_by_name, map_secrets, map_value,
 };
 
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 
 /// The fields of a pipeline's definition that hold connector options.
 const PIPELINE_OPTION_FIELDS: [&str; 2] = ["options", "table_properties"];
@@ -48,7 +48,7 @@ fn sealing_key() -> Option<&'static Key> {
 }
 
 /// Encrypts a job's secrets for storage. [`check_job`] tells whether that was possible.
-pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
+pub(crate) fn seal_job(mut spec: JobSpec, planner: &ProcessPlanner) -> JobSpec {
     if let Some(key) = sealing_key() {
         let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
         map_job_secrets(&mut spec, &rule, &|value| encrypt(key, value));
@@ -57,7 +57,7 @@ pub(crate) fn seal_job(mut spec: JobSpec, planner: &dyn Planner) -> JobSpec {
 }
 
 /// Rejects a job that still has a plaintext secret after [`seal_job`], or a reference that is not allowed.
-pub(crate) fn check_job(spec: &JobSpec, planner: &dyn Planner) -> Result<(), Error> {
+pub(crate) fn check_job(spec: &JobSpec, planner: &ProcessPlanner) -> Result<(), Error> {
     let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
     let problem = OnceCell::new();
     map_job_secrets(&mut spec.clone(), &rule, &|value| {
@@ -78,7 +78,7 @@ fn check_stored(secret: &str) -> Result<(), String> {
 }
 
 /// Encrypts the secrets in catalog changes for storage, and rejects the changes if that is impossible.
-pub(crate) fn seal_changes(changes: &mut [Change], planner: &dyn Planner) -> Result<(), Error> {
+pub(crate) fn seal_changes(changes: &mut [Change], planner: &ProcessPlanner) -> Result<(), Error> {
     let rule = |options: &OptionList, name: &str| planner.is_secret_option(options, name);
     let problem = OnceCell::new();
     let seal = |value: &str| {

@@ -478,7 +478,7 @@ fn start_job_manager(
     };
 
     let planner = planner(config, true);
-    let console = planner.console();
+    let console = planner.sql().map(|sql| sql.console());
     let job_manager = JobManager::start_with(options, cluster.placement(), planner).map_err(Error::failed)?;
     let alerts = Alerts::start(job_manager.handle(), alert_options).map_err(Error::failed)?;
 

@@ -13,7 +13,7 @@ use streamkeeper_coordination::catalog::{Catalog, CatalogStore, Change};
 use streamkeeper_zookeeper::{SpawnedTask, block_on, spawn};
 use tokio::sync::watch;
 
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 
 /// Delay before the catalog watch is re-established.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const MAX_JOURNALED_CHANGES: usize = 100;
 #[derive(Clone)]
 pub(super) struct CatalogCache {
     store: CatalogStore,
-    planner: Arc<dyn Planner>,
+    planner: Arc<ProcessPlanner>,
     snapshot: watch::Receiver<Option<CatalogSnapshot>>,
     _task: Arc<SpawnedTask>,
 }
@@ -41,7 +41,7 @@ struct CatalogSnapshot {
 }
 
 impl CatalogCache {
-    pub(super) fn start(cluster: &Cluster, planner: Arc<dyn Planner>, journal: Journal) -> Result<Self> {
+    pub(super) fn start(cluster: &Cluster, planner: Arc<ProcessPlanner>, journal: Journal) -> Result<Self> {
         let (sender, snapshot) = watch::channel(None);
         let task = spawn(watch_catalog(cluster.clone(), planner.clone(), journal, sender))?;
         Ok(Self { store: CatalogStore::new(cluster.clone()), planner, snapshot, _task: Arc::new(task) })
@@ -103,7 +103,7 @@ impl CatalogCache {
 
 async fn watch_catalog(
     cluster: Cluster,
-    planner: Arc<dyn Planner>,
+    planner: Arc<ProcessPlanner>,
     journal: Journal,
     sender: watch::Sender<Option<CatalogSnapshot>>,
 ) {

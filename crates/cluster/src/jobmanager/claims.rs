@@ -34,9 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each failed attempt means that a concurrent submission has succeeded.
 const MAX_STORE_ATTEMPTS: usize = 100;
 
-/// Only a script that contains one of these words can have an external resource. Others are not planned again.
-const RESOURCE_WORDS: [&str; 2] = ["kafka", "postgres"];
-
 /// What a job must not share with another live job.
 #[derive(Default)]
 pub(super) struct Claims {
@@ -147,10 +144,6 @@ fn is_set(spec: &JobSpec, key: &str) -> bool {
     spec.configuration.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
-fn mentions(spec: &JobSpec, word: &str) -> bool {
-    spec.statements.iter().any(|statement| statement.contains(word))
-}
-
 impl JobManagerHandle {
     /// All claims of a planned job.
     pub(super) fn claims_of(&self, spec: &JobSpec, plan: &JobPlan) -> Result<Claims> {
@@ -160,10 +153,7 @@ impl JobManagerHandle {
             return Ok(claims);
         }
 
-        if RESOURCE_WORDS.iter().any(|word| mentions(spec, word)) {
-            let resources = self.planner.external_resources(spec);
-            claims.resources = resources.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
-        }
+        claims.resources.clone_from(&plan.resources);
         let sinks = Vec::from_iter(external_sinks(plan).cloned());
         if !sinks.is_empty() {
             claims.restore_path = spec.configuration.get(RECOVERY_PATH).cloned();
@@ -191,9 +181,11 @@ impl JobManagerHandle {
         for spec in specs {
             let job = JobId::random();
             let _deletion_guard = self.files().block_deletion();
-            let (mut spec, _) = self.complete_submission(spec, &|| None)?;
+            let (mut spec, _) = self.complete_submission(spec)?;
             // A job may need a table that the script has yet to create. Its own submission reports any other error.
-            let Ok(plan) = self.plan_submission(&mut spec, || None) else { continue };
+            let planned =
+                self.settle_defaults(&mut spec, None).and_then(|()| self.plan_submission(&mut spec, None));
+            let Ok(plan) = planned else { continue };
             let claims = self.claims_of(&spec, &plan)?;
 
             for earlier in unbounded_specs.iter().filter(|earlier| !self.repeats(&spec, earlier)) {
@@ -285,17 +277,18 @@ impl JobManagerHandle {
         next: &JobSpec,
         plan: &JobPlan,
     ) -> Result<()> {
-        // A pipeline's definition determines its claims, and finding them takes another plan.
+        // A pipeline's definition determines its claims.
         if has_same_definition(current, next) {
             return Ok(());
         }
 
         let Claims { name, mut resources, mut sinks, .. } = self.claims_of(next, plan)?;
         // Jobs that an earlier release has accepted may share a claim already.
-        resources.retain(|resource| {
-            let quoted = resource.value.as_ref().map(|value| format!("'{value}'"));
-            quoted.is_some_and(|quoted| !mentions(current, &quoted))
-        });
+        resources.retain(|resource| resource.value.is_some());
+        if !resources.is_empty() {
+            let owned = self.resources_of(current);
+            resources.retain(|resource| !owned.contains(resource));
+        }
         let name = name.filter(|name| current.given_name() != Some(name));
         sinks.retain(|_| next.name != current.name);
         let claims = Claims { name, resources, sinks, ..Claims::default() };
@@ -394,23 +387,23 @@ impl JobManagerHandle {
         resource.map(Conflict::Resource)
     }
 
+    /// The resources of a stored job. One that can no longer be planned must not block its repair, or other jobs.
+    fn resources_of(&self, stored: &JobSpec) -> Vec<ExternalResource> {
+        self.planner.plan(stored).map(|plan| plan.resources).unwrap_or_else(|error| {
+            warn!(NoEffect, "cannot determine the slots and prefixes of job {}: {error}", stored.name);
+            Vec::new()
+        })
+    }
+
     /// A resource of both jobs. One that the user has chosen takes precedence.
     fn shared_resource(&self, spec: &JobSpec, claims: &Claims, theirs: &JobSpec) -> Option<ExternalResource> {
-        let may_share = |resource: &ExternalResource| match &resource.value {
-            Some(value) => mentions(theirs, value),
-            None => spec.statements == theirs.statements,
-        };
+        let may_share =
+            |resource: &ExternalResource| resource.value.is_some() || spec.statements == theirs.statements;
         if !claims.resources.iter().any(may_share) {
             return None;
         }
 
-        let used = self.planner.external_resources(theirs).unwrap_or_else(|error| {
-            warn!(
-                NoEffect,
-                "cannot compare the slots and prefixes of jobs {} and {}: {error}", spec.name, theirs.name
-            );
-            Vec::new()
-        });
+        let used = self.resources_of(theirs);
         let is_used =
             |ours: &&ExternalResource| used.iter().any(|other| other.description == ours.description);
         claims.resources.iter().filter(is_used).max_by_key(|resource| resource.value.is_some()).cloned()

@@ -3,12 +3,14 @@
 //! Invariant: the interval is written into the spec. Processes of every release therefore plan the same graph,
 //! and a spec that an earlier release stored keeps its graph.
 
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
 use streamkeeper_dataflow::data::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::max_parallelism;
 
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 use crate::spec_details::duration_setting;
 
 /// Whether a spec leaves its checkpoint interval to the cluster.
@@ -16,36 +18,53 @@ pub(super) fn is_unset(spec: &JobSpec) -> bool {
     !spec.configuration.contains_key(CHECKPOINT_INTERVAL)
 }
 
-/// Sets the default interval, unless the job is bounded, is a query, or has an interval already.
-pub(super) fn apply(planner: &dyn Planner, spec: &mut JobSpec) {
+/// The default interval, if it applies to the spec.
+fn default_interval(spec: &JobSpec) -> Option<String> {
     let interval = duration_setting(spec, DEFAULT_CHECKPOINT_INTERVAL);
-    if !is_unset(spec) || interval.is_zero() || spec.role().is_query() {
-        return;
-    }
-    let interval = format!("{} ms", interval.as_millis());
+    let applies = is_unset(spec) && !interval.is_zero() && !spec.role().is_query();
+    applies.then(|| format!("{} ms", interval.as_millis()))
+}
 
-    // Plan with the interval, because some jobs are valid only with checkpoints. The number of key groups is not
-    // derived yet, and must not limit the parallelism.
-    let mut probe = spec.clone();
-    probe.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval.clone());
-    probe
+/// The spec with which a job is planned before its defaults are chosen. It has the interval, because some jobs are
+/// valid only with checkpoints, and its number of key groups does not limit the parallelism.
+pub(super) fn trial_spec(spec: &JobSpec) -> JobSpec {
+    let mut trial = spec.clone();
+    if let Some(interval) = default_interval(spec) {
+        trial.configuration.insert(DEFAULT_CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+        trial.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
+    }
+    trial
         .configuration
         .entry(max_parallelism::KEY.to_owned())
         .or_insert_with(|| MAX_MAX_PARALLELISM.to_string());
+    trial
+}
 
-    let graph = planner.plan(&probe).ok().map(|plan| plan.graph);
-    if graph.as_ref().is_some_and(|graph| graph.needs_early_checkpoints() && graph.results.is_none()) {
+/// Sets the default interval, unless the job is bounded, is a query, or has an interval already.
+///
+/// # Errors
+/// When the job cannot be planned. The spec then has the interval, like that of most running jobs.
+pub(super) fn apply(planner: &ProcessPlanner, spec: &mut JobSpec) -> Result<()> {
+    let Some(interval) = default_interval(spec) else { return Ok(()) };
+    if planner.known_plan(spec).is_some_and(|plan| is_exempt(&plan.graph)) {
+        return Ok(());
+    }
+    let trial = trial_spec(spec);
+    spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+    let graph = planner.plan(&trial).map_err(|error| Error::invalid_job(spec.name.clone(), error))?.graph;
+
+    if is_exempt(&graph) {
+        spec.configuration.remove(CHECKPOINT_INTERVAL);
+        planner.discard_draft(&trial);
+    } else if graph.needs_early_checkpoints() {
         // The same value under both keys shows that the user has not chosen the interval.
-        spec.configuration.insert(DEFAULT_CHECKPOINT_INTERVAL.to_owned(), interval.clone());
-        spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
-        return;
+        spec.configuration.insert(DEFAULT_CHECKPOINT_INTERVAL.to_owned(), interval);
     }
+    Ok(())
+}
 
-    // A job that commits its output at checkpoints has a shorter implied interval. The caller reports a planning
-    // error, unless that was transient, so the job then gets the interval too.
-    let is_exempt = graph
-        .is_some_and(|graph| !graph.is_unbounded() || graph.results.is_some() || graph.needs_checkpoints());
-    if !is_exempt {
-        spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
-    }
+/// Whether a job gets no default interval. One that commits its output at checkpoints has a shorter implied interval.
+fn is_exempt(graph: &JobGraph) -> bool {
+    let has_implied_interval = graph.needs_checkpoints() && !graph.needs_early_checkpoints();
+    !graph.is_unbounded() || graph.results.is_some() || has_implied_interval
 }

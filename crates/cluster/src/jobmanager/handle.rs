@@ -26,7 +26,7 @@ use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::job::{check_not_drained, check_restorable_from};
 use streamkeeper_dataflow::snapshot::plan::PlanRecord;
-use streamkeeper_diagnostics::CodedError;
+use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::abandoned;
@@ -49,7 +49,8 @@ use crate::chain_owner::ChainOwner;
 use crate::job_files::ChunkStore;
 use crate::job_files::content::PackedFile;
 use crate::plan_version;
-use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
+use crate::planner::{JobCheckpointLocation, JobPlan};
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::sealed;
@@ -62,7 +63,7 @@ use crate::tables::directory::TableDirectory;
 pub struct JobManagerHandle {
     id: String,
     cluster: Cluster,
-    pub(super) planner: Arc<dyn Planner>,
+    pub(super) planner: Arc<ProcessPlanner>,
     events: Sender<Event>,
     catalog: CatalogCache,
     journal: Journal,
@@ -126,11 +127,16 @@ impl<'a> Sinks<'a> {
     }
 }
 
+fn restore_path(spec: &JobSpec) -> Option<PathBuf> {
+    // Planning reports an invalid path.
+    parse_directory(spec.configuration.get(RECOVERY_PATH)?).ok()
+}
+
 impl JobManagerHandle {
     pub(super) fn new(
         id: String,
         cluster: Cluster,
-        planner: Arc<dyn Planner>,
+        planner: Arc<ProcessPlanner>,
         events: Sender<Event>,
         catalog: CatalogCache,
         journal: Journal,
@@ -210,17 +216,18 @@ impl JobManagerHandle {
     /// Like [`Self::submit_job`], but a refusal has no remedies.
     pub(super) fn try_submission(&self, job: JobId, spec: JobSpec, sinks: Sinks<'_>) -> Result<Submitted> {
         let store = JobStore::new(self.cluster.clone());
-        let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
+        let existing = self.stored_spec(job)?;
         let _deletion_guard = self.files().block_deletion();
-        let (mut spec, local_files) = self.complete_submission(spec, &existing)?;
+        let (mut spec, local_files) = self.complete_submission(spec)?;
+        let settled = self.settle_defaults(&mut spec, existing.as_ref());
         // The savepoint from which the running job has started may be gone, and the planning needs it.
         let claims = Claims::of_spec(&spec).replacing(sinks.replaced_jobs());
         if let Some(running) = self.check_claims(job, &spec, &claims)? {
             return Ok(Submitted::repetition_of(running));
         }
-        let planned = self.plan_submission(&mut spec, existing);
+        settled?;
+        let plan = self.plan_submission(&mut spec, existing.as_ref())?;
         let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
-        let plan = planned.map_err(|error| Error::invalid_job(spec.name.clone(), error))?;
         let JobPlan { graph, settings, .. } = &plan;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
 
@@ -229,11 +236,9 @@ impl JobManagerHandle {
             && settings.recovery_path.is_none()
             && let Some(info) = graph.plan_info()
             && let Err(error) = PlanRecord::default().moved_to(info.record.version)
+            && self.read_job_documents(job)?.is_none()
         {
-            match block_on(store.get(&job.to_string())) {
-                Err(CoordinationError::NoJob { .. }) => return Err(fail(error.to_string())),
-                found => drop(found?),
-            }
+            return Err(fail(error.to_string()));
         }
 
         let resets_event_time = event_time_reset(&spec).is_some();
@@ -243,7 +248,7 @@ impl JobManagerHandle {
                 .map_err(|error| error.to_string())
                 .and_then(|()| if settings.claim { check_claim(&store, path) } else { Ok(()) })
             // An existing job may already have claimed and deleted its savepoint.
-            && block_on(store.get(&job.to_string())).is_err()
+            && self.read_job_documents(job)?.is_none()
         {
             return Err(match state_refusal(&plan, path) {
                 Some(refusal) => Error::refused_job(spec.name, refusal),
@@ -252,7 +257,8 @@ impl JobManagerHandle {
         }
 
         if let (Sinks::Abandoned, Some(path)) = (sinks, &settings.recovery_path) {
-            abandoned::end_job(graph, path).map_err(|error| fail(error.to_string()))?;
+            let ending = self.planner.take_plan(&spec).map_err(|error| fail(error.to_string()))?;
+            abandoned::end_job(&ending.graph, path).map_err(|error| fail(error.to_string()))?;
         }
 
         // The decision on a restored job has the more precise refusal: it names the sink that is still written.
@@ -283,7 +289,7 @@ impl JobManagerHandle {
             Ok((running, _)) if running != job => return Ok(Submitted::repetition_of(running)),
             // The stored spec may be the same, but encrypted with another key or not at all.
             Err(Error::Coordination(CoordinationError::JobExists { .. }))
-                if self.is_already_submitted(&store, job, &spec) =>
+                if self.stored_spec(job)?.is_some_and(|stored| sealed::is_same_job(&stored, &spec)) =>
             {
                 SubmitOutcome::AlreadyThere
             }
@@ -300,65 +306,71 @@ impl JobManagerHandle {
         Ok(Submitted { job, outcome, warnings })
     }
 
-    /// Adds the cluster's settings and the job's files to a submitted spec. `existing` reads the stored job of its
-    /// id. Also returns the files that were read on this host.
-    pub(super) fn complete_submission(
-        &self,
-        spec: JobSpec,
-        existing: &dyn Fn() -> Option<JobSpec>,
-    ) -> Result<(JobSpec, Vec<PackedFile>)> {
+    /// The spec of a job that has not ended.
+    fn stored_spec(&self, job: JobId) -> Result<Option<JobSpec>> {
+        Ok(self.read_job_documents(job)?.and_then(|documents| documents.spec).map(|spec| spec.value))
+    }
+
+    /// Adds the cluster's settings and the job's files to a submitted spec. Also returns the files that were read on
+    /// this host.
+    pub(super) fn complete_submission(&self, spec: JobSpec) -> Result<(JobSpec, Vec<PackedFile>)> {
         let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
         sealed::check_job(&spec, self.planner())?;
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, None)?;
-
         plan_version::store_initial(&mut spec, pinned_plan);
-        // A repeated submission must equal the stored one, which an earlier release may have accepted.
-        if default_interval::is_unset(&spec)
-            && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
-        {
-            default_interval::apply(&*self.planner, &mut spec);
-        }
         Ok((spec, local_files))
     }
 
-    /// Plans a submitted job with the plan version that its restored state requires, and stores the plan in
-    /// the spec.
-    pub(super) fn plan_submission(
-        &self,
-        spec: &mut JobSpec,
-        existing: impl Fn() -> Option<JobSpec>,
-    ) -> std::result::Result<JobPlan, CodedError> {
-        let planner = &*self.planner;
-        let mut planned = key_groups::plan_submission(planner, spec, &existing);
-        // Prefer the plan's restore path, because the job's statements can set it too.
-        let path = match &planned {
-            Ok(plan) => plan.settings.recovery_path.clone(),
-            Err(_) => spec.configuration.get(RECOVERY_PATH).and_then(|path| parse_directory(path).ok()),
-        };
-        if plan_version::is_versioned(spec) && plan_version::pinned(spec).is_none() {
-            let state_plan = match (existing(), path) {
-                // An existing job no longer needs the savepoint that it started from.
-                (Some(stored), _) => Some(plan_version::plan_record(&stored)),
-                (None, Some(path)) => plan_version::plan_at_path(planner, spec, &path)?,
-                (None, None) => Some(PlanRecord::default()),
-            };
-            if let Some(state_plan) = state_plan
-                && plan_version::inherit(spec, &state_plan).map_err(|error| error.to_string())?
-            {
-                planned = key_groups::plan_submission(planner, spec, &existing);
-            }
+    /// Chooses the plan version and the checkpoint interval of a submitted job. `existing` is the stored job of its
+    /// id. Even after an error, the spec can be compared with those of running jobs.
+    pub(super) fn settle_defaults(&self, spec: &mut JobSpec, existing: Option<&JobSpec>) -> Result<()> {
+        let inherited = self.inherit_plan(spec, existing, restore_path(spec).as_deref());
+        // A repeated submission must equal the stored one, which an earlier release may have accepted.
+        if existing.is_some_and(default_interval::is_unset) {
+            return inherited;
         }
-
-        let planned = planned?;
-        plan_version::store_planned(spec, &planned.graph);
-        Ok(planned)
+        inherited.and(default_interval::apply(&self.planner, spec))
     }
 
-    fn is_already_submitted(&self, store: &JobStore, job: JobId, spec: &JobSpec) -> bool {
-        let stored = block_on(store.get(&job.to_string())).ok().and_then(|job| job.spec);
-        stored.is_some_and(|stored| sealed::is_same_job(&stored.value, spec))
+    /// Gives a submitted job the plan version and the decisions that its state requires.
+    fn inherit_plan(
+        &self,
+        spec: &mut JobSpec,
+        existing: Option<&JobSpec>,
+        path: Option<&Path>,
+    ) -> Result<()> {
+        if !plan_version::is_versioned(spec) || plan_version::pinned(spec).is_some() {
+            return Ok(());
+        }
+        let name = spec.name.clone();
+        let state_plan = match (existing, path) {
+            // An existing job no longer needs the savepoint that it started from.
+            (Some(stored), _) => Some(plan_version::plan_record(stored)),
+            (None, Some(path)) => {
+                plan_version::plan_at_path(&self.planner, &default_interval::trial_spec(spec), path)
+                    .map_err(|error| Error::invalid_job(name.clone(), error))?
+            }
+            (None, None) => Some(PlanRecord::default()),
+        };
+        let Some(state_plan) = state_plan else { return Ok(()) };
+        plan_version::inherit(spec, &state_plan).map_err(|error| Error::invalid_job(name, error.to_string()))
+    }
+
+    /// Plans a submitted job whose defaults are settled, and stores the decisions in the spec.
+    pub(super) fn plan_submission(&self, spec: &mut JobSpec, existing: Option<&JobSpec>) -> Result<JobPlan> {
+        let name = spec.name.clone();
+        let invalid = |error| Error::invalid_job(name.clone(), error);
+        let mut plan = key_groups::plan_submission(&self.planner, spec, existing).map_err(invalid)?;
+        // The job's statements can set another restore path.
+        if plan.settings.recovery_path != restore_path(spec) {
+            self.inherit_plan(spec, existing, plan.settings.recovery_path.as_deref())?;
+            plan = key_groups::plan_submission(&self.planner, spec, existing).map_err(invalid)?;
+        }
+        self.planner.read_config(spec, &plan).map_err(|error| invalid(error.reason))?;
+        plan_version::store_planned(spec, &plan.graph);
+        Ok(plan)
     }
 
     /// Requests a job's cancellation. Returns once the request is stored.
@@ -433,16 +445,16 @@ impl JobManagerHandle {
         Ok(results.filter_map(|result| stop_savepoint::load(&result.value)).map(|stop| stop.path).collect())
     }
 
-    pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_queryable::TableName> {
-        self.planner.input_tables(spec)
+    pub(super) fn input_tables(&self, spec: &JobSpec) -> Result<Vec<TableName>> {
+        self.planner.input_tables(spec).map_err(|error| Error::invalid_job(spec.name.clone(), error))
     }
 
     pub(super) fn directory(&self) -> &TableDirectory {
         &self.services.directory
     }
 
-    pub(crate) fn planner(&self) -> &dyn Planner {
-        &*self.planner
+    pub(crate) fn planner(&self) -> &ProcessPlanner {
+        &self.planner
     }
 
     pub(crate) fn files(&self) -> &ChunkStore {

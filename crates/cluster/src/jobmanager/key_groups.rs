@@ -8,19 +8,20 @@ use streamkeeper_dataflow::data::key_group::{DEFAULT_MAX_PARALLELISM, MAX_MAX_PA
 use streamkeeper_dataflow::job::max_parallelism::{KEY, derive};
 use streamkeeper_diagnostics::CodedError;
 
-use crate::planner::{JobPlan, Planner};
+use crate::planner::JobPlan;
+use crate::process_planner::ProcessPlanner;
 
 /// Plans a job that is being submitted, and derives its number of key groups if it sets none.
 ///
-/// `existing` returns the spec that is already stored under the job's id. A repeated submission reuses that
+/// `existing` is the spec that is already stored under the job's id. A repeated submission reuses that
 /// spec's number of key groups, so that both specs are equal.
 ///
 /// # Errors
 /// Why the job cannot be planned.
 pub(super) fn plan_submission(
-    planner: &dyn Planner,
+    planner: &ProcessPlanner,
     spec: &mut JobSpec,
-    existing: impl FnOnce() -> Option<JobSpec>,
+    existing: Option<&JobSpec>,
 ) -> Result<JobPlan, CodedError> {
     if spec.configuration.contains_key(KEY) {
         return Ok(planner.plan(spec)?);
@@ -37,7 +38,7 @@ pub(super) fn plan_submission(
     let restore_from = plan.settings.recovery_path.as_deref();
     let mut key_groups = derive(&plan.graph, restore_from);
     if (key_groups != DEFAULT_MAX_PARALLELISM || restore_from.is_some())
-        && let Some(existing) = existing()
+        && let Some(existing) = existing
     {
         let stored = existing.configuration.get(KEY).and_then(|value| value.trim().parse().ok());
         key_groups = stored.unwrap_or(DEFAULT_MAX_PARALLELISM);

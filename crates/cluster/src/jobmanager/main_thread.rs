@@ -27,7 +27,7 @@ use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::standby::Standby;
 use super::watches::JobManagerWatches;
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, PeerRole};
@@ -53,7 +53,7 @@ pub(super) struct MainThreadOptions {
 
 pub(super) struct MainThread {
     options: MainThreadOptions,
-    planner: Arc<dyn Planner>,
+    planner: Arc<ProcessPlanner>,
     events: Sender<Event>,
     leader_epoch: LeaderEpoch,
     watches: JobManagerWatches,
@@ -80,7 +80,7 @@ pub(super) struct MainThread {
 impl MainThread {
     pub(super) fn new(
         options: MainThreadOptions,
-        planner: Arc<dyn Planner>,
+        planner: Arc<ProcessPlanner>,
         events: Sender<Event>,
         leader_epoch: LeaderEpoch,
         watches: JobManagerWatches,

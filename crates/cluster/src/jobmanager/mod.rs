@@ -63,6 +63,7 @@ mod leader_store;
 mod main_thread;
 mod masters;
 mod names;
+mod orphaned_queries;
 mod overview;
 mod periodic_task;
 mod pipeline_registry;
@@ -122,10 +123,10 @@ pub use self::table_status::{TableReport, TableStatus};
 use self::table_supervisor::TableSupervisor;
 use crate::cluster_key::ClusterKey;
 use crate::gc;
-use crate::isolated_planning::IsolatedPlanner;
 use crate::job_files::ChunkStore;
 use crate::planner::Planner;
 use crate::ports::listen_on_first_free;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::server::{InProcessServer, Server};
 use crate::rpc::stream::RpcTls;
@@ -232,7 +233,8 @@ impl JobManager {
         placement: PlacementOptions,
         planner: Arc<dyn Planner>,
     ) -> Result<Self> {
-        let planner = IsolatedPlanner::planner(planner);
+        let planner = ProcessPlanner::new(planner);
+        planner.expire_drafts()?;
         let id = format!("{}-{}", options.name, incarnation());
         let journal = Journal::start(&id, options.journal.as_ref())?;
         let (events, inbox) = mpsc::channel();
@@ -330,6 +332,12 @@ impl JobManager {
             "cannot mark a table as stale",
             table_outages::CHECK_INTERVAL,
             move |handle| outages.check(handle),
+        )?;
+        let mut queries = orphaned_queries::OrphanedQueries::default();
+        periodic_tasks.start(
+            "cannot cancel an orphaned query",
+            orphaned_queries::CHECK_INTERVAL,
+            move |handle| queries.check(handle),
         )?;
         let mut supervisor = TableSupervisor::default();
         periodic_tasks.start(

@@ -121,7 +121,7 @@ impl JobManagerHandle {
 
     /// Checks a live job until it ends, or a failed job until one check has succeeded.
     fn follow_pipeline(&self, job: JobId, has_failed: bool) {
-        let Some(mut controller) = self.planner().pipeline_controller() else { return };
+        let Ok(mut controller) = self.planner().sql().map(|sql| sql.pipeline_controller()) else { return };
         let entry = self.pipelines.entry(job);
         let mut delay = Duration::ZERO;
         while matches!(self.leadership(), Ok((true, _)))
@@ -302,7 +302,9 @@ impl JobManagerHandle {
         }
 
         let spec = self.spec_of(job)?.filter(is_pipeline);
-        let (Some(spec), Some(mut controller)) = (spec, self.planner().pipeline_controller()) else {
+        let (Some(spec), Ok(mut controller)) =
+            (spec, self.planner().sql().map(|sql| sql.pipeline_controller()))
+        else {
             let reason = "it was not started from a pipeline, or its script was not retained".to_owned();
             return Err(Error::invalid_job(job.to_string(), reason));
         };

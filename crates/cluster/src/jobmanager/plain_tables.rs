@@ -70,7 +70,9 @@ impl JobManagerHandle {
 
         // A short write would commit before it notices a cancellation that preceded it.
         let admitted = check_cancelled().and_then(|()| Ok(self.admit_files(&mut spec, None)?));
-        let written = admitted.and_then(|_| self.planner().write(&spec, &*self.table_host(check_cancelled)));
+        let written = admitted.and_then(|_| {
+            self.planner().sql()?.write(&crate::sealed::open_job(&spec)?, &*self.table_host(check_cancelled))
+        });
         let created_table = match spec.role() {
             JobRole::Write { creates } => creates.as_ref().map(crate::tables::table_name),
             _ => None,

@@ -117,7 +117,7 @@ impl JobManagerHandle {
                 continue;
             };
             let rebuilt_inputs =
-                self.input_tables(&spec).into_iter().filter(|table| preview.rebuilt.contains(table));
+                self.input_tables(&spec)?.into_iter().filter(|table| preview.rebuilt.contains(table));
             let inputs = Vec::from_iter(rebuilt_inputs.filter_map(|table| definitions.get(&table).cloned()));
             let unplannable = |error| Error::invalid_job(spec.name.clone(), error);
             if !inputs.is_empty() && !self.planner().can_read(&spec, &inputs).map_err(unplannable)? {

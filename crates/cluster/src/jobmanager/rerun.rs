@@ -140,7 +140,7 @@ impl JobManagerHandle {
             let fail = |reason: String| Error::invalid_job(spec.name.clone(), reason);
             let storage = CheckpointStorage::directory(&point.directory, &point.chain_id);
             let storage = storage.map_err(|error| fail(error.to_string()))?;
-            let plan_current = || Ok(self.planner.plan(current)?.graph);
+            let plan_current = || Ok(self.planner.take_plan(current)?.graph);
             pending_output::commit(&storage, point.checkpoint, graph, &plan_current, FirstCommitter::Next)
                 .map_err(fail)?;
         }
@@ -205,7 +205,7 @@ impl JobManagerHandle {
             (None, _) => {}
             (Some(current), None) => inherit_restore_path(&mut spec, current),
             (Some(_), Some(_)) => {
-                default_interval::apply(self.planner(), &mut spec);
+                default_interval::apply(self.planner(), &mut spec)?;
                 let next = self
                     .planner
                     .plan(&spec)

@@ -30,7 +30,7 @@ impl JobManagerHandle {
         if spec.kind != JobKind::Sql || plain::table_of(spec).is_some() {
             return Ok(Vec::new());
         }
-        let slots = self.planner.replication_slots(spec);
+        let slots = self.planner.plan(spec).map(|plan| plan.slots);
         slots.map_err(|error| Error::invalid_job(spec.name.clone(), error))
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: nothing is released while the job runs, or while its table's current job may resume from those
 //! slots.
 
-use streamkeeper_cluster_common::error::Result;
+use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::intents::IntentKind;
@@ -31,7 +31,7 @@ impl JobManagerHandle {
     pub(super) fn release_sources(&self, table: &TableName, job: JobId, spec: Result<Option<JobSpec>>) {
         let released = spec.and_then(|spec| match spec {
             Some(spec) if self.is_retired(table, job, generation::of(&spec), spec.submitted_ms)? => {
-                Ok(self.planner.release(&spec))
+                self.planner.release(&spec).map_err(|error| Error::invalid_job(spec.name.clone(), error))
             }
             _ => Ok(Vec::new()),
         });

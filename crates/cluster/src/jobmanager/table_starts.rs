@@ -25,10 +25,10 @@ use super::documents::desired::UpgradeRequest;
 use super::handle::JobManagerHandle;
 use super::remedies::{options_of, with_options};
 use super::tables::{has_rows, table_error};
-use crate::planner::Planner;
-use crate::planner::TableDraft;
+use crate::process_planner::ProcessPlanner;
 use crate::sealed;
 use crate::spec_equality::has_same_version;
+use crate::sql_services::TableDraft;
 use crate::tables::rebuilds::TableGraph;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, is_materialized, subscriptions,
@@ -203,7 +203,7 @@ fn change_of<'a>(changes: &'a [Change], table: &TableName) -> Option<(usize, Opt
 }
 
 /// The requests for the jobs of materialized tables.
-fn requests_in(changes: &[Change], planner: &dyn Planner) -> BTreeMap<TableName, RefreshRequest> {
+fn requests_in(changes: &[Change], planner: &ProcessPlanner) -> BTreeMap<TableName, RefreshRequest> {
     let request_in = |change: &Change| {
         let Change::Object { database, object, content: Some(content), .. } = change else { return None };
         let mut request =
@@ -324,8 +324,10 @@ impl JobManagerHandle {
         }
 
         let catalog = self.catalog()?;
-        let requested_inputs =
-            requests.iter().map(|(name, request)| (name.clone(), self.input_tables(&request.spec))).collect();
+        let requested_inputs = requests
+            .iter()
+            .map(|(name, request)| Ok((name.clone(), self.input_tables(&request.spec)?)))
+            .collect::<Result<_>>()?;
         let order = TableGraph::of(&catalog).rebuild_order(&requested_inputs);
         let mut inputs = BTreeMap::new();
         for (database, name, object) in
@@ -481,8 +483,8 @@ impl Decider<'_> {
         }
 
         let (verdict, draft) = self.verdict(table, &in_place, definition, self.choice())?;
-        let follows_input = self.has_changed_input(&draft.spec)
-            || table.details.next.is_some() && !self.input_jobs(&draft.spec).is_empty();
+        let follows_input = self.has_changed_input(&draft.spec)?
+            || table.details.next.is_some() && !self.input_jobs(&draft.spec)?.is_empty();
         let continues = verdict == Verdict::Continue
             && (!follows_input || stays_suspended || !self.must_rebuild_dependent(table, &draft.spec)?);
         if !continues {
@@ -527,7 +529,7 @@ impl Decider<'_> {
             documents.spec.is_some_and(|pending| pending.value.statements == draft.spec.statements);
         Ok(is_same_job
             && draft.definition == next.definition.statement
-            && self.input_jobs(&draft.spec) == next.input_jobs
+            && self.input_jobs(&draft.spec)? == next.input_jobs
             && self.handle.table_verdict(job, &mut draft.spec, Choice::Automatic, None)? == Verdict::Continue)
     }
 
@@ -567,7 +569,10 @@ impl Decider<'_> {
             return self.decide_pending_dependent(table, next, pending, definition);
         }
 
-        let Some(spec) = table.spec().filter(|spec| self.has_changed_input(spec)) else { return Ok(None) };
+        let Some(spec) = table.spec() else { return Ok(None) };
+        if !self.has_changed_input(&spec)? {
+            return Ok(None);
+        }
         let draft = self.adapt(table, spec, definition)?;
         // RESUME rebuilds a suspended or cancelled table if it must.
         if table.is_suspended() || !table.is_live() || !self.must_rebuild_dependent(table, &draft.spec)? {
@@ -584,8 +589,8 @@ impl Decider<'_> {
         pending: JobSpec,
         definition: &str,
     ) -> Result<Option<Decision>> {
-        let has_changed_input = self.has_changed_input(&pending);
-        let input_jobs = self.input_jobs(&pending);
+        let has_changed_input = self.has_changed_input(&pending)?;
+        let input_jobs = self.input_jobs(&pending)?;
         if !has_changed_input && next.input_jobs.iter().all(|job| input_jobs.contains(job)) {
             return Ok(None);
         }
@@ -624,7 +629,7 @@ impl Decider<'_> {
         let Verdict::Refuse(reason) = verdict else { return Ok(true) };
 
         let name = &table.name;
-        let definitions = self.input_definitions(&current);
+        let definitions = self.input_definitions(&current)?;
         if self.handle.planner.can_read(&current, &definitions).map_err(|error| table_error(name, error))? {
             self.notices.push(format!(
                 "materialized table `{name}` keeps its state, and reads the changed rows after the switch: {reason}"
@@ -653,7 +658,7 @@ impl Decider<'_> {
             if spec.role().is_table()
                 || spec.role().is_query()
                 || self.ignored_jobs.iter().any(|ignored| ignored == id)
-                || !self.handle.input_tables(spec).contains(name)
+                || !self.handle.input_tables(spec)?.contains(name)
             {
                 continue;
             }
@@ -748,7 +753,7 @@ impl Decider<'_> {
         }
 
         // The job starts before the catalog names the inputs' new jobs, and must not read their old ones.
-        let inputs = self.inputs_of(&spec).into_iter();
+        let inputs = self.inputs_of(&spec)?.into_iter();
         spec.details.input_jobs =
             inputs.filter_map(|input| input.new_job.clone().or(input.replacement.clone())).collect();
 
@@ -756,7 +761,7 @@ impl Decider<'_> {
         spec.details.predecessor = table.job().map(|job| job.to_string());
 
         // If the inputs' replacements are abandoned, the table needs its old job.
-        let awaited_jobs = self.input_jobs(&spec);
+        let awaited_jobs = self.input_jobs(&spec)?;
         let is_pending =
             table.documents.as_ref().is_some_and(has_rows) || table.is_live() && !awaited_jobs.is_empty();
         let start = TableStart::Rebuild {
@@ -769,7 +774,7 @@ impl Decider<'_> {
 
     /// Plans a table for the definitions that its inputs have after the change.
     fn adapt(&self, table: &StoredTable, spec: JobSpec, definition: &str) -> Result<TableDraft> {
-        let inputs = self.input_definitions(&spec);
+        let inputs = self.input_definitions(&spec)?;
         let draft = TableDraft { spec, definition: definition.to_owned() };
         if inputs.is_empty() {
             return Ok(draft);
@@ -787,21 +792,21 @@ impl Decider<'_> {
         })
     }
 
-    fn inputs_of(&self, spec: &JobSpec) -> Vec<&Input> {
-        let mut names = self.handle.input_tables(spec);
+    fn inputs_of(&self, spec: &JobSpec) -> Result<Vec<&Input>> {
+        let mut names = self.handle.input_tables(spec)?;
         names.sort();
-        names.iter().filter_map(|name| self.inputs.get(name)).collect()
+        Ok(names.iter().filter_map(|name| self.inputs.get(name)).collect())
     }
 
-    fn has_changed_input(&self, spec: &JobSpec) -> bool {
-        self.inputs_of(spec).iter().any(|input| input.is_changed)
+    fn has_changed_input(&self, spec: &JobSpec) -> Result<bool> {
+        Ok(self.inputs_of(spec)?.iter().any(|input| input.is_changed))
     }
 
-    fn input_definitions(&self, spec: &JobSpec) -> Vec<String> {
-        self.inputs_of(spec).iter().map(|input| input.definition.clone()).collect()
+    fn input_definitions(&self, spec: &JobSpec) -> Result<Vec<String>> {
+        Ok(self.inputs_of(spec)?.iter().map(|input| input.definition.clone()).collect())
     }
 
-    fn input_jobs(&self, spec: &JobSpec) -> Vec<String> {
-        self.inputs_of(spec).iter().filter_map(|input| input.replacement.clone()).collect()
+    fn input_jobs(&self, spec: &JobSpec) -> Result<Vec<String>> {
+        Ok(self.inputs_of(spec)?.iter().filter_map(|input| input.replacement.clone()).collect())
     }
 }

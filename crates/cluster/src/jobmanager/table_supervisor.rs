@@ -94,7 +94,7 @@ impl JobManagerHandle {
             Step::ServeLastCheckpoint(failed) => self.serve_last_checkpoint(table, failed),
             Step::StartBackfill => self.start_table_backfill(table),
             Step::RecordInputs(spec) => {
-                let inputs = Some(self.input_tables(spec));
+                let inputs = Some(self.input_tables(spec)?);
                 self.update_table(table, &TableDetails { inputs, ..table.details.clone() })
             }
         }

@@ -66,7 +66,8 @@ impl JobManagerHandle {
     /// Applies the changes of a client that has altered plain tables, but cannot copy their rows itself.
     pub(super) fn change_catalog_and_copy_rows(&self, changes: &[Change]) -> Result<Vec<String>> {
         let host = self.table_host(&|| Ok(()));
-        let rows = self.planner().copy_rows(inherited_rows(changes), &*host).map_err(rows_error)?;
+        let sql = self.planner().sql().map_err(|error| rows_error(error.reason))?;
+        let rows = sql.copy_rows(inherited_rows(changes), &*host).map_err(rows_error)?;
         self.change_catalog_with_rows(changes, &*rows, &*host)
     }
 
@@ -143,16 +144,16 @@ impl JobManagerHandle {
             let Some(mut request) = RefreshRequest::of(content) else { continue };
 
             let table = TableName { database: database.clone(), name: object.clone() };
+            let inputs = self.input_tables(&request.spec)?;
             if request.wish == RefreshAction::Alter
                 && matches!(starts.get(&table), Some((TableStart::Rebuild { .. }, _)))
-                && self.input_tables(&request.spec).iter().any(|input| changed_plain.contains(input))
+                && inputs.iter().any(|input| changed_plain.contains(input))
             {
                 request.wish = RefreshAction::Create;
             }
 
             let starts_job = matches!(request.wish, RefreshAction::Create | RefreshAction::Refresh);
-            let reads_changed_table =
-                self.input_tables(&request.spec).iter().any(|input| changed.contains(input));
+            let reads_changed_table = inputs.iter().any(|input| changed.contains(input));
             if !starts_job || version.is_none() && !reads_changed_table {
                 continue;
             }

@@ -32,7 +32,7 @@ use super::handle::{JobManagerHandle, Sinks};
 use super::table_starts::{TableStart, TableStarts};
 use super::table_supervisor::steps::{orphaned_jobs, references};
 use crate::plan_version::CONFIG_KEY;
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 use crate::sealed;
 use crate::spec_equality::is_derived_setting;
 use crate::tables::{
@@ -282,7 +282,7 @@ impl JobManagerHandle {
             }
         };
 
-        let inputs = self.input_tables(&spec);
+        let inputs = self.input_tables(&spec)?;
         jobs.started.push((table.clone(), job));
         self.submit(job, spec)?;
 
@@ -293,8 +293,11 @@ impl JobManagerHandle {
                     Replacement { job, inputs, definition: content.clone(), input_jobs, filled_ms: None };
                 let stale = old.stale.filter(|stale| stale.frozen_ms.is_some());
                 // A refresh edits the query only to follow its inputs. Later statements must see their new names.
-                let follows_inputs =
-                    is_refresh && self.planner.differ_only_in_query(&existing.statement, &content.statement);
+                let follows_inputs = is_refresh
+                    && self
+                        .planner
+                        .differ_only_in_query(&existing.statement, &content.statement)
+                        .map_err(|error| table_error(&table, error))?;
                 let in_effect = if follows_inputs { content.clone() } else { existing };
                 TableDetails { next: Some(next), stale, ..old }.attach(in_effect)
             }
@@ -318,10 +321,12 @@ impl JobManagerHandle {
         let (job, inputs) = match self.apply_refresh(table, serving, documents.as_ref(), request)? {
             // Record the inputs now. Otherwise the supervisor would add them, and conflict with the client's next
             // statement.
-            NextRefreshJob::Existing(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
+            NextRefreshJob::Existing(job) => {
+                (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec)).transpose()?)
+            }
             NextRefreshJob::New(spec) => {
                 let job = JobId::random();
-                let inputs = self.input_tables(&spec);
+                let inputs = self.input_tables(&spec)?;
                 jobs.started.push((table.clone(), job));
                 let restores_savepoint = request.settings.contains_key(RECOVERY_PATH);
                 self.submit_job(
@@ -457,7 +462,7 @@ impl JobManagerHandle {
         documents: Option<&Job>,
         request: &RefreshRequest,
     ) -> Result<JobSpec> {
-        next_spec(&*self.planner, table, documents, request)
+        next_spec(&self.planner, table, documents, request)
             .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"))
     }
 
@@ -592,7 +597,7 @@ fn is_running(job: &Job) -> bool {
 /// The spec of a table's job after a refresh request. Returns `None` if neither the request nor the job's
 /// documents contain the SQL statements.
 fn next_spec(
-    planner: &dyn Planner,
+    planner: &ProcessPlanner,
     table: &TableName,
     documents: Option<&Job>,
     request: &RefreshRequest,

@@ -139,7 +139,6 @@ impl JobManagerHandle {
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
 
         let local_files = self.admit_files(&mut spec, current)?;
-        default_interval::apply(&*self.planner, &mut spec);
         if let Some(current) = &stored.spec {
             crate::tables::generation::inherit(&mut spec, &current.value);
             crate::tables::subscriptions::inherit(&mut spec, &current.value);
@@ -158,6 +157,8 @@ impl JobManagerHandle {
                 return Err(fail("only SQL jobs can be upgraded: restart a compiled program instead".into()));
             }
 
+            default_interval::apply(&self.planner, &mut wanted.spec)?;
+
             let is_done =
                 view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
             let mut resubmitted = wanted.spec.clone();
@@ -172,6 +173,7 @@ impl JobManagerHandle {
             let planned =
                 plan.map_or_else(|| self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() }), Ok);
             let planned = planned.map_err(|e| Error::invalid_job(wanted.spec.name.clone(), e))?;
+            self.planner.read_config(&wanted.spec, &planned).map_err(|error| fail(error.to_string()))?;
             ScalingSettings::check(&wanted.spec.configuration).map_err(fail)?;
             let allow_non_restored_state = planned.settings.allow_non_restored_state;
             self.check_state(&store, &id, &planned.graph, allow_non_restored_state)?.map_err(fail)?;
@@ -221,7 +223,7 @@ impl JobManagerHandle {
             };
             // An unreadable checkpoint is ignored here, because the state compatibility check reports it.
             if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
-                record = plan_version::infer_unversioned_plan(&*self.planner, current, &manifest);
+                record = plan_version::infer_unversioned_plan(&self.planner, current, &manifest);
             }
         }
         // A user's new script may rename tables. If the current one cannot be planned, only their names match them.
@@ -263,7 +265,7 @@ impl JobManagerHandle {
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
         let _deletion_guard = self.files().block_deletion();
         self.admit_files(&mut spec, current.as_ref())?;
-        default_interval::apply(&*self.planner, &mut spec);
+        default_interval::apply(&self.planner, &mut spec)?;
         let planned =
             self.planner.plan(&spec).map_err(|e| Error::invalid_job(wanted.spec.name.clone(), e))?;
         self.fit_graph(job, &planned.graph)?.map_err(fail)

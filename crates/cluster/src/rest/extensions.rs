@@ -144,7 +144,7 @@ pub(super) fn change_catalog(api: &ApiState, request: &RestRequest) -> Result<Re
 pub(super) fn inspect(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let body = serde_json::from_slice(&request.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for an inspection: {e}")))?;
-    let response = api.handle.planner().inspect(&body);
+    let response = api.handle.planner().sql().and_then(|sql| sql.inspect(&body));
     Ok(response.map_err(|error| RestError::bad_request(error.reason.to_string()))?.into())
 }
 

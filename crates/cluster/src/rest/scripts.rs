@@ -104,12 +104,11 @@ pub(super) fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, Re
 
 /// Returns the rows of a query's job as text.
 pub(super) fn render_rows(api: &ApiState, job: &str, batches: &[Vec<u8>]) -> Result<Vec<Row>, RestError> {
-    let load_spec = || match read_spec(api, job) {
-        Ok(found) => found.ok_or_else(|| format!("job {job} has ended")),
-        Err(error) => Err(error.message),
-    };
-    let rows = console(api)?.rows(job, &load_spec, batches);
-    rows.map_err(|reason| RestError::new(StatusCode::CONFLICT, reason))
+    let conflict = |reason: String| RestError::new(StatusCode::CONFLICT, reason);
+    let spec = read_spec(api, job)?.ok_or_else(|| conflict(format!("job {job} has ended")))?;
+    let plan = api.handle.planner().plan(&spec).map_err(|error| conflict(error.to_string()))?;
+    let result = plan.result.ok_or_else(|| conflict(format!("job {job} has no SQL result to format")))?;
+    result.text_rows(batches).map_err(|error| conflict(error.to_string()))
 }
 
 /// `GET /v1/streamkeeper/doctor`: what is wrong with the cluster, and what to change.

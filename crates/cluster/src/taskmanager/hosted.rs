@@ -26,7 +26,8 @@ use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::local_state::{self, LocalState};
-use crate::planner::{JobPlan, Planner};
+use crate::planner::JobPlan;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::message::{OpenJob, TaskProgress};
 
 /// An event that a hosted job sends to the main thread.
@@ -80,7 +81,7 @@ impl HostedJob {
         open: OpenJob,
         instance: u64,
         host: JobHost,
-        planner: &dyn Planner,
+        planner: &ProcessPlanner,
         epoch: Arc<AtomicU64>,
         events: Sender<impl From<JobEvent> + Send + 'static>,
     ) -> OperatorResult<Self> {
@@ -97,7 +98,7 @@ impl HostedJob {
         }
 
         let metrics = metrics_of(&graph);
-        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, planned.config);
+        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, Arc::default());
         let job = open.job;
         let sender = events.clone();
         let setup = ExecutorSetup {
@@ -151,7 +152,7 @@ impl HostedJob {
 
     /// Switches to a new plan. Paused tasks are reused when the new plan is deployed; all others are stopped.
     pub(super) fn replan(&mut self, open: OpenJob, planned: JobPlan) {
-        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, planned.config);
+        let config = job_config(&planned.name, open.chain_id.clone(), &planned.settings, Arc::default());
         self.graph = Arc::new(planned.graph);
         self.metrics = metrics_of(&self.graph);
         self.executor.replan(ExecutionPlan {
@@ -273,10 +274,10 @@ impl HostedJob {
 }
 
 /// Plans a job, and checks that its fingerprint matches the leader's.
-pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<JobPlan> {
+pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &ProcessPlanner) -> OperatorResult<JobPlan> {
     let spec: JobSpec = serde_json::from_str(&open.spec)
         .map_err(|e| OperatorError::fatal(format!("the job's spec is corrupt: {e}")))?;
-    let planned = planner.plan(&spec).map_err(|error| {
+    let planned = planner.take_plan(&spec).map_err(|error| {
         let is_transient = error.may_pass;
         OperatorError::coded(error, is_transient)
     })?;

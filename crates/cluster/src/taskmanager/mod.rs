@@ -47,8 +47,8 @@ use self::local_state::LocalState;
 use self::main_thread::{Event, TaskManagerThread};
 use self::shutdown::{DrainStatus, DrainTimer};
 use crate::cluster_key::ClusterKey;
-use crate::isolated_planning::IsolatedPlanner;
 use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::stream::RpcTls;
 use crate::tables::directory::{self, Credentials, TableDirectory};
@@ -147,7 +147,7 @@ impl TaskManager {
         host: HostOptions,
         planner: Arc<dyn Planner>,
     ) -> Result<Self> {
-        let planner = IsolatedPlanner::planner(planner);
+        let planner = ProcessPlanner::new(planner);
         let id = format!("{}-{}", options.name, incarnation());
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());

@@ -132,6 +132,8 @@ pub struct JobDetails {
     pub rereading_subscriber: Option<String>,
     /// The ids of the replacement jobs that a table's job reads, until they have taken over their tables.
     pub input_jobs: Vec<String>,
+    /// The id of the JobManager that fetches a query's rows, for a script or a SQL Gateway session.
+    pub fetched_by: Option<String>,
     /// The id of the ended job that an upgrade has resumed as this one.
     pub resumes: Option<String>,
     /// The id of the ended job that a rerun has repeated as this one.

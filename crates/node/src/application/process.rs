@@ -18,6 +18,7 @@ use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
+use streamkeeper_dataflow::data::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{JobStatus, Reconfigurer};
 use streamkeeper_datastream::{Error, PipelineExecutor, StreamExecutionEnvironment, StreamGraph};
@@ -211,14 +212,7 @@ struct ProgramJob {
 struct ProgramPlanner {
     program_job: Arc<ProgramJob>,
     config: Config,
-    /// Whether this process is a JobManager, which reads the job's configuration documents.
     is_job_manager: bool,
-}
-
-impl ProgramPlanner {
-    fn open_documents(&self, spec: &JobSpec) -> Result<LiveConfig, crate::live_config::Error> {
-        LiveConfig::open(&self.config, &spec.name, &self.program_job.documents)
-    }
 }
 
 impl Planner for ProgramPlanner {
@@ -246,11 +240,6 @@ impl Planner for ProgramPlanner {
         for (key, value) in &spec.configuration {
             config.set(key, value)?;
         }
-        let initial_config = if self.is_job_manager && !self.program_job.documents.is_empty() {
-            self.open_documents(spec).and_then(|live| live.snapshot())?
-        } else {
-            Arc::default()
-        };
 
         let mut graph = self.program_job.graph.clone();
         // Use the max parallelism that was fixed at submission, because it must not follow this process's
@@ -261,25 +250,21 @@ impl Planner for ProgramPlanner {
         }
         let (settings, _) = config.job_of(&graph);
         let config_documents = self.program_job.documents.clone();
-        Ok(JobPlan {
-            name: spec.name.clone(),
-            graph,
-            settings,
-            config: initial_config,
-            config_documents,
-            flows: Vec::new(),
-        })
+        Ok(JobPlan { config_documents, ..JobPlan::new(spec.name.clone(), graph, settings) })
     }
 
-    fn follow(
+    fn read_config(&self, _spec: &JobSpec, plan: &JobPlan) -> Result<Arc<ConfigSnapshot>, PlanError> {
+        Ok(LiveConfig::open(&self.config, &plan.name, &plan.config_documents)?.snapshot()?)
+    }
+
+    fn follow_config(
         &self,
         _spec: &JobSpec,
-        name: &str,
-        documents: &BTreeSet<String>,
+        plan: &JobPlan,
         reconfigurer: Reconfigurer,
         journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
-        config_subscriber::subscribe(&self.config, name, documents, reconfigurer, journal)
+        config_subscriber::subscribe(&self.config, &plan.name, &plan.config_documents, reconfigurer, journal)
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_cluster::ExternalResource;
-use streamkeeper_connectors::change_logs::{find_lost_changes, source_slot};
+use streamkeeper_cluster::{ExternalResource, ReplicationSlot};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::change_logs::{SourceSlot, find_lost_changes, source_slot};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_sql::session::PlannedJob;
 
@@ -17,9 +18,25 @@ pub(super) fn of_job(job: &PlannedJob) -> Vec<ExternalResource> {
     slots.chain(prefixes).collect()
 }
 
-/// Describes the first slot of a job that cannot resume from the `progress` of its table.
-pub(super) fn lost_changes(job: &PlannedJob, progress: &[SourceProgress]) -> Result<Option<String>, String> {
+/// The distinct replication slots that a job reads.
+pub(super) fn replication_slots(job: &PlannedJob) -> Vec<ReplicationSlot> {
+    let mut slots: Vec<ReplicationSlot> = Vec::new();
     for table in job.sources() {
+        if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options)
+            && !slots.iter().any(|slot| slot.name == name && slot.place == place)
+        {
+            slots.push(ReplicationSlot { name, place, is_exclusive, options: table.options.clone() });
+        }
+    }
+    slots
+}
+
+/// Describes the first slot of a job that cannot resume from the `progress` of its table.
+pub(super) fn lost_changes(
+    sources: &[TableDescriptor],
+    progress: &[SourceProgress],
+) -> Result<Option<String>, String> {
+    for table in sources {
         for source in progress.iter().filter(|source| source.table.as_ref() == Some(&table.name)) {
             if let Some(loss) = find_lost_changes(&table.options, &source.splits)? {
                 return Ok(Some(loss));

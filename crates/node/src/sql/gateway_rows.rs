@@ -1,12 +1,13 @@
-//! Serializes a query's rows and column types in the JSON format of Flink's SQL Gateway. Performs no I/O.
+//! Serializes a query's rows and column types as text, or in the JSON format of Flink's SQL Gateway. Performs no I/O.
 
 use arrow::array::{Array, ArrayData, ArrayRef, AsArray, RecordBatch, make_array};
 use arrow::buffer::Buffer;
 use arrow::datatypes::{DataType as ArrowType, Int8Type, TimeUnit};
 use arrow::error::ArrowError;
 use serde_json::{Value, json};
-use streamkeeper_cluster::console::{RowFormat, RowSerializer};
+use streamkeeper_cluster::console::{Row, RowFormat, RowSerializer};
 use streamkeeper_dataflow::data::batch::Batch;
+use streamkeeper_diagnostics::CodedError;
 use streamkeeper_formats::encode::JsonValues;
 use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -91,7 +92,7 @@ impl RowSerializer for GatewayRows {
         max_rows: u64,
         format: RowFormat,
         out: &mut Vec<u8>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, CodedError> {
         if format == RowFormat::Json {
             // Keep the prefix of Flink's error message, because clients match on it.
             JsonValues::check(&self.columns)
@@ -109,6 +110,24 @@ impl RowSerializer for GatewayRows {
         out.pop_if(|last| *last == b',');
         out.push(b']');
         Ok(max_rows - remaining)
+    }
+
+    fn text_rows(&self, batches: &[Vec<u8>]) -> Result<Vec<Row>, CodedError> {
+        let mut rows = Vec::new();
+        for batch in batches {
+            let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
+            // In a changelog, the row kind follows the last column.
+            let kinds = batch.columns().get(self.columns.len());
+            let kinds = kinds.and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+            for row in 0..batch.num_rows() {
+                let kind = ["+I", "-U", "+U", "-D"].get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+                let cells = batch.columns().iter().zip(&self.columns);
+                let cells =
+                    cells.map(|(array, field)| shown(array, &field.data_type, row, self.statement_zone));
+                rows.push(std::iter::once(kind.map(|kind| (*kind).to_owned())).chain(cells).collect());
+            }
+        }
+        Ok(rows)
     }
 }
 

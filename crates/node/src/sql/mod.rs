@@ -1,6 +1,7 @@
 //! SQL inside a cluster's processes. The `cluster` crate knows no SQL; this module implements its traits.
 //!
 //! - [`SqlPlanner`]: plans a job's graph from its spec, identically everywhere; [`job_spec`]: builds specs
+//! - `services`: what a JobManager needs apart from a plan; `table_inputs`: the inputs of a planned job
 //! - `job_files`: the jars and Python modules that a job carries
 //! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
 //! - `catalog_validation`: checks the definitions that a catalog change affects
@@ -31,6 +32,7 @@ pub mod runner;
 pub mod scan;
 mod scripts;
 mod server_script;
+mod services;
 mod session;
 mod shared_readers;
 mod staged_catalog;

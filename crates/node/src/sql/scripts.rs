@@ -1,17 +1,13 @@
 //! Server-side SQL for clients without a planner, such as the web UI: plans and runs their scripts, and renders
-//! jobs and rows as text.
+//! jobs as text.
 //!
 //! Invariant: a script cannot change the process that plans it. Statements that would do so are rejected.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use arrow::array::{AsArray, RecordBatch};
-use arrow::datatypes::Int8Type;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use streamkeeper_cluster::console::{
-    self, PlannedScript, Row, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings, SqlConsole, Step,
+    self, PlannedScript, RunOptions, ScriptError, ScriptHost, ScriptOptions, Settings, SqlConsole, Step,
 };
 use streamkeeper_cluster::lineage::Lineage;
 use streamkeeper_cluster::shown_script;
@@ -23,13 +19,11 @@ use streamkeeper_dataflow::api::results::Results;
 use streamkeeper_dataflow::base::error::ConfigError;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::DEFAULT_CHECKPOINT_INTERVAL;
-use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_diagnostics::secret::{HIDDEN, is_secret};
 use streamkeeper_diagnostics::sql_options;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
-use streamkeeper_sql::config::{dialect, time_zone};
+use streamkeeper_sql::config::dialect;
 use streamkeeper_sql::session::{DialectHint, PlannedJob, Session, StatementResult};
-use streamkeeper_sql_expr::expr::shown;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{
     DIALECT_KEY, Dialect, Spanned, Statement, canonical_query, parse_script, parse_script_in, portable_text,
@@ -38,18 +32,12 @@ use streamkeeper_sql_parser::parser::{
 use streamkeeper_sql_planner::catalog::{
     CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE, ExternalChanges, permanent_path,
 };
-use streamkeeper_types::schema::Field;
-use streamkeeper_types::zone::Zone;
 
-use super::planner::SqlPlanner;
 use super::runner::ScriptPlan;
 use super::session::{
     ANALYZE_UNSUPPORTED, ClientSession, DIALECT_HINT, forbidden_reason, is_process_wide_key, to_columns,
 };
 use super::{Doctor, catalog, job_spec, lineage, redaction, server_script};
-
-/// Number of queries whose columns are cached.
-const MAX_CACHED_SCHEMAS: usize = 16;
 
 /// The hint for a client that has sent a dialect, such as the web UI.
 const DIALECT_SWITCH_HINT: DialectHint = DialectHint("switch the dialect to PostgreSQL");
@@ -60,15 +48,6 @@ pub(super) struct ScriptPlanner {
     /// The configuration of this process.
     config: Config,
     doctor: Doctor,
-    /// The cached result schemas of recent queries, with their job ids, oldest first.
-    result_schemas: Mutex<VecDeque<(String, Arc<ResultSchema>)>>,
-}
-
-/// The columns and time zone with which a query's rows are formatted.
-#[derive(Debug)]
-struct ResultSchema {
-    columns: Vec<Field>,
-    zone: Zone,
 }
 
 impl SqlConsole for ScriptPlanner {
@@ -156,21 +135,6 @@ impl SqlConsole for ScriptPlanner {
         Ok(Box::new(ClientSession::new(config, settings, directory)?))
     }
 
-    fn rows(
-        &self,
-        job: &str,
-        spec: &dyn Fn() -> Result<JobSpec, String>,
-        batches: &[Vec<u8>],
-    ) -> Result<Vec<Row>, String> {
-        let schema = self.result_schema(job, spec)?;
-        let mut rows = Vec::new();
-        for batch in batches {
-            let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
-            schema.format_rows(&batch, &mut rows);
-        }
-        Ok(rows)
-    }
-
     fn script_of(&self, spec: &JobSpec, configuration: &BTreeMap<String, String>) -> String {
         let overrides =
             spec.configuration.iter().filter(|(key, value)| configuration.get(*key) != Some(*value));
@@ -228,7 +192,7 @@ impl ScriptPlanner {
     pub(super) fn new(config: Config, doctor: Doctor) -> Self {
         // A script may be redacted before this process has created a session.
         sql_options::redact_in_messages(is_secret_in);
-        Self { config, doctor, result_schemas: Mutex::default() }
+        Self { config, doctor }
     }
 
     /// The configuration, working directory and dialect hint of a script that starts in `requested_dialect`.
@@ -258,43 +222,6 @@ impl ScriptPlanner {
 
         let spec = job_spec::query(job, &statements.concat(), config, directory);
         Step::Query { spec, columns: to_columns(&rows.columns), changes: rows.changelog, limit: rows.limit }
-    }
-
-    /// Returns a query's result schema. The client may fetch rows from any leader, so a cache miss replans
-    /// the query.
-    fn result_schema(
-        &self,
-        job: &str,
-        spec: &dyn Fn() -> Result<JobSpec, String>,
-    ) -> Result<Arc<ResultSchema>, String> {
-        let lock_cache = || self.result_schemas.lock();
-        if let Some((_, schema)) = lock_cache().iter().find(|(id, _)| id == job) {
-            return Ok(schema.clone());
-        }
-
-        let (session, planned) = SqlPlanner::plan_in_new_session(&spec()?)?;
-        let query = planned.query.ok_or("the job does not retain rows for a client")?;
-        let schema = Arc::new(ResultSchema { columns: query.columns, zone: time_zone(session.config()) });
-        let mut result_schemas = lock_cache();
-        result_schemas.push_back((job.to_owned(), schema.clone()));
-        if result_schemas.len() > MAX_CACHED_SCHEMAS {
-            result_schemas.pop_front();
-        }
-        Ok(schema)
-    }
-}
-
-impl ResultSchema {
-    /// Formats a batch's rows. In a changelog, the row kind follows the last column.
-    fn format_rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
-        let kinds =
-            batch.columns().get(self.columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-        for row in 0..batch.num_rows() {
-            let kind = ["+I", "-U", "+U", "-D"].get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
-            let cells = batch.columns().iter().zip(&self.columns);
-            let cells = cells.map(|(array, field)| shown(array, &field.data_type, row, self.zone));
-            rows.push(std::iter::once(kind.map(|kind| (*kind).to_owned())).chain(cells).collect());
-        }
     }
 }
 

@@ -1,17 +1,71 @@
-//! Plans a materialized table's job again after the definition of an input has changed.
+//! Examines the inputs of a planned job, and adapts a materialized table to changed definitions of its inputs.
 
-use streamkeeper_cluster::{PlanError, TableDraft};
+use std::collections::BTreeMap;
+
+use parking_lot::{Mutex, MutexGuard};
+use streamkeeper_cluster::{JobInputs, PlanError, TableDraft};
+use streamkeeper_connector_api::table::TableDescriptor;
+use streamkeeper_connectors::resnapshot::find_gap;
+use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_diagnostics::CodedError;
-use streamkeeper_sql::session::{Session, TableStatements};
+use streamkeeper_sql::session::{PlannedJob, Session, TableStatements};
 use streamkeeper_sql_parser::error::SqlError;
 
+use super::external_resources;
 use super::planner::SqlPlanner;
 
 pub(super) fn plan_error(error: SqlError) -> PlanError {
     CodedError::from(error).into()
 }
 
-/// Implements [`Planner::adapt_to_inputs`](streamkeeper_cluster::Planner::adapt_to_inputs).
+/// The inputs of a planned SQL job.
+pub(super) struct PlannedInputs {
+    /// The scanned tables. Their servers are examined without a lock, because they may hang.
+    sources: Vec<TableDescriptor>,
+    planned: Mutex<(Session, PlannedJob)>,
+}
+
+impl PlannedInputs {
+    pub(super) fn new(session: Session, job: PlannedJob) -> Self {
+        Self { sources: job.sources().to_vec(), planned: Mutex::new((session, job)) }
+    }
+
+    fn planned(&self) -> MutexGuard<'_, (Session, PlannedJob)> {
+        self.planned.lock()
+    }
+}
+
+impl JobInputs for PlannedInputs {
+    fn gaps(&self, progress: &[SourceProgress]) -> Result<BTreeMap<String, String>, PlanError> {
+        let mut gaps = BTreeMap::new();
+        for table in &self.sources {
+            let gap = find_gap(table, progress)
+                .map_err(|error| format!("cannot check whether {} is complete: {error}", table.name))?;
+            gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
+        }
+        Ok(gaps)
+    }
+
+    fn lost_changes(&self, progress: &[SourceProgress]) -> Result<Option<String>, PlanError> {
+        Ok(external_resources::lost_changes(&self.sources, progress)?)
+    }
+
+    fn can_read(&self, definitions: &[String]) -> Result<bool, PlanError> {
+        let (session, job) = &*self.planned();
+        for definition in definitions {
+            if !session.can_read(job, definition).map_err(plan_error)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn release(&self) -> Vec<String> {
+        self.planned().0.release_sources()
+    }
+}
+
+/// Implements [`SqlServices::adapt_to_inputs`](streamkeeper_cluster::SqlServices::adapt_to_inputs).
 pub(super) fn adapt(draft: TableDraft, inputs: &[String]) -> Result<TableDraft, PlanError> {
     let mut spec = draft.spec.clone();
     Session::new(streamkeeper_sql::config::new())

@@ -38,7 +38,7 @@ pub(crate) mod renames;
 pub(crate) mod repeated_events;
 pub(crate) mod source_rows;
 pub(crate) mod star_ttl;
-pub mod subscriptions;
+pub(crate) mod subscriptions;
 pub(crate) mod table_indexes;
 pub(crate) mod table_keys;
 pub(crate) mod tables;

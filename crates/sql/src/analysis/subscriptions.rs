@@ -24,11 +24,6 @@ use crate::planner_config::{PlannerConfig, ReaderRole};
 /// The decision that records whether the job subscribes to shared readers.
 const DECISION_KEY: &str = "subscribes";
 
-/// Whether a job that was planned with this record subscribes to shared readers.
-pub fn has_subscriptions(mut record: PlanRecord) -> bool {
-    take_decision(&mut record) == Some(true)
-}
-
 /// Removes the decision from a record, where the optimizer would take it for its own.
 pub(crate) fn take_decision(record: &mut PlanRecord) -> Option<bool> {
     record.decisions.remove(DECISION_KEY)?.parse().ok()

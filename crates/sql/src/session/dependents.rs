@@ -13,7 +13,8 @@ use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
-use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_statement};
+use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_script};
+use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
 use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath, ObjectPath};
@@ -57,16 +58,24 @@ pub(super) fn is_materialized_view(query: &Query) -> bool {
 }
 
 /// The materialized tables that a job reads, given the statements of its spec.
-pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
-    statements.iter().filter_map(|statement| materialized_input(statement)).collect()
+///
+/// # Errors
+/// When a statement cannot be parsed.
+pub fn materialized_inputs(statements: &[String]) -> Result<Vec<TableName>> {
+    bounded(|| {
+        let mut inputs = Vec::new();
+        for text in statements {
+            inputs.extend(
+                parse_script(text)?.iter().filter_map(|statement| materialized_input(&statement.node)),
+            );
+        }
+        Ok(inputs)
+    })?
 }
 
 /// The materialized table that a statement of a job's spec declares as an input.
-pub(super) fn materialized_input(statement: &str) -> Option<TableName> {
-    if !statement.contains(CONNECTOR) {
-        return None;
-    }
-    let Statement::CreateTable(create) = parse_statement(statement).ok()?.node else { return None };
+fn materialized_input(statement: &Statement) -> Option<TableName> {
+    let Statement::CreateTable(create) = statement else { return None };
     create.options.iter().find(|(key, value)| key == "connector" && value == CONNECTOR)?;
     let [.., database, name] = create.name.0.0.as_slice() else { return None };
     Some(TableName { database: database.as_ident()?.value.clone(), name: name.as_ident()?.value.clone() })

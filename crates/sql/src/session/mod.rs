@@ -185,6 +185,8 @@ pub struct Session {
     client_database: Option<String>,
     /// When the client's transaction started, in milliseconds since the epoch. It is `now()` in batch mode.
     transaction_start_ms: Option<i64>,
+    /// The current time of a batch job that several processes plan, in milliseconds since the epoch.
+    query_start_ms: Option<i64>,
     plan_choice: PlanChoice,
     plain: PlainTables,
     fixtures: Option<Arc<dyn Fixtures>>,
@@ -254,6 +256,7 @@ impl Session {
             has_postgres_client: false,
             client_database: None,
             transaction_start_ms: None,
+            query_start_ms: None,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
             fixtures: None,
@@ -297,6 +300,11 @@ impl Session {
     /// The directory that was given to [`Session::set_script_directory`].
     pub fn script_directory(&self) -> Option<&std::path::Path> {
         self.script_dir.as_deref()
+    }
+
+    /// Fixes the current time of batch jobs, in milliseconds since the epoch. The default is the time of planning.
+    pub fn set_query_start(&mut self, start_ms: i64) {
+        self.query_start_ms = Some(start_ms);
     }
 
     /// Sets how the session handles statements that change an external catalog.
@@ -442,7 +450,10 @@ impl Session {
         };
         let defaults = EvalContext::new(self.time_zone());
         EvalContext {
-            query_start_ms: self.transaction_start_ms.unwrap_or(defaults.query_start_ms),
+            query_start_ms: self
+                .transaction_start_ms
+                .or(self.query_start_ms)
+                .unwrap_or(defaults.query_start_ms),
             streaming: !config::is_batch(&self.config),
             database: self.catalog.current().database.clone(),
             functions: self.functions.running_in(self.languages()),

@@ -9,7 +9,7 @@ use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::catalog::materialized::KEY;
 use streamkeeper_sql_planner::catalog::{CatalogObject, CatalogTable, ObjectPath};
 
-use super::dependents::materialized_input;
+use super::dependents::materialized_inputs;
 use super::materialized::build_catalog_table;
 use super::{PlannedJob, Result, Session};
 
@@ -38,12 +38,13 @@ impl Session {
     pub fn redeclare_inputs(&self, statements: &mut [String], inputs: &[String]) -> Result<()> {
         for definition in inputs {
             let (path, table) = bounded(|| self.defined_table(definition))??;
-            let declares_input = |statement: &&mut String| {
-                materialized_input(statement)
-                    .is_some_and(|input| input.database == path.database && input.name == path.object)
-            };
-            if let Some(statement) = statements.iter_mut().find(declares_input) {
-                *statement = table.for_readers().show_create(&path, false);
+            for statement in &mut *statements {
+                let declared = materialized_inputs(std::slice::from_ref(statement))?;
+                if matches!(&declared[..], [input] if input.database == path.database && input.name == path.object)
+                {
+                    *statement = table.for_readers().show_create(&path, false);
+                    break;
+                }
             }
         }
         Ok(())

@@ -23,7 +23,8 @@ use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 use crate::job_files::files_of;
 use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::plan_version::{generations, store_generations, store_planned};
-use crate::planner::{JobPlan, Planner};
+use crate::planner::JobPlan;
+use crate::process_planner::ProcessPlanner;
 
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
 
@@ -62,7 +63,7 @@ pub(super) type WriterSearch<'a> = &'a dyn Fn(&mut [SinkFindings]) -> Result<(),
 
 /// The state that a job continues, and the circumstances of its start.
 pub(super) struct Analysis<'a> {
-    pub(super) planner: &'a dyn Planner,
+    pub(super) planner: &'a ProcessPlanner,
     /// The version that runs until a backfill takes over.
     pub(super) old: CurrentVersion<'a>,
     /// The version that has written the state. In an upgrade, that is `old`.

@@ -168,7 +168,7 @@ impl JobManagerHandle {
         let mut spec = self.resolve_upgrade(&store, &id, planned.request.spec.clone(), Some(current))?;
         let _deletion_guard = self.files().block_deletion();
         self.admit_files(&mut spec, Some(current))?;
-        default_interval::apply(self.planner(), &mut spec);
+        default_interval::apply(self.planner(), &mut spec)?;
         // Choosing the interval takes a plan, so spare the later steps that choice.
         for key in [CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL] {
             if let Some(interval) = spec.configuration.get(key) {

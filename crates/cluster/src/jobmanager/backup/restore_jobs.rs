@@ -222,7 +222,10 @@ impl JobManagerHandle {
     /// Drops those slots whose names the lost cluster has derived. Returns a message for each one that remains.
     pub(super) fn drop_unused_slots(&self, slots: &[ReplicationSlot]) -> Vec<String> {
         let derived = slots.iter().filter(|slot| slot.is_exclusive);
-        derived.filter_map(|slot| self.planner().drop_slot(&slot.name, slot).err()).collect()
+        derived
+            .filter_map(|slot| self.planner().drop_slot(&slot.name, slot).err())
+            .map(|error| error.to_string())
+            .collect()
     }
 }
 

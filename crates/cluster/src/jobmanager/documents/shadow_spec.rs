@@ -11,7 +11,8 @@ use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EV
 use streamkeeper_dataflow::graph::JobGraph;
 
 use crate::plan_version::{generations, store_generations};
-use crate::planner::{Planner, SHADOW_SUFFIX};
+use crate::planner::SHADOW_SUFFIX;
+use crate::process_planner::ProcessPlanner;
 
 /// The shadow job's checkpoints show whether it has caught up, and the last one must outlive it.
 const SHADOW_SETTINGS: [(&str, &str); 3] = [
@@ -44,7 +45,7 @@ pub(crate) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
 
 /// A version of a job that has a backfill.
 pub(crate) struct BackfillVersion<'a> {
-    pub(crate) planner: &'a dyn Planner,
+    pub(crate) planner: &'a ProcessPlanner,
     pub(crate) spec: &'a JobSpec,
     pub(crate) graph: &'a JobGraph,
 }

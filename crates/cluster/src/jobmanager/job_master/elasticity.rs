@@ -31,7 +31,7 @@ pub(super) fn probe(
     }
     let Some(settings) = ScalingSettings::of(&spec.configuration) else { return Ok(None) };
 
-    let plan = |parallelism| context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
+    let plan = |parallelism| context.planner.take_plan(&JobSpec { parallelism, ..spec.clone() });
     let probed = || -> Result<Elasticity, PlanError> {
         let submitted = match (spec.parallelism, parallelism) {
             (0, 0) => highest_parallelism(&graph.vertices),

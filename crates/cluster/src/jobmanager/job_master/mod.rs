@@ -37,7 +37,7 @@ use super::leader_store::LeaderStore;
 use super::services::Services;
 use super::slot_manager::SlotManager;
 use crate::chain_owner::ChainOwner;
-use crate::planner::Planner;
+use crate::process_planner::ProcessPlanner;
 
 /// The services that all jobs of a leader share.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub(crate) struct LeaderContext {
     pub(crate) services: Arc<dyn Services>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) slots: Arc<Mutex<SlotManager>>,
-    pub(crate) planner: Arc<dyn Planner>,
+    pub(crate) planner: Arc<ProcessPlanner>,
     /// The cluster's `execution.checkpointing.dir`.
     pub(crate) checkpoint_directory: PathBuf,
     pub(crate) events: Sender<Event>,

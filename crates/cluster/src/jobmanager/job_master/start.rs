@@ -112,8 +112,9 @@ fn try_start(
         handover.reset_restarts();
     }
 
-    let JobPlan { name, graph, settings, config, config_documents, flows } =
-        version::plan(context, job, &mut version, parallelism)?;
+    let job_plan = version::plan(context, job, &mut version, parallelism)?;
+    let config = context.planner.read_config(&version.spec, &job_plan)?;
+    let JobPlan { name, graph, settings, flows, .. } = job_plan.clone();
     version::check_program_plan(context, &recovered, &graph).map_err(StartError::Recoverable)?;
     let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled, .. } = version;
     let elasticity =
@@ -250,9 +251,7 @@ fn try_start(
 
     let mut master = context.services.start_master(setup).map_err(|e| e.to_string())?;
     let journal = JobJournal { job, journal: context.journal.clone() };
-    if let Some(guard) =
-        context.planner.follow(&spec, &name, &config_documents, master.reconfigurer(), journal)
-    {
+    if let Some(guard) = context.planner.follow_config(&spec, &job_plan, master.reconfigurer(), journal) {
         master.keep(guard);
     }
 

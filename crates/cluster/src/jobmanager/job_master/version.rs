@@ -114,7 +114,7 @@ pub(super) fn plan(
     wanted: Option<u32>,
 ) -> Result<JobPlan, PlanError> {
     if let Some(wanted) = wanted {
-        match context.planner.plan(&JobSpec { parallelism: wanted, ..version.spec.clone() }) {
+        match context.planner.take_plan(&JobSpec { parallelism: wanted, ..version.spec.clone() }) {
             Ok(plan) => {
                 version.spec.parallelism = wanted;
                 version.parallelism = wanted;
@@ -129,7 +129,7 @@ pub(super) fn plan(
     }
     match version.checked_plan.take() {
         Some((spec, plan)) if spec == version.spec => Ok(plan),
-        _ => context.planner.plan(&version.spec),
+        _ => context.planner.take_plan(&version.spec),
     }
 }
 
@@ -189,7 +189,7 @@ fn prepare_switch(
             let shadow = shadow_checkpoint::take(&mut spec);
             let scaled_spec = JobSpec { parallelism, ..spec.clone() };
             let prepared = check_base(recovered, base.as_ref(), &spec, status).and_then(|()| {
-                let planned = context.planner.plan(&scaled_spec);
+                let planned = context.planner.take_plan(&scaled_spec);
                 let plan = planned.map_err(|error| SwitchError::Rejected(error.to_string()))?;
                 Ok((prepare_checkpoint(context, recovered, &spec, &plan, &point, shadow.as_ref())?, plan))
             });
@@ -330,7 +330,7 @@ fn prepare_checkpoint(
     let plan_current = || {
         let mut current = recovered.spec.clone();
         adopt_checkpoint_plan(context, recovered, &mut current);
-        Ok(context.planner.plan(&current)?.graph)
+        Ok(context.planner.take_plan(&current)?.graph)
     };
     if shadow.is_some() {
         let version = BackfillVersion { planner: &*context.planner, spec, graph };

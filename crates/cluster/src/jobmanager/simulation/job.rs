@@ -22,7 +22,7 @@ use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::transport::exchange::Exchange;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use crate::planner::{JobPlan, PlanError, Planner};
+use crate::planner::{JobInputs, JobPlan, PlanError, Planner};
 
 const SPLITS: u64 = 24;
 const PER_SPLIT: u64 = 8;
@@ -160,23 +160,14 @@ impl Planner for SimulatedJob {
         let job = Self { version: version_of(spec), ..self.clone() };
         let graph =
             job.graph(if spec.parallelism > 0 { spec.parallelism as usize } else { self.parallelism });
-        Ok(JobPlan {
-            name: spec.name.clone(),
-            graph,
-            settings,
-            config: Arc::default(),
-            config_documents: BTreeSet::new(),
-            flows: Vec::new(),
-        })
+        Ok(JobPlan { inputs: Some(Arc::new(job)), ..JobPlan::new(spec.name.clone(), graph, settings) })
     }
+}
 
+impl JobInputs for SimulatedJob {
     /// A takeover calls this just before its graft, so it fails where the graft would.
-    fn input_gaps(
-        &self,
-        spec: &JobSpec,
-        _: Vec<SourceProgress>,
-    ) -> Result<BTreeMap<String, String>, PlanError> {
-        if self.ledger.lock().unstaged_versions.contains(&version_of(spec)) {
+    fn gaps(&self, _: &[SourceProgress]) -> Result<BTreeMap<String, String>, PlanError> {
+        if self.ledger.lock().unstaged_versions.contains(&self.version) {
             return Err("the checkpoint of the shadow job no longer exists".into());
         }
         Ok(BTreeMap::new())

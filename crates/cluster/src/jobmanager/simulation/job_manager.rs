@@ -29,6 +29,7 @@ use crate::jobmanager::main_thread::{MainThread, MainThreadOptions};
 use crate::jobmanager::services::Services;
 use crate::jobmanager::watches::JobManagerWatches;
 use crate::planner::JobCheckpointLocation;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 
 /// The clock, storage and queues that replace a JobManager's threads.
@@ -154,7 +155,13 @@ impl JobManager {
 
         let (events, inbox) = channel();
         let (watches, _) = JobManagerWatches::simulated();
-        let thread = MainThread::new(options, Arc::new(job.clone()), events.clone(), Arc::default(), watches);
+        let thread = MainThread::new(
+            options,
+            ProcessPlanner::new(Arc::new(job.clone())),
+            events.clone(),
+            Arc::default(),
+            watches,
+        );
 
         let has_session = true;
         let reachable = true;

@@ -4,6 +4,7 @@
 //! on; it is never silently truncated. Closing the operation cancels a query's job, but not a job that writes
 //! to a sink.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -282,7 +283,11 @@ impl Operation {
         };
 
         // Serialize before advancing the cursor, so that the client can retry in the other format.
-        let (reply, rows) = query.serialize_page(&batches, max_rows, address)?;
+        let page = catch_unwind(AssertUnwindSafe(|| query.serialize_page(&batches, max_rows, address)));
+        let (reply, rows) = page.unwrap_or_else(|panic| {
+            query.cancel_unless_finished(jobs.handle());
+            resume_unwind(panic)
+        })?;
         query.cursor.advance(batches.len(), rows, has_end);
         Ok(match query.cursor.empty_pages() {
             0 => reply,
@@ -324,7 +329,7 @@ impl Query {
         let count = self
             .serializer
             .write(batches, max_rows, address.format, &mut rows)
-            .map_err(RestError::bad_request)?;
+            .map_err(|error| RestError::bad_request(error.to_string()))?;
         Ok((address.page(&self.header(), Some(&rows)), count))
     }
 

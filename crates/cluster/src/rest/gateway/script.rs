@@ -3,6 +3,7 @@
 //! Invariants: only the user who has submitted a script can access it. A client gets each event once, in order,
 //! even if it repeats a request. A query is paused while [`MAX_UNREAD_EVENTS`] events are unread.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ use super::super::scripts::console;
 use super::leader::LeaderClient;
 use super::operation::{self, AwaitedEvent, JobAccess, Operation, UnavailableSince, check_query_state};
 use super::statement;
-use crate::console::{RunOptions, ScriptError, ScriptEvent, ScriptHost, StatementOutcome};
+use crate::console::{RowSerializer, RunOptions, ScriptError, ScriptEvent, ScriptHost, StatementOutcome};
 
 /// A query that only appends rows ends after this many.
 const MAX_APPENDED_ROWS: u64 = 1000;
@@ -160,9 +161,9 @@ impl ScriptHost for Host<'_> {
                 self.report(ScriptEvent::Text { text });
                 Ok(None)
             }
-            StatementOutcome::Query { spec, columns, order, is_changelog, limit, .. } => {
+            StatementOutcome::Query { spec, columns, order, is_changelog, rows, limit } => {
                 self.report(ScriptEvent::Query { columns, order, is_updating: is_changelog });
-                self.run_query(spec, is_changelog, limit).map(|()| None)
+                self.run_query(spec, &*rows, is_changelog, limit).map(|()| None)
             }
             outcome => self.run_operation(outcome, changes),
         };
@@ -241,18 +242,24 @@ impl Host<'_> {
         Ok(())
     }
 
-    fn run_query(&mut self, spec: JobSpec, is_changelog: bool, limit: Option<u64>) -> Result<(), RestError> {
-        let job = statement::submit(self.api, self.request, spec.clone())?.job;
+    fn run_query(
+        &mut self,
+        spec: JobSpec,
+        serializer: &dyn RowSerializer,
+        is_changelog: bool,
+        limit: Option<u64>,
+    ) -> Result<(), RestError> {
+        let job = statement::submit(self.api, self.request, spec)?.job;
         self.write_audit_log();
 
-        let fetched = if is_changelog {
-            self.fetch_rows(job, &spec, u64::MAX, u64::MAX)
-        } else {
-            self.fetch_rows(job, &spec, limit.unwrap_or(u64::MAX), MAX_APPENDED_ROWS)
-        };
-        if !matches!(fetched, Ok(QueryEnd::Finished)) {
+        let (limit, max_rows) =
+            if is_changelog { (u64::MAX, u64::MAX) } else { (limit.unwrap_or(u64::MAX), MAX_APPENDED_ROWS) };
+        // A panic must not leave the job running either.
+        let fetched = catch_unwind(AssertUnwindSafe(|| self.fetch_rows(job, serializer, limit, max_rows)));
+        if !matches!(fetched, Ok(Ok(QueryEnd::Finished))) {
             operation::cancel(&self.api.handle, job)?;
         }
+        let fetched = fetched.unwrap_or_else(|panic| resume_unwind(panic));
 
         let is_truncated = fetched? == QueryEnd::Truncated;
         self.report_problems(job, Duration::ZERO, QUERY_PROBLEM);
@@ -264,7 +271,7 @@ impl Host<'_> {
     fn fetch_rows(
         &mut self,
         job: JobId,
-        spec: &JobSpec,
+        serializer: &dyn RowSerializer,
         limit: u64,
         max_rows: u64,
     ) -> Result<QueryEnd, RestError> {
@@ -294,8 +301,8 @@ impl Host<'_> {
             let mut is_truncated = false;
             if !fetched.batches.is_empty() {
                 backoff.reset();
-                let rows = console(self.api)?.rows(&job.to_string(), &|| Ok(spec.clone()), &fetched.batches);
-                let mut rows = rows.map_err(RestError::bad_request)?;
+                let rows = serializer.text_rows(&fetched.batches);
+                let mut rows = rows.map_err(|error| RestError::bad_request(error.to_string()))?;
                 let room = usize::try_from(limit.min(max_rows) - row_count).unwrap_or(usize::MAX);
                 is_truncated = rows.len() > room && max_rows < limit;
                 rows.truncate(room);

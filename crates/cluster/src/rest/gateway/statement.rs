@@ -120,8 +120,13 @@ fn journal_statement(api: &ApiState, request: &RestRequest, subject: &str, job: 
     api.handle.journal().record(entry.job(job).subject(subject).reason(reason));
 }
 
-pub(super) fn submit(api: &ApiState, request: &RestRequest, spec: JobSpec) -> Result<Submitted, RestError> {
+pub(super) fn submit(
+    api: &ApiState,
+    request: &RestRequest,
+    mut spec: JobSpec,
+) -> Result<Submitted, RestError> {
     let name = spec.name.clone();
+    spec.details.fetched_by = spec.role().is_query().then(|| api.handle.id().to_owned());
     let submitted = api.handle.submit_or_find(JobId::random(), ownership::assign(spec, request))?;
     request.audit(format!("submit job {} ({name})", submitted.job));
     journal_statement(api, request, "submit", submitted.job);

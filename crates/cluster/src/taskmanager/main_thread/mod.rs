@@ -34,7 +34,8 @@ use super::shutdown::DrainStatus;
 use super::survey::{SurveySchedule, survey};
 use crate::cluster_key::{ClusterKey, sign_message};
 use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
-use crate::planner::{JobPlan, Planner};
+use crate::planner::JobPlan;
+use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, OpenJob, PeerRole, Registration};
@@ -111,7 +112,7 @@ pub(super) struct TaskManagerSetup {
 
 pub(super) struct TaskManagerThread {
     setup: TaskManagerSetup,
-    planner: Arc<dyn Planner>,
+    planner: Arc<ProcessPlanner>,
     events: Sender<Event>,
     link: LeaderLink,
     /// The epoch of the latest registration, for task logs.
@@ -139,7 +140,7 @@ pub(super) struct TaskManagerThread {
 }
 
 impl TaskManagerThread {
-    pub(super) fn new(setup: TaskManagerSetup, planner: Arc<dyn Planner>, events: Sender<Event>) -> Self {
+    pub(super) fn new(setup: TaskManagerSetup, planner: Arc<ProcessPlanner>, events: Sender<Event>) -> Self {
         let link = LeaderLink::new(setup.grace, monotonic_ms());
         Self {
             setup,

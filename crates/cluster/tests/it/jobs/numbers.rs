@@ -1,7 +1,7 @@
 //! A test job with known output: it counts a sequence of numbers by key, and writes to a transactional sink.
 //! Its source reads only as many numbers as the test allows.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -128,14 +128,7 @@ impl Planner for Numbers {
             config.set(key, value)?;
         }
         let graph = self.graph(&spec.name, spec.parallelism as usize);
-        Ok(JobPlan {
-            name: spec.name.clone(),
-            graph,
-            settings: config.job(),
-            config: Arc::default(),
-            config_documents: BTreeSet::new(),
-            flows: Vec::new(),
-        })
+        Ok(JobPlan::new(spec.name.clone(), graph, config.job()))
     }
 }
 

@@ -37,16 +37,11 @@ struct UdfDependencies {
 impl UdfDependencies {
     fn from_spec(spec: &JobSpec) -> Self {
         let mut dependencies = Self::default();
-        let is_relevant = |text: &&String| {
-            let text = text.to_ascii_uppercase();
-            text.contains("FUNCTION") || text.contains("JAR")
-        };
-        for text in spec.statements.iter().filter(is_relevant) {
-            // Ignore errors here, because planning reports them.
-            let _ = bounded(|| {
-                parse_script(text).into_iter().flatten().for_each(|parsed| dependencies.add(parsed.node))
-            });
-        }
+        // Planning reports the errors of these statements.
+        let _ = bounded(|| {
+            let parsed = spec.statements.iter().flat_map(|text| parse_script(text)).flatten();
+            parsed.for_each(|parsed| dependencies.add(parsed.node));
+        });
         dependencies
     }
 
