@@ -112,13 +112,18 @@ def final_rows(changes):
     rows = Counter()
     for kind, *values in changes:
         rows[tuple(values)] += 1 if kind.startswith("+") else -1
-    return {row: count for row, count in rows.items() if count}
+    # A retraction of a row that was never added has no effect.
+    return +rows
+
+
+def normalized(line):
+    """A table's line without its padding, and with one notation for floats: the shell prefers that without an exponent."""
+    return re.sub(r"\d+\.(\d*[1-9]|0)(E-?\d+)?\b", lambda number: repr(float(number[0])), " ".join(line.split()))
 
 
 def table_line(cells):
-    """A line of the shell's table, without its padding."""
     texts = ("<NULL>" if cell is None else cell.translate({9: r"\t", 10: r"\n", 13: r"\r"}) for cell in cells)
-    return " ".join(f"| {' | '.join(texts)} |".split())
+    return normalized(f"| {' | '.join(texts)} |")
 
 
 def as_table(columns, changes):
@@ -126,14 +131,14 @@ def as_table(columns, changes):
 
 
 def cli(cluster, script, *command):
-    return subprocess.run([cluster.binary, *command, "-e", script], cwd=cluster.directory, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run([cluster.binary, *command, f"--execute={script}"], cwd=cluster.directory, capture_output=True, text=True, timeout=120, check=False)
 
 
 def in_shell(cluster, script, *options):
     """The header, unless the result is empty, and the rows."""
     done = cli(cluster, script, "sql", "-q", "--format=table", *options)
     assert done.returncode == 0, done.stderr
-    header, *rows = [" ".join(line.split()) for line in done.stdout.split("\n") if line.startswith("|")] or [None]
+    header, *rows = [normalized(line) for line in done.stdout.split("\n") if line.startswith("|")] or [None]
     return header, final_rows(("+I", row) for row in rows)
 
 
