@@ -131,7 +131,7 @@ def as_table(columns, changes):
 
 
 def cli(cluster, script, *command):
-    return subprocess.run([cluster.binary, *command, f"--execute={script}"], cwd=cluster.directory, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run([cluster.binary, *command, "-e", script], cwd=cluster.directory, capture_output=True, text=True, timeout=120, check=False)
 
 
 def in_shell(cluster, script, *options):

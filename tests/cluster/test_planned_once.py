@@ -68,12 +68,19 @@ def test_job_without_the_default_interval_is_first_tried_with_it(cluster):
 
 def test_apply_plans_once(cluster):
     def project(minimum):
-        files = {"tables.sql": EVENTS.format(input=f"{cluster.directory}/input") + HOLE, "applied.sql": INSERT.format(name="applied", sink="hole", minimum=minimum)}
+        files = {"project.yaml": "name: shop\n", "tables.sql": EVENTS.format(input=f"{cluster.directory}/input") + HOLE, "applied.sql": INSERT.format(name="applied", sink="hole", minimum=minimum)}
         return write_project(Path(cluster.directory, "project"), files)
 
     assert plannings_of(cluster, "applied", "apply", project(0)) == ONCE
     assert plannings_of(cluster, "applied", "apply", project(0)) == {}
-    assert plannings_of(cluster, "applied", "apply", project(1), "--from-now") == ONCE
+    assert plannings_of(cluster, "applied", "apply", project(1), "--from-now", "applied") == ONCE
+
+
+def test_materialized_table_is_planned_once(cluster):
+    create = "CREATE MATERIALIZED TABLE totals FRESHNESS = INTERVAL '1' SECOND AS SELECT k, SUM(v) AS total FROM readings GROUP BY k"
+    script = EVENTS.replace("events", "readings").format(input=f"{cluster.directory}/input") + create
+    name = "materialized table default_database.totals"
+    assert plannings_of(cluster, name, "run", "-d", "-e", script) == ONCE
 
 
 def test_batch_query_is_planned_once_and_sees_its_submission_time(cluster):

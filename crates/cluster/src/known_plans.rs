@@ -25,6 +25,7 @@ pub(crate) const DRAFT_LIFETIME: Duration = Duration::from_secs(30);
 pub(crate) struct Version {
     rest: JobSpec,
     record: PlanRecord,
+    parallelism: u32,
     key_groups: Option<String>,
     default_interval: Option<String>,
     choice: [Option<String>; 2],
@@ -32,12 +33,13 @@ pub(crate) struct Version {
 
 impl Version {
     pub(crate) fn of(spec: &JobSpec) -> Self {
-        let mut rest = JobSpec { submitted_ms: 0, ..spec.clone() };
+        let mut rest = JobSpec { submitted_ms: 0, parallelism: 0, ..spec.clone() };
         rest.details.plan_version = None;
         rest.details.plan_decisions.clear();
         rest.details.known_sinks.clear();
         Self {
             record: plan_record(spec),
+            parallelism: spec.parallelism,
             key_groups: rest.configuration.remove(max_parallelism::KEY),
             default_interval: rest.configuration.remove(DEFAULT_CHECKPOINT_INTERVAL),
             choice: [FROM_NOW, REREAD].map(|key| rest.configuration.remove(key)),
@@ -61,7 +63,13 @@ impl KnownPlan {
         // Apart from the choice of an interval, the default one decides only on early checkpoints.
         let has_same_checkpoints =
             wanted.default_interval == version.default_interval || !plan.graph.needs_early_checkpoints();
-        if wanted.rest != version.rest || !has_same_decisions || !has_same_checkpoints {
+        let has_same_parallelism = wanted.parallelism == version.parallelism
+            || plan.default_parallelism == Some(wanted.parallelism as usize);
+        if wanted.rest != version.rest
+            || !has_same_decisions
+            || !has_same_parallelism
+            || !has_same_checkpoints
+        {
             return None;
         }
 

@@ -32,6 +32,8 @@ pub struct JobPlan {
     pub graph: JobGraph,
     /// The job's runtime settings.
     pub settings: JobSettings,
+    /// The parallelism of the operators that set none, if the planner reports it.
+    pub default_parallelism: Option<usize>,
     /// The names of the live configuration documents that the job reads.
     pub config_documents: BTreeSet<String>,
     /// The tables that a user's SQL job or mirror reads and writes. Empty for any other job.
@@ -57,6 +59,7 @@ impl JobPlan {
             name,
             graph,
             settings,
+            default_parallelism: None,
             config_documents: BTreeSet::new(),
             flows: Vec::new(),
             result: None,

@@ -230,6 +230,7 @@ impl Planner for SqlPlanner {
             name: if spec.name.is_empty() { &job.name } else { &spec.name }.clone(),
             graph: job.graph.clone(),
             settings,
+            default_parallelism: Some(session.config().parallelism()),
             config_documents: job.config_documents.clone(),
             flows: if writes_tables { lineage::of_job(spec, job.flows.clone()) } else { Vec::new() },
             result: job.query.as_ref().map(|query| serializer(query.columns.clone())),

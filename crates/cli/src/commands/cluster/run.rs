@@ -48,7 +48,7 @@ pub(crate) struct RunArgs {
     #[arg(required_unless_present_any = ["execute", "jarfile", "python"])]
     file: Option<PathBuf>,
     /// The SQL statements to run.
-    #[arg(short, long, value_name = "STATEMENT")]
+    #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
     execute: Option<String>,
     #[command(flatten)]
     script: ScriptArgs,

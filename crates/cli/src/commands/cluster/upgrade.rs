@@ -59,7 +59,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present_any = ["execute", "cancel", "confirm"])]
     file: Option<PathBuf>,
     /// The new SQL statements.
-    #[arg(short, long, value_name = "STATEMENT")]
+    #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
     execute: Option<String>,
     #[command(flatten)]
     script: ScriptArgs,
