@@ -1,4 +1,4 @@
-"""The manual, messages, comments and type names use the standard terms of the field."""
+"""The manual, messages, comments and type names use the standard terms of the field, and public errors have types."""
 
 import functools
 import re
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.paths import ROOT
 from harness.sources import Text, markdown_files, relative, rust_texts
 
 # A regular expression for each banned phrase, and what to write instead.
@@ -65,3 +66,53 @@ def test_names_of_types_and_constants():
     names = [text for text in rust_texts() if text.kind == "name"]
     hits = [f"{name.path}:{name.line}: {name.text}; write: {term}" for name in names for banned, term in NAMES.items() if re.fullmatch(banned, name.text)]
     assert not hits, "\n".join(hits)
+
+
+def string_errors(source: str) -> Iterator[int]:
+    """The positions at which `String` is the error type of a `Result`, or of a trait implementation."""
+    yield from (match.start() for match in re.finditer(r"\btype Err(?:or)? = String;", source))
+    for result in re.finditer(r"\bResult<", source):
+        depth = 1
+        for bracket in re.compile(r"(?P<error>,\s*String,?\s*)?(?<!-)(?P<closing>[>)\]])|[<(\[]").finditer(source, result.end()):
+            depth += -1 if bracket["closing"] else 1
+            if depth == 0:
+                if bracket["error"]:
+                    yield result.start()
+                break
+
+
+def is_in_public_item(source: str, position: int) -> bool:
+    """Whether a type belongs to a `pub` function or alias, to a public trait or enum, or to a public field."""
+    lines = source[: source.index("\n", position)].splitlines()[::-1]
+    outer = next(line for line in lines if re.match(r"[a-z]", line))
+    inner = next((line.strip() for line in lines if re.search(r"\b(fn \w|type |let |struct |enum )|^\s*pub\b", line)), "")
+    if inner.startswith("type Err"):
+        return True
+    if outer.startswith("pub trait"):
+        return not inner.startswith("let ")
+    return inner.startswith("pub ") and outer.startswith(("pub ", "impl"))
+
+
+@pytest.mark.parametrize("crate", ["cluster", "dataflow", "node", "queryable", "start"])
+def test_public_items_name_their_error_types(crate):
+    hits = []
+    for path in sorted(ROOT.glob(f"crates/{crate}/src/**/*.rs")):
+        source = path.read_text()
+        lines = [source.count("\n", 0, at) + 1 for at in string_errors(source) if is_in_public_item(source, at)]
+        hits += [f"{relative(path)}:{line}: String is no error type" for line in lines]
+    assert not hits, "\n".join(hits)
+
+
+@pytest.mark.parametrize(
+    ("source", "is_rejected"),
+    [
+        ("pub fn f(\n    g: impl Fn() -> u8,\n) -> Result<Vec<(u8, u8)>, String> {}\n", True),
+        ("pub trait T {\n    fn f(&self) -> Result<(), String>;\n}\n", True),
+        ("pub enum E {\n    Done(Result<u8, String>),\n}\n", True),
+        ("impl FromStr for T {\n    type Err = String;\n}\n", True),
+        ("pub fn f() -> Result<BTreeMap<String, String>> {}\n", False),
+        ("pub(crate) fn f() -> Result<(), String> {}\n", False),
+    ],
+)
+def test_string_errors_are_detected(source, is_rejected):
+    assert any(is_in_public_item(source, at) for at in string_errors(source)) == is_rejected
