@@ -16,6 +16,7 @@ use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
 use crate::pipeline::PipelineController;
 use crate::planner::{PlanError, ReplicationSlot};
+use crate::rest::bodies::inspection::InspectRequest;
 use crate::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use crate::tables::subscriptions::{Connection, CopyDefinition};
 
@@ -92,7 +93,7 @@ pub trait SqlServices: Send + Sync {
     ///
     /// # Errors
     /// When the request is invalid, or the external system fails.
-    fn inspect(&self, request: &Value) -> Result<Value, PlanError>;
+    fn inspect(&self, request: &InspectRequest) -> Result<Value, PlanError>;
 
     /// Creates the controller of a pipeline job.
     fn pipeline_controller(&self) -> Box<dyn PipelineController>;

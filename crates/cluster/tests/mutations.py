@@ -69,7 +69,7 @@ MUTATIONS = [
     ("idle connections are kept", "../../net/src/http.rs", "Poll::Pending if idle.as_mut().poll(context).is_ready() => {", "Poll::Pending if idle.as_mut().poll(context).is_ready() && timeout.is_zero() => {"),
     ("a field has another name", "rest/vertices.rs", '"taskmanager-id": if subtask.worker', '"taskmanager_id": if subtask.worker'),
     ("a number is a text", "rest/checkpoints.rs", '"num_acknowledged_subtasks": count,', '"num_acknowledged_subtasks": count.to_string(),'),
-    ("our own answer is not as described", "rest/extensions.rs", '"already": outcome == SubmitOutcome::AlreadyThere', '"already": "false"'),
+    ("our own answer is not as described", "rest/bodies/jobs.rs", "    pub already: bool,", '    #[serde(rename = "existed")]\n    pub already: bool,'),
     ("any file is a log", "../../cluster-common/src/logs/read.rs", "!self.list().iter().any(|file| file.name == name)", "!self.directory.join(name).exists()"),
     ("secrets are shown", "rest/configuration.rs", "value: shown(key, value)", "value: value.clone()"),
     ("jobs that have ended are forgotten", "jobmanager/dispatcher/end.rs", "            self.archive.insert(id, job);", "            drop(job);"),

@@ -449,7 +449,7 @@ impl Shell {
             (StatementResult::Job(job), Some(cluster)) if results.is_none() && !job.analyzes => {
                 let constraints = JobConstraints::of(&job, &session);
                 let name = job.name.clone();
-                let (id, response) = cluster.submit(
+                let response = cluster.submit(
                     *job,
                     (statement, source),
                     &session,
@@ -458,7 +458,7 @@ impl Shell {
                     false,
                 )?;
                 self.show(&describe_submission(&response, &name))?;
-                return Ok(Some(RunningJob { id, constraints }));
+                return Ok(Some(RunningJob { id: response.jobid, constraints }));
             }
             (result, Some(cluster)) => cluster.store_changes(&session).map(|_| result)?,
             (result, None) => result,

@@ -5,20 +5,20 @@ use std::str::FromStr;
 
 use axum::body::Body;
 use axum::http::StatusCode;
-use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_cluster_common::error::Error;
-use streamkeeper_cluster_common::resumable::{Interface, ResumableJob};
-use streamkeeper_coordination::catalog::Change;
-use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
+use streamkeeper_cluster_common::resumable::ResumableJob;
+use streamkeeper_coordination::jobs::SubmitOutcome;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::snapshot::plan::LATEST_VERSION;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::bodies::catalog::{CatalogListing, DatabaseEntry, ObjectEntry, TableList};
+use super::bodies::catalog::{
+    CatalogChanges, CatalogListing, CatalogNotices, DatabaseEntry, ObjectEntry, TableList,
+};
 use super::bodies::cluster::{CurrentUser, JobManagerStatus, Leader};
-use super::bodies::jobs::{JobList, JobSummary};
+use super::bodies::jobs::{JobList, JobSummary, SubmitJobRequest, SubmitResponse};
 use super::{events, ownership};
 use crate::jobmanager::Submitted;
 use crate::jobmanager::view::JobView;
@@ -29,29 +29,10 @@ pub(crate) const LEADER: &str = "/v1/streamkeeper/leader";
 /// The endpoint at which a JobManager lists the other JobManagers.
 pub(super) const JOB_MANAGERS: &str = "/v1/streamkeeper/jobmanagers";
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SubmitJobRequest {
-    #[serde(default)]
-    id: Option<String>,
-    spec: JobSpec,
-    #[serde(default)]
-    dry_run: bool,
-    /// The ids of the jobs that a dry run takes as ended.
-    #[serde(default)]
-    replaced_jobs: Vec<String>,
-    /// The jobs that the client's script submits after this one.
-    #[serde(default)]
-    later_specs: Vec<JobSpec>,
-    #[serde(default)]
-    interface: Interface,
-}
-
 /// `POST /v1/streamkeeper/jobs`.
 pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let SubmitJobRequest { id, spec, dry_run, replaced_jobs, later_specs, interface } =
-        serde_json::from_slice(&request.body)
-            .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
+        request.parse_body("a job submission")?;
     let id = match id {
         Some(id) => JobId::from_str(&id).map_err(RestError::bad_request)?,
         None => JobId::random(),
@@ -70,11 +51,9 @@ pub(super) fn submit(api: &ApiState, request: &RestRequest) -> Result<Reply, Res
         request.audit(format!("submit job {id} ({})", spec.name));
         api.handle.submit_or_find(id, spec).map_err(in_syntax)?
     };
-    let mut body = json!({ "jobid": job.to_string(), "already": outcome == SubmitOutcome::AlreadyThere });
-    if !warnings.is_empty() {
-        body["warnings"] = warnings.into();
-    }
-    Ok(Reply::Json(if dry_run { StatusCode::OK } else { StatusCode::CREATED }, body))
+    let response =
+        SubmitResponse { jobid: job.to_string(), already: outcome == SubmitOutcome::AlreadyThere, warnings };
+    Ok(Reply::new(if dry_run { StatusCode::OK } else { StatusCode::CREATED }, &response))
 }
 
 /// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.
@@ -100,14 +79,6 @@ pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     Ok(Reply::ok(&JobList { jobs: view.jobs.iter().map(summarize).collect() }))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CatalogChanges {
-    changes: Vec<Change>,
-    #[serde(default)]
-    dry_run: bool,
-}
-
 /// `GET /v1/streamkeeper/catalog`: the current tables and views.
 pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let catalog = api.handle.catalog()?;
@@ -128,22 +99,20 @@ pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
 
 /// `POST /v1/streamkeeper/catalog`: changes tables and views atomically.
 pub(super) fn change_catalog(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let CatalogChanges { changes, dry_run } = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a catalog change: {e}")))?;
+    let CatalogChanges { changes, dry_run } = request.parse_body("a catalog change")?;
     let notices = if dry_run {
         api.handle.preview_catalog_change(&changes)?
     } else {
         changes.iter().for_each(|change| request.audit(catalog_object(change)));
         api.handle.change_catalog_with_notices(&changes)?
     };
-    Ok(if notices.is_empty() { json!({}) } else { json!({ "notices": notices }) }.into())
+    Ok(Reply::ok(&CatalogNotices { notices }))
 }
 
 /// `POST /v1/streamkeeper/catalog/inspect`: reads a source's schema or compares secrets, for a client that has only
 /// their ciphertext or references.
 pub(super) fn inspect(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let body = serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for an inspection: {e}")))?;
+    let body = request.parse_body("an inspection")?;
     let response = api.handle.planner().sql().and_then(|sql| sql.inspect(&body));
     Ok(response.map_err(|error| RestError::bad_request(error.reason.to_string()))?.into())
 }

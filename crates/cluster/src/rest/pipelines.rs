@@ -1,54 +1,29 @@
 //! REST handlers that change a [pipeline job](crate::pipeline).
 
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::bodies::upgrades::{PipelineRequest, RereadRequest, VersionResponse};
 use super::upgrade::await_visibility;
 use crate::pipeline::RevisionCause;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RereadRequest {
-    id: Option<String>,
-    tables: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct EditRequest {
-    id: Option<String>,
-    definition: Value,
-    /// Only reports whether the job already runs this definition.
-    #[serde(default)]
-    dry_run: bool,
-}
-
-fn parse_body<T: DeserializeOwned>(request: &RestRequest) -> Result<T, RestError> {
-    serde_json::from_slice(&request.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))
-}
-
 /// `POST /v1/streamkeeper/jobs/:jobid/reread`.
 pub(super) fn reread(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let RereadRequest { id, tables } = parse_body(request)?;
+    let RereadRequest { id, tables } = request.parse_body("a reread")?;
     revise(api, request, id, RevisionCause::Reread(tables), None)
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/pipeline`.
 pub(super) fn edit(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let EditRequest { id, definition, dry_run } = parse_body(request)?;
+    let PipelineRequest { id, definition, dry_run } = request.parse_body("a pipeline")?;
     // The secrets of a stored connection arrive encrypted.
     let definition = crate::sealed::open_definition(definition);
     if dry_run {
         let job = api.job(request)?;
         let is_same = api.handle.runs_definition(request.job()?, &definition)?;
-        return Ok(
-            json!({ "jobid": job.id, "already": is_same == Some(true), "has_ended": is_same.is_none() })
-                .into(),
-        );
+        let response = VersionResponse::new(job.id, is_same == Some(true));
+        return Ok(Reply::ok(&VersionResponse { has_ended: Some(is_same.is_none()), ..response }));
     }
     revise(api, request, id, RevisionCause::Edit, Some(definition))
 }
@@ -71,6 +46,6 @@ fn revise(
     } else if is_new {
         await_visibility(api, request, &id)?;
     }
-    let body = json!({ "id": id, "jobid": if has_ended { &id } else { &job.id }, "already": !is_new });
-    Ok(Reply::Json(StatusCode::ACCEPTED, body))
+    let response = VersionResponse::new(if has_ended { id.clone() } else { job.id }, !is_new);
+    Ok(Reply::new(StatusCode::ACCEPTED, &VersionResponse { id: Some(id), ..response }))
 }

@@ -1,40 +1,18 @@
 //! The REST handler that reruns a job from its last checkpoint.
 
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::jobs::SubmitOutcome;
 use streamkeeper_dataflow::config::{Config, FROM_NOW, REREAD, RESET_EVENT_TIME};
 use streamkeeper_diagnostics::WarningKind;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::bodies::upgrades::{RerunRequest, VersionResponse};
 use super::upgrade::await_visibility;
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RerunRequest {
-    #[serde(default)]
-    id: Option<String>,
-    /// A value of `execution.state-recovery.reset-event-time`.
-    #[serde(default)]
-    reset_event_time: Option<String>,
-    #[serde(default)]
-    from_now: bool,
-    #[serde(default)]
-    reread: bool,
-    /// Only checks the rerun of an ended job.
-    #[serde(default)]
-    dry_run: bool,
-}
 
 /// `POST /v1/streamkeeper/jobs/:jobid/rerun`.
 pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let RerunRequest { id, reset_event_time, from_now, reread, dry_run } = match request.body.is_empty() {
-        true => RerunRequest::default(),
-        false => serde_json::from_slice(&request.body)
-            .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
-    };
+    let RerunRequest { id, reset_event_time, from_now, reread, dry_run } = request.parse_body("a rerun")?;
     let id = request_id("id", id)?;
     let new_id = id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
     let job = request.job()?;
@@ -69,9 +47,12 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
                 other => other.into(),
             })?;
             await_visibility(api, request, &id)?;
-            let body =
-                json!({ "jobid": job.to_string(), "already": false, "from": null, "warnings": warnings });
-            return Ok(Reply::Json(StatusCode::ACCEPTED, body));
+            let response = VersionResponse {
+                from: Some(None),
+                warnings: Some(warnings),
+                ..VersionResponse::new(job.to_string(), false)
+            };
+            return Ok(Reply::new(StatusCode::ACCEPTED, &response));
         }
         resumed => resumed?,
     };
@@ -87,9 +68,10 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
     if !dry_run {
         request.audit(format!("submit job {new_id}"));
     }
-    let already = submitted == SubmitOutcome::AlreadyThere;
-    Ok(Reply::Json(
-        if dry_run { StatusCode::OK } else { StatusCode::CREATED },
-        json!({ "jobid": id, "already": already, "from": from, "warnings": warnings }),
-    ))
+    let response = VersionResponse {
+        from: Some(from),
+        warnings: Some(warnings),
+        ..VersionResponse::new(id, submitted == SubmitOutcome::AlreadyThere)
+    };
+    Ok(Reply::new(if dry_run { StatusCode::OK } else { StatusCode::CREATED }, &response))
 }

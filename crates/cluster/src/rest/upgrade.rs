@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
@@ -14,7 +13,9 @@ use streamkeeper_dataflow::config::Choice;
 use streamkeeper_start::sink_change::{SinkAction, SinkChange};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
-use super::bodies::upgrades::{BackfillStatus, UpgradeReport};
+use super::bodies::upgrades::{
+    BackfillStatus, StateReport, UpgradeJobRequest, UpgradeReport, VersionResponse,
+};
 use super::reply::refusal_body;
 use super::{ownership, savepoints, scripts};
 use crate::jobmanager::view::JobView;
@@ -28,25 +29,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often an upgrade is planned. The steps of one backfill and each of its repairs can overtake it.
 const MAX_PLANNING_ATTEMPTS: usize = 8;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct UpgradeJobRequest {
-    #[serde(default)]
-    id: Option<String>,
-    /// May be omitted with `reread`, which then applies to the current version.
-    spec: Option<JobSpec>,
-    #[serde(default)]
-    parallelism: Option<u32>,
-    #[serde(default)]
-    savepoint_directory: Option<String>,
-    #[serde(default)]
-    dry_run: bool,
-    #[serde(default)]
-    from_now: bool,
-    #[serde(default)]
-    reread: Option<Vec<String>>,
-}
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
 ///
@@ -80,8 +62,7 @@ enum Attempt {
 fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, RestError> {
     let job = api.job(request)?;
     let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, reread } =
-        serde_json::from_slice(&request.body)
-            .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
+        request.parse_body("a job upgrade")?;
     let id = request_id("id", id)?;
     let spec = match spec {
         None if reread.is_some() => scripts::read_spec(api, &job.id)?.map(without_recovery_settings),
@@ -120,10 +101,16 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
     };
     let upgrade =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
+    let response = |StateCompatibility { kept, lost, partial, fresh, .. }, warnings, sinks| VersionResponse {
+        id: Some(id.clone()),
+        state: Some(StateReport { kept, lost, partial, fresh }),
+        warnings: Some(warnings),
+        sinks: Some(sinks),
+        ..VersionResponse::new(job.id.clone(), false)
+    };
     if !dry_run && let Some(sinks) = api.handle.await_stable_version(request.job()?, &id)? {
-        let state = json!({ "kept": [], "lost": [], "partial": [], "fresh": [] });
-        let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
-        return Ok(Attempt::Answered(Reply::Json(StatusCode::ACCEPTED, body)));
+        let body = response(StateCompatibility::default(), Vec::new(), sinks);
+        return Ok(Attempt::Answered(Reply::new(StatusCode::ACCEPTED, &body)));
     }
     let job_id = request.job()?;
     let requested = upgrade.clone();
@@ -143,36 +130,32 @@ fn plan_and_request(api: &ApiState, request: &RestRequest) -> Result<Attempt, Re
         Err(_) if !dry_run => StateCompatibility::default(),
         state => state?,
     };
-    let state =
-        json!({ "kept": state.kept, "lost": state.lost, "partial": state.partial, "fresh": state.fresh });
     let warnings =
         Vec::from_iter(api.handle.event_time_warning(request.job()?, event_time_reset(&upgrade.spec))?);
-    let mut body =
-        json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
-    body["sinks"] = json!(planned.sinks);
+    let mut body = response(state, warnings, planned.sinks.clone());
     if dry_run {
         // A refusal is part of the response, because the reader needs the rest to choose.
         match api.handle.check_upgrade(job_id, &planned).map_err(|error| with_remedies(error, &planned.sinks))
         {
             Err(error @ Error::InvalidJob { .. }) => {
-                body["refusal"] = error.to_string().into();
+                body.refusal = Some(error.to_string());
                 if let Some(refusal) = refusal_body(&error) {
-                    let mut sinks = planned.sinks;
-                    for sink in sinks.iter_mut().filter(|sink| sink.action == SinkAction::Refuse) {
+                    for sink in
+                        body.sinks.iter_mut().flatten().filter(|sink| sink.action == SinkAction::Refuse)
+                    {
                         sink.remedies
                             .extend(refusal.remedies.iter().filter_map(|remedy| remedy.with.first()));
                     }
-                    body["sinks"] = json!(sinks);
-                    body["refusal_details"] = json!(refusal);
+                    body.refusal_details = Some(refusal);
                 }
             }
             checked => checked?,
         }
-        return Ok(Attempt::Answered(body.into()));
+        return Ok(Attempt::Answered(Reply::ok(&body)));
     }
 
     let reply = match api.handle.begin_upgrade(request.job()?, &planned) {
-        Ok(true) => Reply::Json(StatusCode::ACCEPTED, body),
+        Ok(true) => Reply::new(StatusCode::ACCEPTED, &body),
         Ok(false) if job.state.is_terminal() => resume(api, request, upgrade, body)?,
         Ok(false) => upgrade_in_place(api, request, planned.current.as_ref(), upgrade, body)?,
         Err(error) if api.handle.is_overtaken(request.job()?, &planned)? => {
@@ -189,7 +172,7 @@ fn upgrade_in_place(
     request: &RestRequest,
     base: Option<&JobSpec>,
     upgrade: UpgradeRequest,
-    mut body: Value,
+    mut body: VersionResponse,
 ) -> Result<Reply, RestError> {
     let is_new = match api.handle.upgrade_from(request.job()?, base, upgrade.clone()) {
         // The job has failed while the new version was being planned.
@@ -201,11 +184,11 @@ fn upgrade_in_place(
         outcome => outcome?,
     };
     if !is_new {
-        body["already"] = true.into();
-        return Ok(body.into());
+        body.already = true;
+        return Ok(Reply::ok(&body));
     }
     await_visibility(api, request, &upgrade.id)?;
-    Ok(Reply::Json(StatusCode::ACCEPTED, body))
+    Ok(Reply::new(StatusCode::ACCEPTED, &body))
 }
 
 /// Removes the settings that applied only to the start of a version.
@@ -219,16 +202,16 @@ fn resume(
     api: &ApiState,
     request: &RestRequest,
     upgrade: UpgradeRequest,
-    mut body: Value,
+    mut body: VersionResponse,
 ) -> Result<Reply, RestError> {
     let new_id =
         upgrade.id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
-    body["jobid"] = upgrade.id.as_str().into();
+    body.jobid.clone_from(&upgrade.id);
     let (submitted, from) = api.handle.upgrade_ended(request.job()?, new_id, upgrade)?;
     request.audit(format!("submit job {new_id}"));
-    body["already"] = (submitted == SubmitOutcome::AlreadyThere).into();
-    body["from"] = from.into();
-    Ok(Reply::Json(StatusCode::CREATED, body))
+    body.already = submitted == SubmitOutcome::AlreadyThere;
+    body.from = Some(from);
+    Ok(Reply::new(StatusCode::CREATED, &body))
 }
 
 /// Waits until the upgrade `id` is visible, so that the client's next poll finds it.

@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::inspection::{
+    ColumnSchema, InspectRequest, Inspection, SchemaListing, SecretComparison, TableSchema,
+};
 use streamkeeper_cluster::{open_options, opened_secret, seal_options};
 use streamkeeper_connector_api::catalog::ExternalTable;
 use streamkeeper_connector_api::connector::OptionMap;
@@ -40,57 +43,58 @@ impl Delegate for LocalDelegate {
 }
 
 /// Executes the request of a [`RemoteDelegate`].
-pub(super) fn serve(request: &Value) -> Result<Value> {
-    let text = |field: &str| request[field].as_str().ok_or_else(|| malformed(field));
-    let schema_request = match text("operation")? {
-        "compare" => {
-            return Ok(json!({ "is_same": LocalDelegate.is_same_secret(text("one")?, text("other")?)? }));
+pub(super) fn serve(request: &InspectRequest) -> Result<Value> {
+    let database = || request.database.as_deref().ok_or_else(|| malformed("database"));
+    let schema_request = match request.operation {
+        Some(Inspection::Compare) => {
+            let one = request.one.as_deref().ok_or_else(|| malformed("one"))?;
+            let other = request.other.as_deref().ok_or_else(|| malformed("other"))?;
+            return Ok(json!(SecretComparison { is_same: LocalDelegate.is_same_secret(one, other)? }));
         }
-        "infer" => SchemaRequest::Infer,
-        "default_database" => SchemaRequest::DefaultDatabase,
-        "databases" => SchemaRequest::Databases,
-        "tables" => SchemaRequest::Tables { database: text("database")? },
-        "table" => SchemaRequest::Table { database: text("database")?, name: text("name")? },
+        Some(Inspection::Infer) => SchemaRequest::Infer,
+        Some(Inspection::DefaultDatabase) => SchemaRequest::DefaultDatabase,
+        Some(Inspection::Databases) => SchemaRequest::Databases,
+        Some(Inspection::Tables) => SchemaRequest::Tables { database: database()? },
+        Some(Inspection::Table) => {
+            let name = request.name.as_deref().ok_or_else(|| malformed("name"))?;
+            SchemaRequest::Table { database: database()?, name }
+        }
         _ => return Err(malformed("operation")),
     };
-    let options = serde_json::from_value(request["options"].clone()).map_err(|_| malformed("options"))?;
-    let SchemaResponse { names, table } = LocalDelegate.read_schema(&options, schema_request)?;
-    Ok(json!({ "names": names, "table": table.as_ref().map(table_to_json) }))
+    let SchemaResponse { names, table } = LocalDelegate.read_schema(&request.options, schema_request)?;
+    Ok(json!(SchemaListing { names, table: table.map(to_schema) }))
 }
 
 fn malformed(field: &str) -> ConnectorError {
     ConnectorError::invalid(format!("the field `{field}` is missing or invalid"))
 }
 
-fn table_to_json(table: &ExternalTable) -> Value {
-    let columns = table.columns.iter().map(|(field, comment)| {
-        json!({ "name": field.name, "type": field.data_type.to_string(), "comment": comment })
-    });
-    json!({
-        "columns": Vec::from_iter(columns),
-        "primary_key": table.primary_key,
-        "partition_keys": table.partition_keys,
-        "comment": table.comment,
-        "options": table.options,
-    })
+fn to_schema(table: ExternalTable) -> TableSchema {
+    let ExternalTable { columns, primary_key, partition_keys, comment, options } = table;
+    let column = |(field, comment): (Field, _)| ColumnSchema {
+        r#type: field.data_type.to_string(),
+        name: field.name,
+        comment,
+    };
+    TableSchema {
+        columns: columns.into_iter().map(column).collect(),
+        primary_key,
+        partition_keys,
+        comment,
+        options,
+    }
 }
 
-fn table_from_json(table: &Value) -> Option<ExternalTable> {
-    let comment = |object: &Value| object["comment"].as_str().map(str::to_owned);
+fn from_schema(table: TableSchema) -> Option<ExternalTable> {
+    let TableSchema { columns: listed, primary_key, partition_keys, comment, options } = table;
     let mut columns = Vec::new();
-    for column in table["columns"].as_array()? {
-        let statement = parse_statement(&format!("CREATE TABLE t (c {})", column["type"].as_str()?)).ok()?;
+    for column in listed {
+        let statement = parse_statement(&format!("CREATE TABLE t (c {})", column.r#type)).ok()?;
         let Statement::CreateTable(create) = statement.node else { return None };
         let ColumnKind::Physical(declared) = &create.columns.first()?.kind else { return None };
-        columns.push((Field::new(column["name"].as_str()?, declared.data_type.clone()), comment(column)));
+        columns.push((Field::new(column.name, declared.data_type.clone()), column.comment));
     }
-    Some(ExternalTable {
-        columns,
-        primary_key: serde_json::from_value(table["primary_key"].clone()).ok()?,
-        partition_keys: serde_json::from_value(table["partition_keys"].clone()).ok()?,
-        comment: comment(table),
-        options: serde_json::from_value(table["options"].clone()).ok()?,
-    })
+    Some(ExternalTable { columns, primary_key, partition_keys, comment, options })
 }
 
 /// The delegate of a cluster's client.
@@ -101,29 +105,33 @@ struct RemoteDelegate<F> {
 }
 
 /// Makes this process's sessions delegate to a cluster. `send` posts a request to its JobManager.
-pub fn delegate_to(send: impl Fn(&Value) -> std::result::Result<Value, CodedError> + Send + Sync + 'static) {
+pub fn delegate_to(
+    send: impl Fn(&InspectRequest) -> std::result::Result<Value, CodedError> + Send + Sync + 'static,
+) {
     set_delegate(Arc::new(RemoteDelegate { send, comparisons: Mutex::default() }));
 }
 
-impl<F: Fn(&Value) -> std::result::Result<Value, CodedError> + Send + Sync> Delegate for RemoteDelegate<F> {
+impl<F: Fn(&InspectRequest) -> std::result::Result<Value, CodedError> + Send + Sync> Delegate
+    for RemoteDelegate<F>
+{
     fn read_schema(&self, options: &OptionMap, request: SchemaRequest<'_>) -> Result<SchemaResponse> {
-        let mut body = match request {
-            SchemaRequest::Infer => json!({ "operation": "infer" }),
-            SchemaRequest::DefaultDatabase => json!({ "operation": "default_database" }),
-            SchemaRequest::Databases => json!({ "operation": "databases" }),
-            SchemaRequest::Tables { database } => json!({ "operation": "tables", "database": database }),
+        let (operation, database, name) = match request {
+            SchemaRequest::Infer => (Inspection::Infer, None, None),
+            SchemaRequest::DefaultDatabase => (Inspection::DefaultDatabase, None, None),
+            SchemaRequest::Databases => (Inspection::Databases, None, None),
+            SchemaRequest::Tables { database } => (Inspection::Tables, Some(database.into()), None),
             SchemaRequest::Table { database, name } => {
-                json!({ "operation": "table", "database": database, "name": name })
+                (Inspection::Table, Some(database.into()), Some(name.into()))
             }
         };
-        body["options"] = json!(options);
+        let operation = Some(operation);
+        let request =
+            InspectRequest { operation, options: options.clone(), database, name, ..Default::default() };
 
-        let response = (self.send)(&body).map_err(|error| ConnectorError::invalid(error.message))?;
-        let table = match &response["table"] {
-            Value::Null => None,
-            table => Some(table_from_json(table).ok_or_else(|| malformed("table"))?),
-        };
-        let names = serde_json::from_value(response["names"].clone()).map_err(|_| malformed("names"))?;
+        let response = (self.send)(&request).map_err(|error| ConnectorError::invalid(error.message))?;
+        let SchemaListing { names, table } =
+            serde_json::from_value(response).map_err(|error| ConnectorError::invalid(error.to_string()))?;
+        let table = table.map(|table| from_schema(table).ok_or_else(|| malformed("table"))).transpose()?;
         Ok(SchemaResponse { names, table })
     }
 
@@ -134,9 +142,15 @@ impl<F: Fn(&Value) -> std::result::Result<Value, CodedError> + Send + Sync> Dele
             return Ok(*is_same);
         }
 
-        let request = json!({ "operation": "compare", "one": one, "other": other });
+        let request = InspectRequest {
+            operation: Some(Inspection::Compare),
+            one: Some(one.into()),
+            other: Some(other.into()),
+            ..Default::default()
+        };
         let response = (self.send)(&request).map_err(|error| ConnectorError::invalid(error.message))?;
-        let is_same = response["is_same"].as_bool().ok_or_else(|| malformed("is_same"))?;
+        let SecretComparison { is_same } =
+            serde_json::from_value(response).map_err(|_| malformed("is_same"))?;
         comparisons.insert(pair, is_same);
         Ok(is_same)
     }

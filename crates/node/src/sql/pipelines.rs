@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::pipeline::{PipelineAction, PipelineController, PipelineJob, RevisionCause};
+use streamkeeper_cluster::rest::bodies::inspection::{InspectRequest, Inspection, PipelineInspection};
 use streamkeeper_cluster::{PlanError, open_definition, seal_statement};
 use streamkeeper_connectors::secrets::is_secret_in;
 use streamkeeper_coordination::jobs::{JobRole, JobSpec};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_mirror::{
-    Controller, Definition, ErrorKind, FailedVersion, JobObservation, PIPELINE_DEAD_LETTER_TABLE, Rereads,
-    Revision, State, printable_script, short_name,
+    Controller, Definition, DryRun, ErrorKind, FailedVersion, JobObservation, PIPELINE_DEAD_LETTER_TABLE,
+    Rereads, Revision, State, printable_script, short_name,
 };
 use streamkeeper_sql::config::RESNAPSHOT;
 use streamkeeper_sql::session::Session;
@@ -33,40 +34,34 @@ pub fn set_revision(spec: &mut JobSpec, definition: &Definition, revision: Revis
         JobRole::Pipeline { definition: json!(definition), state: Some(json!(revision.state)) };
 }
 
-fn requested_definition(request: &Value) -> Result<Definition, String> {
-    serde_json::from_value(open_definition(request["definition"].clone()))
-        .map_err(|_| "the field `definition` is missing or invalid".to_owned())
-}
+/// Prints, checks or starts a pipeline for a client that cannot connect to its source and targets. A start creates
+/// the targets, and returns the first version.
+pub(super) fn inspect(
+    request: &InspectRequest,
+    defaults: &Config,
+) -> Result<PipelineInspection<DryRun, Revision>, String> {
+    let definition: Definition = serde_json::from_value(open_definition(request.definition.clone()))
+        .map_err(|_| "the field `definition` is missing or invalid".to_owned())?;
+    if matches!(request.operation, Some(Inspection::PrintPipeline)) {
+        return printable_script(&definition).map(PipelineInspection::Script).map_err(|error| error.message);
+    }
+    let mut controller =
+        Controller::new(definition, request.directory.as_str().into(), &Session::new(defaults.clone()));
+    if matches!(request.operation, Some(Inspection::CheckPipeline)) {
+        return controller
+            .dry_run(request.rereads_all)
+            .map(PipelineInspection::Report)
+            .map_err(|error| error.message);
+    }
 
-/// Returns a pipeline's SQL without secrets, for a client that cannot connect to the source.
-pub(super) fn print_for_client(request: &Value) -> Result<Value, String> {
-    let script = printable_script(&requested_definition(request)?).map_err(|error| error.message)?;
-    Ok(json!({ "script": script }))
-}
-
-fn requested_controller(request: &Value, defaults: &Config) -> Result<Controller, String> {
-    let directory = request["directory"].as_str().unwrap_or_default();
-    Ok(Controller::new(requested_definition(request)?, directory.into(), &Session::new(defaults.clone())))
-}
-
-/// Returns the dry run of a pipeline, for a client that cannot connect to its source and targets.
-pub(super) fn check_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
-    let report = requested_controller(request, defaults)?.dry_run(request["rereads_all"] == true);
-    Ok(json!({ "report": report.map_err(|error| error.message)? }))
-}
-
-/// Creates a pipeline's targets and returns its first version, for a client that cannot connect to them.
-pub(super) fn start_for_client(request: &Value, defaults: &Config) -> Result<Value, String> {
-    let mut controller = requested_controller(request, defaults)?;
-    let rereads = if request["rereads_all"] == true { Rereads::All } else { Rereads::None };
-    let claims_targets = request["takes_over"] == true;
-    let observation = JobObservation { rereads, claims_targets, ..JobObservation::default() };
-
+    let rereads = if request.rereads_all { Rereads::All } else { Rereads::None };
+    let observation =
+        JobObservation { rereads, claims_targets: request.takes_over, ..JobObservation::default() };
     let mut revision = controller.start(None, &observation).map_err(|error| error.message)?;
     for statement in &mut revision.statements {
         *statement = seal_statement(statement, &is_secret_in);
     }
-    Ok(json!({ "revision": revision }))
+    Ok(PipelineInspection::Revision(revision))
 }
 
 /// Stores a pipeline's state outside ZooKeeper, for a cluster whose ZooKeeper data does not last.

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile};
 use streamkeeper_cluster::pipeline::PipelineController;
+use streamkeeper_cluster::rest::bodies::inspection::{InspectRequest, Inspection};
 use streamkeeper_cluster::tables::plain::{InheritedRows, NewRows, WriteSummary};
 use streamkeeper_cluster::tables::subscriptions::{Connection, CopyDefinition};
 use streamkeeper_cluster::{PlanError, ReplicationSlot, SqlServices, TableDraft};
@@ -42,11 +43,11 @@ impl SqlServices for Services {
         streamkeeper_connectors::secrets::is_secret_in(options, name)
     }
 
-    fn inspect(&self, request: &serde_json::Value) -> Result<serde_json::Value, PlanError> {
-        Ok(match request["operation"].as_str() {
-            Some("print_pipeline") => super::pipelines::print_for_client(request)?,
-            Some("check_pipeline") => super::pipelines::check_for_client(request, &self.defaults)?,
-            Some("start_pipeline") => super::pipelines::start_for_client(request, &self.defaults)?,
+    fn inspect(&self, request: &InspectRequest) -> Result<serde_json::Value, PlanError> {
+        Ok(match request.operation {
+            Some(Inspection::PrintPipeline | Inspection::CheckPipeline | Inspection::StartPipeline) => {
+                serde_json::json!(super::pipelines::inspect(request, &self.defaults)?)
+            }
             _ => super::delegation::serve(request).map_err(|error| error.to_string())?,
         })
     }

@@ -20,7 +20,7 @@ pub(super) fn analyze(
     spec: &JobSpec,
     is_interrupted: &dyn Fn() -> bool,
 ) -> Result<String, Failure> {
-    let id = submit::submit(client, None, spec)?.0;
+    let id = submit::submit(client, None, spec)?.jobid;
 
     let indicator = WaitIndicator::start("Running", false);
     let mut started_at = None;

@@ -2,16 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster::UpgradeState;
-use streamkeeper_cluster::rest::bodies::upgrades::{BackfillPhase, BackfillStatus, UpgradeReport};
-use streamkeeper_dataflow::base::refusal::Refusal;
-use streamkeeper_start::sink_change::{SinkAction, SinkChange};
+use streamkeeper_cluster::rest::bodies::upgrades::{
+    BackfillPhase, BackfillStatus, UpgradeReport, VersionResponse,
+};
 
 use super::ClusterTarget;
 use super::client::Client;
-use super::jobs::array_field;
 use super::upgrade::print_outcome;
 use super::waiting::{UpgradeWatch, WaitReporter};
 use crate::Failure;
@@ -24,25 +22,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the progress is printed if there is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn sink_changes(response: &Value) -> impl Iterator<Item = SinkChange> {
-    array_field(response, "sinks").filter_map(|sink| SinkChange::deserialize(sink).ok())
-}
-
 /// One line for each sink in the response to an upgrade request.
-pub(super) fn describe_sinks(response: &Value) -> String {
-    sink_changes(response).map(|change| change.to_string() + "\n").collect()
-}
-
-pub(super) fn has_backfill(response: &Value) -> bool {
-    sink_changes(response).any(|change| change.action == SinkAction::Backfill)
+pub(super) fn describe_sinks(response: &VersionResponse) -> String {
+    response.sinks().iter().map(|change| change.to_string() + "\n").collect()
 }
 
 /// The failure of the upgrade whose dry run has this response, if it would be refused.
-pub(super) fn refusal(response: &Value) -> Option<Failure> {
-    match Refusal::deserialize(&response["refusal_details"]) {
-        Ok(refusal) => Some(Failure::refused(refusal)),
-        Err(_) => response["refusal"].as_str().map(Failure::usage),
-    }
+pub(super) fn refusal(response: &VersionResponse) -> Option<Failure> {
+    response
+        .refusal_details
+        .clone()
+        .map(Failure::refused)
+        .or_else(|| response.refusal.as_ref().map(Failure::usage))
 }
 
 /// The job's latest backfill.

@@ -1,8 +1,8 @@
 //! Loads a cluster's catalog into a local session, and stores the session's changes, over the REST API.
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
-use streamkeeper_cluster::rest::bodies::catalog::CatalogListing;
+use streamkeeper_cluster::rest::bodies::catalog::{CatalogChanges, CatalogListing, CatalogNotices};
+use streamkeeper_coordination::catalog::Change;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_node::sql::catalog::{LoadedCatalog, define};
 use streamkeeper_node::sql::delegation::delegate_to;
@@ -10,7 +10,9 @@ use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_sql::session::Session;
 
 use super::client::Client;
+use super::upgrade::print_warnings;
 use crate::Failure;
+use crate::rest_client::Response;
 
 const CATALOG_PATH: &str = "/v1/streamkeeper/catalog";
 pub(super) const INSPECT_PATH: &str = "/v1/streamkeeper/catalog/inspect";
@@ -60,14 +62,12 @@ fn post_changes(
     if changes.is_empty() {
         return Ok(());
     }
-    send(client, &json!(changes), dry_run)
+    send(client, changes, dry_run)
 }
 
 /// Sends a list of changes, and prints the cluster's notices.
-pub(super) fn send(client: &Client, changes: &Value, dry_run: bool) -> Result<(), Failure> {
-    let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes, "dry_run": dry_run }))?;
-    for notice in response["notices"].as_array().into_iter().flatten().filter_map(|notice| notice.as_str()) {
-        relay_warning!("{notice}");
-    }
+pub(super) fn send(client: &Client, changes: Vec<Change>, dry_run: bool) -> Result<(), Failure> {
+    let response = client.post_once(CATALOG_PATH, &CatalogChanges { changes, dry_run })?;
+    print_warnings(&Response::<CatalogNotices>::parse(response)?.notices);
     Ok(())
 }

@@ -49,10 +49,6 @@ pub(crate) struct JobArgs {
     target: ClusterTarget,
 }
 
-pub(super) fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
-    value.get(key).and_then(Value::as_str).unwrap_or_default()
-}
-
 /// Lists the jobs.
 pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
@@ -204,10 +200,6 @@ pub(super) fn format_notice(notice: &JobNotice) -> String {
     };
     let repetitions = if notice.times > 1 { format!(" ({} times)", notice.times) } else { String::new() };
     format!("{label}: {}{repetitions}, last at {}", notice.text, time(notice.last_ms))
-}
-
-pub(super) fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
-    value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Explains why a checkpoint is slow, if it is.

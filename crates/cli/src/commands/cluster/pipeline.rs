@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster::name_conflict_reason;
-use streamkeeper_cluster::rest::bodies::jobs::{JobList, JobSummary};
+use streamkeeper_cluster::rest::bodies::inspection::{InspectRequest, Inspection, PipelineInspection};
+use streamkeeper_cluster::rest::bodies::jobs::{JobList, JobSummary, SubmitResponse};
+use streamkeeper_cluster::rest::bodies::upgrades::PipelineRequest;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::Config;
@@ -15,13 +17,13 @@ use streamkeeper_sql::session::Session;
 
 use super::catalog::{self, INSPECT_PATH};
 use super::client::Client;
-use super::jobs::str_field;
 use super::submit::{describe_submission, plan_submissions, submit, wait_for_job};
 use super::upgrade::{print_outcome, wait_for_first_checkpoint, wait_for_outcome};
 use super::{ClusterTarget, settings};
 use crate::Failure;
 use crate::output::print;
 use crate::pipeline::Pipeline;
+use crate::rest_client::Response;
 
 /// Reads a pipeline file, whose connections are those of the cluster.
 pub(crate) fn read_pipeline(
@@ -51,9 +53,25 @@ pub(super) fn script_of(pipeline: &Pipeline, client: &Client) -> Result<String, 
     if !pipeline.definition.has_cluster_secrets() {
         return printable_script(&pipeline.definition).map_err(|error| pipeline.failure(&error));
     }
+    let request = inspection(pipeline, Inspection::PrintPipeline)?;
+    let Inspected::Script(script) = client.post_as(INSPECT_PATH, &request)?.body else {
+        return Err(other_inspection_error());
+    };
+    Ok(script)
+}
+
+type Inspected = PipelineInspection<DryRun, Revision>;
+
+/// The request for an operation on a pipeline whose secrets only the cluster can read.
+fn inspection(pipeline: &Pipeline, operation: Inspection) -> Result<InspectRequest, Failure> {
     check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
-    let request = json!({ "operation": "print_pipeline", "definition": pipeline.definition });
-    Ok(str_field(&client.post(INSPECT_PATH, &request)?, "script").to_owned())
+    let directory = std::env::current_dir().map_err(Failure::usage)?.display().to_string();
+    let definition = json!(pipeline.definition);
+    Ok(InspectRequest { operation: Some(operation), definition, directory, ..Default::default() })
+}
+
+fn other_inspection_error() -> Failure {
+    Failure::job("the JobManager has responded with the result of another operation on the pipeline")
 }
 
 /// Makes the dry run of a new pipeline. The JobManager makes it if only the cluster can read the pipeline's secrets.
@@ -67,17 +85,11 @@ pub(crate) fn check_pipeline(
         let mut controller = pipeline.controller(&Session::new(config.clone()));
         return controller.dry_run(resnapshots).map_err(|error| pipeline.failure(&error));
     };
-    check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
-    let request = json!({
-        "operation": "check_pipeline",
-        "definition": pipeline.definition,
-        "directory": std::env::current_dir().map_err(Failure::usage)?.to_string_lossy(),
-        "rereads_all": resnapshots,
-    });
-    serde_json::from_value(Client::new(target, config)?.post(INSPECT_PATH, &request)?["report"].take())
-        .map_err(|error| {
-            Failure::job(format!("cannot parse the JobManager's report on the pipeline: {error}"))
-        })
+    let request =
+        InspectRequest { rereads_all: resnapshots, ..inspection(pipeline, Inspection::CheckPipeline)? };
+    let response = Client::new(target, config)?.post_as(INSPECT_PATH, &request)?;
+    let Inspected::Report(report) = response.body else { return Err(other_inspection_error()) };
+    Ok(report)
 }
 
 /// Creates a pipeline's targets, and returns its first version.
@@ -93,17 +105,14 @@ fn first_revision(
             .start(None, observation)
             .map_err(|error| pipeline.failure(&error));
     }
-    check_options(&pipeline.definition).map_err(|error| pipeline.failure(&error))?;
-    let request = json!({
-        "operation": "start_pipeline",
-        "definition": pipeline.definition,
-        "directory": std::env::current_dir().map_err(Failure::usage)?.to_string_lossy(),
-        "rereads_all": observation.rereads == Rereads::All,
-        "takes_over": observation.claims_targets,
-    });
-    serde_json::from_value(client.post_once(INSPECT_PATH, &request)?["revision"].take()).map_err(|error| {
-        Failure::job(format!("cannot parse the JobManager's version of the pipeline: {error}"))
-    })
+    let request = InspectRequest {
+        rereads_all: observation.rereads == Rereads::All,
+        takes_over: observation.claims_targets,
+        ..inspection(pipeline, Inspection::StartPipeline)?
+    };
+    let response = Response::parse(client.post_once(INSPECT_PATH, &request)?)?;
+    let Inspected::Revision(revision) = response.body else { return Err(other_inspection_error()) };
+    Ok(revision)
 }
 
 /// Creates a pipeline's targets, and submits its job.
@@ -115,34 +124,30 @@ pub(crate) fn submit_pipeline(
     is_detached: bool,
 ) -> Result<(), Failure> {
     let client = Client::new(target, &config)?;
-    let (id, response) = expand_and_submit(pipeline, &client, config, job_id)?;
-    if target.json {
-        print(&format!("{response}\n"))?;
-    } else {
-        print(&describe_submission(&response, &pipeline.definition.name))?;
-    }
-    if is_detached { Ok(()) } else { wait_for_job(&client, &id, target.json) }
+    let response = expand_and_submit(pipeline, &client, config, job_id)?;
+    target.report(&json!(response), &describe_submission(&response, &pipeline.definition.name))?;
+    if is_detached { Ok(()) } else { wait_for_job(&client, &response.jobid, target.json) }
 }
 
-/// Returns the job's id and the response.
+/// Creates a pipeline's targets and submits its job, unless that already runs.
 pub(super) fn expand_and_submit(
     pipeline: &Pipeline,
     client: &Client,
     config: Config,
     job_id: Option<String>,
-) -> Result<(String, Value), Failure> {
+) -> Result<SubmitResponse, Failure> {
     client.check_operate_role()?;
 
     // The job's SQL depends on when it was expanded, so a repeated submission is recognized by its id and name.
     if let Some(id) = &job_id
         && client.job(id).is_ok_and(|job| job.name == pipeline.definition.name)
     {
-        return Ok((id.clone(), json!({ "jobid": id, "already": true })));
+        return Ok(SubmitResponse { jobid: id.clone(), already: true, warnings: Vec::new() });
     }
 
     // The expansion creates and alters the targets, so the running job is looked for first.
     if let Some(id) = find_running(pipeline, client, config.get(RESNAPSHOT) == Some("true"))? {
-        return Ok((id.clone(), json!({ "jobid": id, "already": true })));
+        return Ok(SubmitResponse { jobid: id, already: true, warnings: Vec::new() });
     }
 
     let claims_targets = config.get(RESNAPSHOT) == Some("true");
@@ -177,12 +182,12 @@ fn find_running(pipeline: &Pipeline, client: &Client, resnapshots: bool) -> Resu
     let mut conflict = None;
     for job in jobs.iter().filter(|job| job.is_named && job.name == *name) {
         let id = job.jobid.as_str();
-        let body = json!({ "definition": pipeline.definition, "dry_run": true });
-        let compared = client.post(&format!("/v1/streamkeeper/jobs/{id}/pipeline"), &body)?;
-        if compared["has_ended"] == true {
+        let body = PipelineRequest { id: None, definition: json!(pipeline.definition), dry_run: true };
+        let compared = client.request_version(id, "pipeline", &body)?;
+        if compared.has_ended == Some(true) {
             continue;
         }
-        conflict = Some(match (compared["already"] == true, resnapshots) {
+        conflict = Some(match (compared.already, resnapshots) {
             (true, false) => return Ok(Some(id.to_owned())),
             (true, true) => format!("it already runs as job {id}: cancel that job before a resnapshot"),
             (false, _) => name_conflict_reason(id),
@@ -203,12 +208,13 @@ pub(super) fn upgrade_pipeline(
     script_of(pipeline, client)?;
 
     let id = JobId::random().to_string();
-    let body = json!({ "id": id, "definition": pipeline.definition });
-    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/pipeline"), &body)?;
-    let is_resumed = response["jobid"] == id;
+    let body =
+        PipelineRequest { id: Some(id.clone()), definition: json!(pipeline.definition), dry_run: false };
+    let response = client.request_version(job, "pipeline", &body)?;
+    let is_resumed = response.jobid == id;
     let text = if is_resumed {
         format!("Job has been submitted with JobID {id}. It resumes job {job}\n")
-    } else if response["already"] == true {
+    } else if response.already {
         format!("Job {job} already runs this version.\n")
     } else if is_detached {
         format!("Job {job} will be upgraded: {id}\n")
@@ -216,6 +222,6 @@ pub(super) fn upgrade_pipeline(
         return print_outcome(target, job, &wait_for_outcome(client, target, job, &id)?);
     };
 
-    print(&if target.json { format!("{response}\n") } else { text })?;
+    target.report(&response, &text)?;
     if is_resumed && !is_detached { wait_for_first_checkpoint(client, target, &id) } else { Ok(()) }
 }

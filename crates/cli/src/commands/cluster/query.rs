@@ -65,7 +65,7 @@ pub(super) fn select(
     rows: &dyn RowConsumer,
     should_stop: &(dyn Fn() -> bool + Sync),
 ) -> Result<QueryEnd, Failure> {
-    follow(client, submit::submit(client, None, spec)?.0, timeout, rows, should_stop)
+    follow(client, submit::submit(client, None, spec)?.jobid, timeout, rows, should_stop)
 }
 
 /// Like [`select`], for a query whose job is already submitted.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use serde_json::Value;
+use streamkeeper_cluster::rest::bodies::jobs::SubmitResponse;
 use streamkeeper_cluster::tables::plain::WriteSummary;
 use streamkeeper_cluster_common::resumable::Interface;
 use streamkeeper_connector_api::collect::RowConsumer;
@@ -106,7 +106,7 @@ impl RemoteCluster {
     }
 
     /// Submits the job that `statement` has planned, and stores that statement's catalog changes. `id` is the id to
-    /// assign. `later_specs` are the jobs that its script submits next. Returns the job's id and the response.
+    /// assign. `later_specs` are the jobs that its script submits next.
     pub(crate) fn submit(
         &self,
         job: PlannedJob,
@@ -115,25 +115,25 @@ impl RemoteCluster {
         id: Option<String>,
         later_specs: Vec<JobSpec>,
         quiet: bool,
-    ) -> Result<(String, Value), Failure> {
+    ) -> Result<SubmitResponse, Failure> {
         let ends_set = matches!(statement, Statement::EndStatementSet);
         let mut statements = if ends_set { self.statement_set.take() } else { Vec::new() };
         statements.push(source.to_owned());
 
         let submission = Submission::new(job, statements, session, &self.directory);
-        let (id, response) = submit::submit_before(&self.client, id, &submission.spec, later_specs)
+        let response = submit::submit_before(&self.client, id, &submission.spec, later_specs)
             .inspect_err(|_| self.discard_changes())?;
         // The existing output of a job that already runs is its own.
-        if !quiet && response["already"] != true {
+        if !quiet && !response.already {
             submission.print_notices(session.config().job().recovery_path.is_none());
         }
         if let Err(failure) = self.store_changes(session) {
-            if response["already"] != true {
-                self.cancel(&id)?;
+            if !response.already {
+                self.cancel(&response.jobid)?;
             }
             return Err(failure);
         }
-        Ok((id, response))
+        Ok(response)
     }
 
     /// Waits for a job to finish. An interrupt cancels it.

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use serde_json::Value;
 use streamkeeper_cluster::TableReport;
 use streamkeeper_cluster::rest::bodies::catalog::TableList;
 use streamkeeper_cluster::rest::bodies::cluster::{ConfigEntry, TaskManagerList};
 use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
 use streamkeeper_cluster::rest::bodies::jobs::{JobList, JobOverview, JobStatusInfo};
+use streamkeeper_cluster::rest::bodies::upgrades::VersionResponse;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_net::blocking::Method;
 
 use super::client::{Client, Idempotence};
 use crate::Failure;
+use crate::rest_client::Response;
 
 impl Client {
     /// The jobs in the order of their submission.
@@ -37,6 +40,16 @@ impl Client {
 
     pub(super) fn cancel_job(&self, job: &str) -> Result<Value, Failure> {
         self.exchange(Idempotence::Idempotent, Method::PATCH, &format!("/jobs/{job}?mode=cancel"), None)
+    }
+
+    /// Posts a request for a job's next version to its `resource`, such as `upgrade`.
+    pub(super) fn request_version(
+        &self,
+        job: &str,
+        resource: &str,
+        request: &impl Serialize,
+    ) -> Result<Response<VersionResponse>, Failure> {
+        self.post_as(&format!("/v1/streamkeeper/jobs/{job}/{resource}"), request)
     }
 
     pub(super) fn tables(&self) -> Result<Vec<TableReport>, Failure> {

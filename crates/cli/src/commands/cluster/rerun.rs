@@ -1,9 +1,9 @@
 //! `streamkeeper rerun`: resumes a job from its last checkpoint.
 
 use clap::Args;
-use serde_json::json;
 use streamkeeper_cluster::UpgradeState;
 use streamkeeper_cluster::rest::bodies::job_details::{CheckpointSummary, JobDetails};
+use streamkeeper_cluster::rest::bodies::upgrades::RerunRequest;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_node::timestamp::time;
@@ -13,7 +13,6 @@ use super::upgrade::{print_resumed, print_warnings, wait_for_outcome};
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::commands::recovery_args::EventTimeArgs;
-use crate::output::print;
 
 /// The arguments of `streamkeeper rerun`.
 #[derive(Args, Debug)]
@@ -46,13 +45,16 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
 
     // A client-generated id makes the request safe to retry after a failover.
     let id = JobId::random().to_string();
-    let mut body = json!({ "id": id, "from_now": args.from_now, "reread": args.reread });
-    if config.event_time_reset().is_some() {
-        body["reset_event_time"] = config.get(RESET_EVENT_TIME).into();
-    }
-    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
-    print_warnings(&super::upgrade::warnings_of(&response));
-    if response["jobid"] != job {
+    let request = RerunRequest {
+        id: Some(id.clone()),
+        reset_event_time: config.event_time_reset().and(config.get(RESET_EVENT_TIME)).map(str::to_owned),
+        from_now: args.from_now,
+        reread: args.reread,
+        dry_run: false,
+    };
+    let response = client.request_version(&job, "rerun", &request)?;
+    print_warnings(response.warnings());
+    if response.jobid != job {
         return print_resumed(&args.target, &response);
     }
 
@@ -60,11 +62,7 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
     if outcome.state != UpgradeState::Completed {
         return Err(Failure::job(format!("job {job} still fails: {}", outcome.reason_text())));
     }
-    print(&if args.target.json {
-        format!("{response}\n")
-    } else {
-        format!("Job {job} was restarted, and runs.\n")
-    })
+    args.target.report(&response, &format!("Job {job} was restarted, and runs.\n"))
 }
 
 /// Says where the state of a failed or cancelled job is, and how to resume it. Empty if the job had no state.

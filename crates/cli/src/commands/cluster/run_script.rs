@@ -170,7 +170,7 @@ impl ClusterScript<'_> {
         let (statement, later) = (&self.script.statements[index].node, &self.script.statements[index + 1..]);
         let later = if self.job_count == 1 { later } else { &[] };
         let later_specs = later_jobs(self.session.fork(), later, &|statement| self.script.source(statement));
-        let (id, response) = self.cluster.submit(
+        let response = self.cluster.submit(
             job,
             (statement, source),
             &self.session,
@@ -178,8 +178,11 @@ impl ClusterScript<'_> {
             later_specs,
             *json,
         )?;
-        print(&if *json { format!("{response}\n") } else { describe_submission(&response, &name) })?;
-        Ok(RunningJob { id, constraints: if *detached { constraints.detached() } else { constraints } })
+        print(&if *json { format!("{}\n", json!(response)) } else { describe_submission(&response, &name) })?;
+        Ok(RunningJob {
+            id: response.jobid,
+            constraints: if *detached { constraints.detached() } else { constraints },
+        })
     }
 }
 

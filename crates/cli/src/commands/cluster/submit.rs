@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
 use streamkeeper_cluster::rest::bodies::job_details::{JobDetails, VertexDetails};
+use streamkeeper_cluster::rest::bodies::jobs::{SubmitJobRequest, SubmitResponse};
 use streamkeeper_coordination::jobs::{JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::relay_warning;
@@ -19,7 +19,7 @@ use streamkeeper_sql_parser::parser::{ExplainDetail, Statement};
 use super::client::Client;
 use super::job_files;
 use super::job_output::JobOutputReader;
-use super::jobs::{format_notice, last_failure, str_field};
+use super::jobs::{format_notice, last_failure};
 use crate::Failure;
 use crate::output::numbers::count;
 use crate::output::print;
@@ -130,12 +130,8 @@ pub(super) fn reject_queries(script: &Script) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Submits a job, and returns its id and the response.
-pub(super) fn submit(
-    client: &Client,
-    id: Option<String>,
-    spec: &JobSpec,
-) -> Result<(String, Value), Failure> {
+/// Submits a job, under a new id unless `id` is given.
+pub(super) fn submit(client: &Client, id: Option<String>, spec: &JobSpec) -> Result<SubmitResponse, Failure> {
     submit_before(client, id, spec, Vec::new())
 }
 
@@ -145,25 +141,25 @@ pub(super) fn submit_before(
     id: Option<String>,
     spec: &JobSpec,
     mut later_specs: Vec<JobSpec>,
-) -> Result<(String, Value), Failure> {
+) -> Result<SubmitResponse, Failure> {
     // A client-generated id makes the submission safe to retry after a failover.
     let id = id.unwrap_or_else(|| JobId::random().to_string());
     let mut spec = spec.clone();
     for spec in [&mut spec].into_iter().chain(&mut later_specs) {
         job_files::upload(client, spec)?;
     }
-    let body = json!({ "id": id, "spec": spec, "later_specs": later_specs, "interface": client.interface });
-    let response = client.post("/v1/streamkeeper/jobs", &body)?;
-    super::upgrade::print_warnings(&super::upgrade::warnings_of(&response));
-    let id = response.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
-    Ok((id, response))
+    let interface = client.interface;
+    let request = SubmitJobRequest { id: Some(id), spec, later_specs, interface, ..Default::default() };
+    let response: SubmitResponse = client.post_as("/v1/streamkeeper/jobs", &request)?.body;
+    super::upgrade::print_warnings(&response.warnings);
+    Ok(response)
 }
 
 /// The line that reports the response to a submission.
-pub(crate) fn describe_submission(response: &Value, name: &str) -> String {
-    let note = if response["already"] == true { " (already running, unchanged)" } else { "" };
+pub(crate) fn describe_submission(response: &SubmitResponse, name: &str) -> String {
+    let note = if response.already { " (already running, unchanged)" } else { "" };
     let name = streamkeeper_text::one_line(name);
-    format!("Job has been submitted with JobID {}: {name}{note}\n", str_field(response, "jobid"))
+    format!("Job has been submitted with JobID {}: {name}{note}\n", response.jobid)
 }
 
 /// Waits for the end of a job. If the client has an interrupt flag, an interrupt cancels the job.

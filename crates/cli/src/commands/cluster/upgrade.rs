@@ -6,9 +6,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::{Value, json};
 use streamkeeper_cluster::UpgradeState;
-use streamkeeper_cluster::rest::bodies::upgrades::UpgradeReport;
+use streamkeeper_cluster::rest::bodies::upgrades::{
+    StateReport, UpgradeJobRequest, UpgradeReport, VersionResponse,
+};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
@@ -19,7 +20,6 @@ use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql_planner::catalog::ExternalChanges;
 
 use super::client::Client;
-use super::jobs::{array_field, str_field};
 use super::pipeline::upgrade_pipeline;
 use super::script_args::ScriptArgs;
 use super::waiting::{UpgradeWatch, WaitReporter};
@@ -160,31 +160,28 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     set_script_directory(&mut spec, session.script_directory());
     job_files::upload(&client, &mut spec)?;
 
-    let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
-    let directory = savepoint::optional_absolute_path(args.savepoint_dir.as_deref())?;
     let id = JobId::random().to_string();
-    let mut body =
-        json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
-    if args.reread.is_some() {
-        body["reread"] = json!(args.reread);
-    }
-    if args.from_now {
-        body["from_now"] = Value::Bool(true);
-    }
-    if let Some(table) = &table {
+    if table.is_some() {
         // For a table, a reread only overcomes a refusal.
-        let mut preview = body.clone();
-        preview["dry_run"] = Value::Bool(true);
-        preview["reread"] = Value::Null;
         spec.configuration.remove(REREAD);
-        preview["spec"] = json!(spec);
-        let response = client.post(&path, &preview)?;
+    }
+    let request = UpgradeJobRequest {
+        id: Some(id.clone()),
+        spec: Some(spec),
+        parallelism: args.parallelism,
+        savepoint_directory: savepoint::optional_absolute_path(args.savepoint_dir.as_deref())?,
+        dry_run: args.dry_run,
+        from_now: args.from_now,
+        reread: args.reread.clone(),
+    };
+    if let Some(table) = &table {
+        let preview = UpgradeJobRequest { dry_run: true, reread: None, ..request.clone() };
+        let response = client.request_version(&job, "upgrade", &preview)?;
 
         // Storing the table's definition together with its job backfills it and its dependents, or finds the remedies.
-        if backfill::has_backfill(&response) || !response["refusal_details"].is_null() {
+        if response.has_backfill() || response.refusal_details.is_some() {
             if args.dry_run {
-                let report = || backfill::describe_sinks(&response);
-                print(&if args.target.json { format!("{response}\n") } else { report() })?;
+                args.target.report(&response, &backfill::describe_sinks(&response))?;
                 return catalog::preview(&loaded_catalog, &client, &session);
             }
             let earlier = backfill::latest_id(&client, &job)?;
@@ -196,18 +193,16 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
                 "the table's plan is unchanged: ALTER MATERIALIZED TABLE … REFRESH backfills it",
             ));
         }
-        body["spec"] = json!(spec);
         session.remove_table_job(table);
     }
 
+    let response = client.request_version(&job, "upgrade", &request)?;
+    print_warnings(response.warnings());
+    let StateReport { kept, lost, partial, fresh } = response.state.clone().unwrap_or_default();
+    let state = StateCompatibility { kept, lost, partial, fresh, ..StateCompatibility::default() };
+    let report = format!("{state}{}", backfill::describe_sinks(&response));
     if args.dry_run {
-        body["dry_run"] = Value::Bool(true);
-    }
-    let response = client.post(&path, &body)?;
-    print_warnings(&warnings_of(&response));
-    let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
-    if args.dry_run {
-        print(&if args.target.json { format!("{response}\n") } else { report })?;
+        args.target.report(&response, &report)?;
         return match backfill::refusal(&response) {
             Some(failure) => Err(failure),
             None => catalog::preview(&loaded_catalog, &client, &session),
@@ -215,10 +210,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
 
     catalog::store(&loaded_catalog, &client, &session)?;
-    let is_resumed = response["jobid"] == id;
-    if response["already"] == true && !is_resumed {
-        let text = || format!("Job {job} already runs this version.\n");
-        return print(&if args.target.json { format!("{response}\n") } else { text() });
+    let is_resumed = response.jobid == id;
+    if response.already && !is_resumed {
+        return args.target.report(&response, &format!("Job {job} already runs this version.\n"));
     }
     if !args.target.json {
         // The state compatibility report is a diagnostic, so it goes to standard error.
@@ -229,11 +223,10 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         return if args.detached { Ok(()) } else { wait_for_first_checkpoint(&client, &args.target, &id) };
     }
     if args.detached {
-        let text = || format!("Job {job} will be upgraded: {id}\n");
-        return print(&if args.target.json { format!("{response}\n") } else { text() });
+        return args.target.report(&response, &format!("Job {job} will be upgraded: {id}\n"));
     }
 
-    if backfill::has_backfill(&response) {
+    if response.has_backfill() {
         let (job, outcome) = backfill::wait_for_outcome(&client, &args.target, &job, &id)?;
         return print_outcome(&args.target, &job, &outcome);
     }
@@ -241,7 +234,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let outcome = match wait_for_outcome(&client, &args.target, &job, &id) {
         // The old version has failed before the switch, which has discarded the request.
         Err(_) if client.job_state(&job)? == JobState::Failed => {
-            print_resumed(&args.target, &client.post(&path, &body)?)?;
+            print_resumed(&args.target, &client.request_version(&job, "upgrade", &request)?)?;
             return wait_for_first_checkpoint(&client, &args.target, &id);
         }
         outcome => outcome?,
@@ -260,7 +253,7 @@ fn follow_table_backfill(
     client: &Client,
     job: &str,
     earlier: Option<&str>,
-    preview: &Value,
+    preview: &Response<VersionResponse>,
 ) -> Result<(), Failure> {
     let sinks = backfill::describe_sinks(preview);
     match backfill::latest_id(client, job)? {
@@ -272,8 +265,7 @@ fn follow_table_backfill(
             print_outcome(&args.target, &job, &outcome)
         }
         // A table that has no rows to serve is replaced without a backfill.
-        _ if args.target.json => print(&format!("{preview}\n")),
-        _ => print(&(sinks + "A new job recomputes the table.\n")),
+        _ => args.target.report(preview, &(sinks + "A new job recomputes the table.\n")),
     }
 }
 
@@ -312,20 +304,16 @@ pub(super) fn print_warnings(warnings: &[String]) {
     }
 }
 
-pub(super) fn warnings_of(response: &Value) -> Vec<String> {
-    array_field(response, "warnings").filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
 /// Prints the job as which an ended one was resumed.
-pub(super) fn print_resumed(target: &ClusterTarget, response: &Value) -> Result<(), Failure> {
-    if target.json {
-        return print(&format!("{response}\n"));
-    }
-    let from = match response["from"].as_str() {
+pub(super) fn print_resumed(
+    target: &ClusterTarget,
+    response: &Response<VersionResponse>,
+) -> Result<(), Failure> {
+    let from = match response.from.clone().flatten() {
         Some(from) => format!("It resumes from {from}"),
         None => "It starts from the beginning: there was no checkpoint.".to_owned(),
     };
-    print(&format!("Job has been submitted with JobID {}. {from}\n", str_field(response, "jobid")))
+    target.report(response, &format!("Job has been submitted with JobID {}. {from}\n", response.jobid))
 }
 
 /// Waits until a resumed job has shown that its new version works.
@@ -351,21 +339,6 @@ pub(super) fn wait_for_first_checkpoint(
             }
             _ => reporter.poll(&indicator),
         }
-    }
-}
-
-/// Parses the state compatibility report in a JobManager's response.
-fn parse_compatibility(response: &Value) -> StateCompatibility {
-    let state_names = |name: &str| {
-        let names = response.pointer(&format!("/state/{name}")).and_then(Value::as_array);
-        names.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-    };
-    StateCompatibility {
-        kept: state_names("kept"),
-        lost: state_names("lost"),
-        partial: state_names("partial"),
-        fresh: state_names("fresh"),
-        ..StateCompatibility::default()
     }
 }
 

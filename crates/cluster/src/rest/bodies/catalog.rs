@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
+use streamkeeper_coordination::catalog::{CatalogObject, Change, DatabaseContent};
 
 use crate::jobmanager::TableReport;
 
@@ -28,6 +28,20 @@ pub struct ObjectEntry {
     pub object: String,
     pub content: CatalogObject,
     pub version: i32,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CatalogChanges {
+    pub changes: Vec<Change>,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CatalogNotices {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 /// The status of the materialized and plain tables.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_cluster_common::resumable::Interface;
+use streamkeeper_coordination::jobs::{JobSpec, JobState};
 
 /// The jobs of a cluster, as [`JobIdWithStatus`], [`JobOverview`] or [`JobSummary`].
 #[derive(Serialize, Deserialize)]
@@ -73,6 +74,32 @@ pub struct JobSummary {
     pub is_plain_table: bool,
     pub problems: Vec<String>,
     pub is_named: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SubmitJobRequest {
+    pub id: Option<String>,
+    pub spec: JobSpec,
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The ids of the jobs that a dry run takes as ended.
+    #[serde(default)]
+    pub replaced_jobs: Vec<String>,
+    /// The jobs that the client's script submits after this one.
+    #[serde(default)]
+    pub later_specs: Vec<JobSpec>,
+    #[serde(default)]
+    pub interface: Interface,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct SubmitResponse {
+    pub jobid: String,
+    /// Whether the job existed before the request.
+    pub already: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The response of `/v1/streamkeeper/jobs/:jobid/sql`.

@@ -11,8 +11,10 @@ pub mod checkpoints;
 pub mod cluster;
 pub mod documents;
 pub mod gateway;
+pub mod inspection;
 pub mod job_details;
 pub mod jobs;
+pub mod projects;
 pub mod queries;
 pub mod upgrades;
 

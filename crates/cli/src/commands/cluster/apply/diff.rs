@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 use streamkeeper_cluster::projects::{Comparison, DesiredObject};
+use streamkeeper_cluster::rest::bodies::projects::{CompareRequest, Comparisons};
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_diagnostics::relay_warning;
 use streamkeeper_sql_planner::catalog::ExternalChanges;
@@ -97,9 +98,11 @@ impl<'a> Apply<'a> {
         let requests = Vec::from_iter(defined.chain(lookups));
 
         let mut responses = Vec::new();
-        for batch in batches(requests.iter().flatten(), MAX_COMPARISON_BYTES, usize::MAX) {
-            let response = self.client.post(&self.project_path("compare"), &json!({ "objects": batch }))?;
-            responses.extend(parse::<Vec<Comparison>>(&response["comparisons"])?);
+        for objects in batches(requests.iter().flatten().cloned(), MAX_COMPARISON_BYTES, usize::MAX) {
+            let response = self
+                .client
+                .post_as::<Comparisons>(&self.project_path("compare"), &CompareRequest { objects })?;
+            responses.extend(response.body.comparisons);
         }
 
         let mut responses = responses.into_iter();
@@ -221,22 +224,16 @@ impl<'a> Apply<'a> {
     }
 }
 
-pub(super) fn parse<'de, T: Deserialize<'de>>(response: &'de Value) -> Result<T, Failure> {
-    T::deserialize(response)
-        .map_err(|error| Failure::job(format!("cannot parse the JobManager's response: {error}")))
-}
-
 /// Splits items into batches of at most `max_items`, and of about `max_bytes` as JSON.
 pub(super) fn batches<T: Serialize>(
     items: impl IntoIterator<Item = T>,
     max_bytes: usize,
     max_items: usize,
-) -> Vec<Vec<Value>> {
-    let mut batches: Vec<Vec<Value>> = Vec::new();
+) -> Vec<Vec<T>> {
+    let mut batches: Vec<Vec<T>> = Vec::new();
     let mut batch_bytes = 0;
     for item in items {
-        let item = json!(item);
-        let bytes = item.to_string().len();
+        let bytes = json!(item).to_string().len();
         batch_bytes += bytes;
         match batches.last_mut() {
             Some(batch) if batch_bytes <= max_bytes && batch.len() < max_items => batch.push(item),

@@ -2,9 +2,10 @@
 //!
 //! Documents come first, because jobs read them. Jobs come after the tables that they read have their new rows.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use streamkeeper_cluster::documents::{DocumentPatch, DocumentUpdate};
 use streamkeeper_cluster::projects::FENCE_PARAMETER;
+use streamkeeper_cluster::rest::bodies::upgrades::{PipelineRequest, RerunRequest, UpgradeJobRequest};
 use streamkeeper_coordination::catalog::MAX_CHANGES;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::{Config, FROM_NOW};
@@ -18,11 +19,10 @@ use super::plan::{JobStep, Outcome, Plan};
 use super::waiting::Waiter;
 use crate::Failure;
 use crate::commands::cluster::client::Client;
-use crate::commands::cluster::jobs::str_field;
 use crate::commands::cluster::pipeline::expand_and_submit;
 use crate::commands::cluster::submit::submit;
-use crate::commands::cluster::upgrade::{print_warnings, warnings_of};
-use crate::commands::cluster::{DocumentStore, backfill, catalog};
+use crate::commands::cluster::upgrade::print_warnings;
+use crate::commands::cluster::{DocumentStore, catalog};
 use crate::configuration::set;
 use crate::pipeline::Pipeline;
 
@@ -51,8 +51,8 @@ impl Apply<'_> {
             waiter.cancel(&client, job)?;
         }
         // Only a project that is too large for one transaction takes several.
-        for batch in batches(&plan.changes, MAX_TRANSACTION_BYTES, MAX_CHANGES) {
-            catalog::send(&client, &json!(batch), false)?;
+        for batch in batches(plan.changes.iter().cloned(), MAX_TRANSACTION_BYTES, MAX_CHANGES) {
+            catalog::send(&client, batch, false)?;
         }
 
         let mirror_outcomes = self.take_steps(&client, &plan.mirrors)?;
@@ -72,23 +72,38 @@ impl Apply<'_> {
     }
 
     fn take_step(&self, client: &Client, step: &JobStep<'_>) -> Result<Outcome, Failure> {
-        match step {
-            JobStep::Await(outcome) => Ok(outcome.clone()),
-            JobStep::Submit(spec) => Ok(Outcome::Start { job: submit(client, None, spec)?.0 }),
+        // An ended job is resumed under the request's id.
+        let request_id = JobId::random().to_string();
+        let id = Some(request_id.clone());
+        let (job, resource, request) = match step {
+            JobStep::Await(outcome) => return Ok(outcome.clone()),
+            JobStep::Submit(spec) => return Ok(Outcome::Start { job: submit(client, None, spec)?.jobid }),
             JobStep::SubmitMirror(pipeline) => {
-                let (job, _) = expand_and_submit(pipeline, client, self.mirror_config(pipeline)?, None)?;
-                Ok(Outcome::Start { job })
+                let response = expand_and_submit(pipeline, client, self.mirror_config(pipeline)?, None)?;
+                return Ok(Outcome::Start { job: response.jobid });
             }
-            JobStep::Rerun { job, options } => request(client, job, "rerun", options.clone()),
+            JobStep::Rerun { job, request } => {
+                (job, "rerun", json!(RerunRequest { id, dry_run: false, ..request.clone() }))
+            }
             JobStep::EditMirror { job, pipeline } => {
-                request(client, job, "pipeline", json!({ "definition": pipeline.definition }))
+                let definition = json!(pipeline.definition);
+                (job, "pipeline", json!(PipelineRequest { id, definition, dry_run: false }))
             }
-            JobStep::Upgrade { job, spec, options } => {
-                let mut body = options.clone();
-                body["spec"] = json!(spec);
-                request(client, job, "upgrade", body)
+            JobStep::Upgrade { job, request } => {
+                (job, "upgrade", json!(UpgradeJobRequest { id, dry_run: false, ..*request.clone() }))
             }
-        }
+        };
+        let response = client.request_version(job, resource, &request)?;
+        print_warnings(response.warnings());
+
+        let running = response.jobid.clone();
+        Ok(if running != *job || response.already {
+            Outcome::Start { job: running }
+        } else if response.has_backfill() {
+            Outcome::Backfill { job: running, id: request_id }
+        } else {
+            Outcome::Upgrade { job: running, id: request_id }
+        })
     }
 
     fn mirror_config(&self, pipeline: &Pipeline) -> Result<Config, Failure> {
@@ -102,21 +117,4 @@ impl Apply<'_> {
         }
         Ok(config)
     }
-}
-
-/// Requests the next version of a job. An ended job is resumed under the request's id.
-fn request(client: &Client, job: &str, resource: &str, mut body: Value) -> Result<Outcome, Failure> {
-    let id = JobId::random().to_string();
-    body["id"] = json!(id);
-    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/{resource}"), &body)?;
-    print_warnings(&warnings_of(&response));
-
-    let running = str_field(&response, "jobid").to_owned();
-    Ok(if running != job || response["already"] == true {
-        Outcome::Start { job: running }
-    } else if backfill::has_backfill(&response) {
-        Outcome::Backfill { job: running, id }
-    } else {
-        Outcome::Upgrade { job: running, id }
-    })
 }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
 use streamkeeper_cluster::projects::{Comparison, NamedJob, NamedJobStatus};
+use streamkeeper_cluster::rest::bodies::jobs::SubmitJobRequest;
+use streamkeeper_cluster::rest::bodies::upgrades::{RerunRequest, UpgradeJobRequest};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::base::refusal::{StartOption, Syntax};
 use streamkeeper_dataflow::config::{FROM_NOW, START_OVER};
@@ -240,22 +241,23 @@ impl<'a> Apply<'a> {
         }
         job_files::upload(&self.client, &mut spec)?;
 
-        let interface = self.client.interface;
-        let body =
-            json!({ "spec": spec, "dry_run": true, "replaced_jobs": replaced_jobs, "interface": interface });
-        self.client.post("/v1/streamkeeper/jobs", &body)?;
+        let request = SubmitJobRequest {
+            spec: (*spec).clone(),
+            dry_run: true,
+            replaced_jobs: replaced_jobs.iter().copied().cloned().collect(),
+            interface: self.client.interface,
+            ..Default::default()
+        };
+        self.client.post("/v1/streamkeeper/jobs", &request)?;
         Ok(JobStep::Submit(spec))
     }
 
     fn decide_rerun(&self, entry: &Entry, job: &NamedJob) -> Result<JobStep<'a>, Failure> {
-        let options = json!({
-            "from_now": self.args.from_now.contains(&entry.name),
-            "reread": self.args.reread.contains(&entry.name),
-        });
-        let mut body = options.clone();
-        body["dry_run"] = Value::Bool(true);
-        self.client.post(&format!("/v1/streamkeeper/jobs/{}/rerun", job.id), &body)?;
-        Ok(JobStep::Rerun { job: job.id.clone(), options })
+        let from_now = self.args.from_now.contains(&entry.name);
+        let reread = self.args.reread.contains(&entry.name);
+        let request = RerunRequest { from_now, reread, dry_run: true, ..Default::default() };
+        self.client.request_version(&job.id, "rerun", &request)?;
+        Ok(JobStep::Rerun { job: job.id.clone(), request })
     }
 
     fn decide_upgrade(
@@ -268,24 +270,22 @@ impl<'a> Apply<'a> {
             spec.configuration.insert(StartOption::DiscardState.key().to_owned(), true.to_string());
         }
         job_files::upload(&self.client, &mut spec)?;
-        let options = json!({
-            "parallelism": job.new_parallelism,
-            "from_now": self.args.from_now.contains(&entry.name),
-            "reread": self.args.reread.contains(&entry.name).then(Vec::<String>::new),
+        let request = Box::new(UpgradeJobRequest {
+            spec: Some(*spec),
+            parallelism: job.new_parallelism,
+            dry_run: true,
+            from_now: self.args.from_now.contains(&entry.name),
+            reread: self.args.reread.contains(&entry.name).then(Vec::new),
+            ..Default::default()
         });
-
-        let mut body = options.clone();
-        body["spec"] = json!(spec);
-        body["dry_run"] = Value::Bool(true);
-        let response = self.client.post(&format!("/v1/streamkeeper/jobs/{}/upgrade", job.id), &body)?;
+        let response = self.client.request_version(&job.id, "upgrade", &request)?;
         if let Some(failure) = backfill::refusal(&response) {
             return Err(failure);
         }
 
-        let changed =
-            Vec::from_iter(backfill::sink_changes(&response).filter(|sink| sink.action != SinkAction::Keep));
+        let changed = Vec::from_iter(response.sinks().iter().filter(|sink| sink.action != SinkAction::Keep));
         let reason = Vec::from_iter(changed.iter().map(ToString::to_string)).join(". ");
-        if backfill::has_backfill(&response) {
+        if response.has_backfill() {
             entry.decide(Action::Backfill, reason);
         } else if !changed.is_empty() {
             entry.decide(Action::FromNow, reason);
@@ -294,7 +294,7 @@ impl<'a> Apply<'a> {
         } else {
             entry.decide(Action::Keep, RESUMES);
         }
-        Ok(JobStep::Upgrade { job: job.id.clone(), spec, options })
+        Ok(JobStep::Upgrade { job: job.id.clone(), request })
     }
 
     fn decide_mirror(
@@ -331,15 +331,14 @@ impl<'a> Apply<'a> {
     fn check_claims(&self, plan: &Plan<'_>) -> Result<(), Failure> {
         let specs = plan.jobs.iter().filter_map(|step| match step {
             // A restarted job's predecessor may still run.
-            JobStep::Submit(spec) if !self.args.restart.contains(&spec.name) => Some(spec),
+            JobStep::Submit(spec) if !self.args.restart.contains(&spec.name) => Some((**spec).clone()),
             _ => None,
         });
-        for batch in batches(specs, MAX_CLAIMS_BYTES, usize::MAX) {
-            if let [spec, later_specs @ ..] = &batch[..]
-                && !later_specs.is_empty()
-            {
-                let body = json!({ "spec": spec, "later_specs": later_specs, "dry_run": true });
-                self.client.post("/v1/streamkeeper/jobs", &body)?;
+        for mut later_specs in batches(specs, MAX_CLAIMS_BYTES, usize::MAX) {
+            let spec = later_specs.remove(0);
+            if !later_specs.is_empty() {
+                let request = SubmitJobRequest { spec, later_specs, dry_run: true, ..Default::default() };
+                self.client.post("/v1/streamkeeper/jobs", &request)?;
             }
         }
         Ok(())

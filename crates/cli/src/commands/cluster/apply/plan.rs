@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster::rest::bodies::upgrades::{RerunRequest, UpgradeJobRequest};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::jobs::JobSpec;
@@ -82,16 +83,15 @@ impl Entry {
 /// A request for a job or a mirror.
 pub(super) enum JobStep<'a> {
     Submit(Box<JobSpec>),
-    /// Upgrades or resumes a job. `options` are the other fields of the request.
+    /// Upgrades or resumes a job. Like that of a rerun, the request is that of its dry run.
     Upgrade {
         job: String,
-        spec: Box<JobSpec>,
-        options: Value,
+        request: Box<UpgradeJobRequest>,
     },
     /// Resumes a stopped job from its savepoint.
     Rerun {
         job: String,
-        options: Value,
+        request: RerunRequest,
     },
     /// Waits for an upgrade that an interrupted apply has requested.
     Await(Outcome),

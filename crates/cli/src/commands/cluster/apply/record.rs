@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use streamkeeper_cluster::rest::bodies::projects::{ProjectList, RecordVersion, RecordWrite};
 use streamkeeper_coordination::catalog::ObjectName;
 use streamkeeper_dataflow::base::job_id::JobId;
 
@@ -13,6 +13,7 @@ use super::members::Member;
 use crate::Failure;
 use crate::commands::cluster::client::Client;
 use crate::project::Kind;
+use crate::rest_client::Response;
 
 pub(super) const PROJECTS_PATH: &str = "/v1/streamkeeper/projects";
 
@@ -76,25 +77,16 @@ pub(super) struct Records {
     pub(super) other_owners: BTreeMap<String, String>,
 }
 
-#[derive(Deserialize)]
-struct StoredRecord {
-    name: String,
-    version: i32,
-    record: Record,
-}
-
 impl Records {
     pub(super) fn fetch(client: &Client, name: &str) -> Result<Self, Failure> {
-        let stored = Vec::<StoredRecord>::deserialize(&client.get(PROJECTS_PATH)?["projects"])
-            .map_err(|error| Failure::job(format!("cannot parse the cluster's projects: {error}")))?;
-
+        let ProjectList::<Record> { projects } = client.get_as(PROJECTS_PATH)?.body;
         let mut records = Self {
             name: name.to_owned(),
             version: None,
             own: Record::default(),
             other_owners: BTreeMap::new(),
         };
-        for project in stored {
+        for project in projects {
             if project.name == name {
                 records.version = Some(project.version);
                 records.own = project.record;
@@ -131,15 +123,12 @@ impl Records {
         version: Option<i32>,
     ) -> Result<i32, Failure> {
         let path = format!("{PROJECTS_PATH}/{}", self.name);
-        let Some(response) =
-            client.put_unless_changed(&path, &json!({ "record": record, "version": version }))?
-        else {
+        let Some(response) = client.put_unless_changed(&path, &RecordWrite { record, version })? else {
             return Err(Failure::job(format!(
                 "another apply of the project `{}` has started, so this one ends here",
                 self.name
             )));
         };
-        i32::deserialize(&response["version"])
-            .map_err(|error| Failure::job(format!("invalid response: {error}")))
+        Ok(Response::<RecordVersion>::parse(response)?.version)
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use streamkeeper_cluster::projects::{CatalogPreview, Comparison, RefusedTable};
+use streamkeeper_cluster::rest::bodies::projects::PreviewRequest;
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest};
 use streamkeeper_coordination::catalog::{Change, ObjectName};
 use streamkeeper_dataflow::base::refusal::Syntax;
@@ -16,7 +17,6 @@ use streamkeeper_sql_planner::catalog::{DEFAULT_DATABASE, DatabasePath, permanen
 
 use super::Apply;
 use super::desired::{Desired, PlannedProject, name_of};
-use super::diff::parse;
 use super::plan::{Action, Entry, Plan};
 use super::record::Owned;
 use crate::Failure;
@@ -150,8 +150,8 @@ impl Apply<'_> {
                 RefreshRequest::default().attach(content);
             }
         }
-        let body = json!({ "changes": changes, "replaced_jobs": replaced_jobs });
-        parse(&self.client.post(&self.project_path("preview"), &body)?)
+        let request = PreviewRequest { changes, replaced_jobs: replaced_jobs.to_vec() };
+        Ok(self.client.post_as(&self.project_path("preview"), &request)?.body)
     }
 
     fn add_table_verdicts(

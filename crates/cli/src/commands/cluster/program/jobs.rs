@@ -130,7 +130,7 @@ impl<'a> ProgramJobs<'a> {
     fn submit_spec(&self, mut spec: JobSpec) -> Result<String, String> {
         // Omit the local settings: an embedded cluster already has them, and an external cluster has its own.
         spec.configuration.retain(|key, value| self.launch.local_settings().get(key) != Some(&*value));
-        submit(&self.client, None, &spec).map(|(id, _)| id).map_err(exception_message)
+        submit(&self.client, None, &spec).map(|response| response.jobid).map_err(exception_message)
     }
 }
 

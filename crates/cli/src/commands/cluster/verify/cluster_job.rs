@@ -1,10 +1,10 @@
 //! The job of a mirror on a cluster.
 
-use serde_json::json;
 use streamkeeper_cluster::UpgradeState;
 use streamkeeper_cluster::rest::bodies::checkpoints::CheckpointStatistics;
 use streamkeeper_cluster::rest::bodies::job_details::JobDetails;
 use streamkeeper_cluster::rest::bodies::jobs::JobSql;
+use streamkeeper_cluster::rest::bodies::upgrades::{RereadRequest, UpgradeJobRequest};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_sql::session::{CopiedTable, TableCopy};
@@ -28,10 +28,6 @@ impl<'a> ClusterJob<'a> {
         Self { client, target, id }
     }
 
-    fn path(&self, resource: &str) -> String {
-        format!("/v1/streamkeeper/jobs/{}{resource}", self.id)
-    }
-
     fn details(&self) -> Result<JobDetails, Failure> {
         let details = self.client.job(&self.id)?;
         if details.state.is_terminal() {
@@ -45,7 +41,8 @@ impl<'a> ClusterJob<'a> {
 impl MirrorJob for ClusterJob<'_> {
     fn script(&self) -> Result<JobScript, Failure> {
         let plan_version = self.details()?.plan.map(|plan| plan.version);
-        let Some(text) = self.client.get_as::<JobSql>(&self.path("/sql?slots=false"))?.body.script else {
+        let path = format!("/v1/streamkeeper/jobs/{}/sql?slots=false", self.id);
+        let Some(text) = self.client.get_as::<JobSql>(&path)?.body.script else {
             return Err(Failure::usage(format!("job {} is not a SQL job", self.id)));
         };
         Ok(JobScript { text, settings: settings::fetch(self.client)?, plan_version, directory: None })
@@ -79,11 +76,16 @@ impl MirrorJob for ClusterJob<'_> {
         let id = JobId::random().to_string();
         let outcome = if self.details()?.is_pipeline {
             let tables = Vec::from_iter(copies.iter().flat_map(|copy| &copy.sources).map(CopiedTable::name));
-            self.client.post(&self.path("/reread"), &json!({ "id": id, "tables": tables }))?;
+            self.client.request_version(
+                &self.id,
+                "reread",
+                &RereadRequest { id: Some(id.clone()), tables },
+            )?;
             upgrade::wait_for_outcome(self.client, self.target, &self.id, &id)?
         } else {
-            let sinks = Vec::from_iter(copies.iter().map(|copy| &copy.name));
-            self.client.post(&self.path("/upgrade"), &json!({ "id": id, "reread": sinks }))?;
+            let reread = Some(copies.iter().map(|copy| copy.name.clone()).collect());
+            let request = UpgradeJobRequest { id: Some(id.clone()), reread, ..Default::default() };
+            self.client.request_version(&self.id, "upgrade", &request)?;
             backfill::wait_for_outcome(self.client, self.target, &self.id, &id)?.1
         };
 
