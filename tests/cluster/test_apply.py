@@ -343,6 +343,16 @@ def test_indexes_and_grants_are_created_changed_and_pruned(cluster, small):
     small.apply("", "--prune")
 
 
+def test_first_objects_of_a_cluster_are_granted(binary, directory, cleanup):
+    cluster = ProjectCluster(binary, f"{directory}/cluster")
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    files = {"project.yaml": "name: first", "all.sql": "CREATE VIEW one AS SELECT 1 AS n; GRANT SELECT ON one TO app"}
+    cluster.apply(write_project(Path(directory, "project"), files))
+    assert cluster.query("SHOW GRANTS") == ["app,default_database,one"]
+
+
 def test_index_and_grant_on_a_table_outside_the_project(cluster, small):
     assert cluster.query("CREATE TABLE outside (n INT); INSERT INTO outside VALUES (1)") == []
     script = "CREATE INDEX of_outside ON public.outside (n); GRANT SELECT ON public.outside TO guest;"

@@ -67,7 +67,12 @@ impl Apply<'_> {
                 plan.changes.push(change);
             }
         }
-        plan.changes.sort_by_key(|change| matches!(change, Change::Database { content: None, .. }));
+        // A database is written first, because its first object would otherwise create it.
+        plan.changes.sort_by_key(|change| match change {
+            Change::Database { content: Some(_), .. } => 0,
+            Change::Object { .. } => 1,
+            Change::Database { content: None, .. } => 2,
+        });
         if plan.changes.is_empty() {
             return Ok(());
         }
