@@ -244,6 +244,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::state::Alert;
 
     fn message(phases: &[AlertPhase]) -> AlertMessage {
         let change = |phase: &AlertPhase| AlertChange {

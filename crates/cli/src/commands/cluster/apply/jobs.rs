@@ -82,7 +82,7 @@ impl<'a> Apply<'a> {
             };
             let step = match (desired, &object.content) {
                 (Desired::Job { spec, .. }, _) => match existing {
-                    Some(job) => self.decide_upgrade(entry, job, spec.clone()),
+                    Some(job) => self.decide_upgrade(entry, job, JobSpec::clone(spec)),
                     None => {
                         let replaced_jobs = Vec::from_iter(plan.cancelled_jobs.iter().chain(&replaced));
                         self.decide_submission(entry, spec.clone(), &replaced_jobs)
@@ -264,14 +264,14 @@ impl<'a> Apply<'a> {
         &self,
         entry: &mut Entry,
         job: &NamedJob,
-        mut spec: Box<JobSpec>,
+        mut spec: JobSpec,
     ) -> Result<JobStep<'a>, Failure> {
         if self.args.allow_non_restored_state.contains(&entry.name) {
             spec.configuration.insert(StartOption::DiscardState.key().to_owned(), true.to_string());
         }
         job_files::upload(&self.client, &mut spec)?;
         let request = Box::new(UpgradeJobRequest {
-            spec: Some(*spec),
+            spec: Some(spec),
             parallelism: job.new_parallelism,
             dry_run: true,
             from_now: self.args.from_now.contains(&entry.name),
