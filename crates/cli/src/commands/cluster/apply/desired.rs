@@ -44,7 +44,7 @@ pub(super) enum Desired {
     /// An object that cannot be planned before this external one exists.
     Deferred(String),
     /// A job, with the digests of its sinks' addresses.
-    Job { spec: Box<JobSpec>, sinks: BTreeSet<String> },
+    Job { spec: Box<JobSpec>, sinks: BTreeSet<String>, has_cdc_source: bool },
     /// A mirror or a configuration document, which is as its file says.
     File,
 }
@@ -216,13 +216,14 @@ impl ObjectPlanner<'_> {
         };
 
         let sinks = external_sinks(&job);
+        let has_cdc_source = job.graph.plan_info().is_some_and(|info| info.has_cdc_source);
         // The printed statement has neither comments nor formatting, so editing those is no change.
         let statements = vec![sql.statement().to_string()];
         let mut spec =
             job_spec::insert(*job, statements, self.session.config(), &self.apply.project.directory);
         spec.configuration.insert(RETENTION.0.to_owned(), RETENTION.1.to_owned());
         self.files.complete(&mut spec, &self.session)?;
-        Ok(Desired::Job { spec: Box::new(spec), sinks })
+        Ok(Desired::Job { spec: Box::new(spec), sinks, has_cdc_source })
     }
 
     /// Returns `None` for a database that only the session has.

@@ -81,11 +81,11 @@ impl<'a> Apply<'a> {
                 Transition::Upgrade(job) => Some(job),
             };
             let step = match (desired, &object.content) {
-                (Desired::Job { spec, .. }, _) => match existing {
+                (Desired::Job { spec, has_cdc_source, .. }, _) => match existing {
                     Some(job) => self.decide_upgrade(entry, job, JobSpec::clone(spec)),
                     None => {
                         let replaced_jobs = Vec::from_iter(plan.cancelled_jobs.iter().chain(&replaced));
-                        self.decide_submission(entry, spec.clone(), &replaced_jobs)
+                        self.decide_submission(entry, spec.clone(), *has_cdc_source, &replaced_jobs)
                     }
                 },
                 (_, Content::Mirror(pipeline)) => {
@@ -112,7 +112,7 @@ impl<'a> Apply<'a> {
     /// The sinks that a job of the project has written, and no longer writes, each with that job's name.
     fn abandoned_sinks(&self, planned: &[Planned]) -> BTreeMap<&str, &str> {
         let written = BTreeMap::from_iter(planned.iter().filter_map(|object| match &object.desired {
-            Desired::Job { spec, sinks } => Some((&spec.name, sinks)),
+            Desired::Job { spec, sinks, .. } => Some((&spec.name, sinks)),
             _ => None,
         }));
         let mut abandoned = BTreeMap::new();
@@ -227,13 +227,12 @@ impl<'a> Apply<'a> {
         &self,
         entry: &Entry,
         mut spec: Box<JobSpec>,
+        has_cdc_source: bool,
         replaced_jobs: &[&String],
     ) -> Result<JobStep<'a>, Failure> {
         if self.args.from_now.contains(&entry.name) {
             spec.configuration.insert(FROM_NOW.to_owned(), true.to_string());
-        } else if self.args.restart.contains(&entry.name)
-            && spec.statements.iter().any(|text| text.contains("-cdc'"))
-        {
+        } else if self.args.restart.contains(&entry.name) && has_cdc_source {
             spec.configuration.insert(RESNAPSHOT.to_owned(), true.to_string());
         }
         if self.args.restart.contains(&entry.name) {
