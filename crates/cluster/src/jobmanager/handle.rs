@@ -31,7 +31,6 @@ use streamkeeper_zookeeper::block_on;
 
 use super::abandoned;
 use super::backfill::running_comparisons::Comparisons;
-use super::backfill::submissions::state_refusal;
 use super::catalog::CatalogCache;
 use super::claims::Claims;
 use super::default_interval;
@@ -42,6 +41,7 @@ use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
 use super::pipeline_registry::PipelineRegistry;
+use super::restore_refusals::state_refusal;
 use super::view::placement::PlacementView;
 use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};

@@ -21,7 +21,8 @@
 //! - `slot_releases`: drops unused replication slots until that succeeds; `intents`: such stored work
 //! - `table_sources`: releases the replication slots of retired refresh jobs
 //! - `upgrades`: validates and stores upgrade requests; `remedies`: the options with which a refused start passes
-//! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
+//! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views; `restore_refusals`:
+//!   why a job cannot restore a state
 //! - `pipeline_registry`: the state that a pipeline's checks share; [`abandoned`]: the checkpoints of a dead cluster
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
 //!   `depose`: when a standby deposes a live leader
@@ -73,6 +74,7 @@ mod plain_tables;
 mod projects;
 mod remedies;
 mod rerun;
+mod restore_refusals;
 mod services;
 mod shared_readers;
 #[cfg(test)]

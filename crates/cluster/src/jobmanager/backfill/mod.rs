@@ -28,7 +28,7 @@ mod proof;
 pub(super) mod record;
 mod requests;
 pub(super) mod running_comparisons;
-pub(super) mod submissions;
+mod submissions;
 mod supervisor;
 mod tables;
 pub(super) mod transitions;

@@ -10,14 +10,13 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobKind, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::base::refusal::Refusal;
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::checkpoint::liveness::is_alive_elsewhere;
 use streamkeeper_dataflow::checkpoint::plan::EmptyOperators;
 use streamkeeper_dataflow::checkpoint::undo_log::find_stale_sinks;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
-use streamkeeper_dataflow::job::{is_flink_savepoint, open, state_mismatch};
+use streamkeeper_dataflow::job::{is_flink_savepoint, open};
 use streamkeeper_dataflow::snapshot::manifest::Manifest;
 use streamkeeper_dataflow::snapshot::plan::PlanInfo;
 use streamkeeper_dataflow::snapshot::table_identity::SinkRows;
@@ -32,6 +31,7 @@ use super::phases::{Outcome, Phase};
 use super::record::BackfillRecord;
 use crate::jobmanager::documents::desired::UpgradeRequest;
 use crate::jobmanager::handle::{JobManagerHandle, Sinks};
+use crate::jobmanager::restore_refusals::restore_refusal;
 use crate::plan_version::{generations, known_sinks, store_decision};
 use crate::planner::JobPlan;
 use crate::tables::generation;
@@ -275,15 +275,6 @@ impl JobManagerHandle {
     }
 }
 
-/// The refusal of a job that would lose or lack state if it restored `path`. `None` if the restore has another obstacle.
-pub(in crate::jobmanager) fn state_refusal(plan: &JobPlan, path: &Path) -> Option<Refusal> {
-    let (_, manifest) = open(path).ok()?;
-    let is_decisive =
-        !plan.settings.allow_non_restored_state && manifest.max_parallelism == plan.graph.max_parallelism;
-    let mismatch = state_mismatch(&plan.graph, &manifest).filter(|_| is_decisive)?;
-    Some(restore_refusal(format!("checkpoint {} cannot be restored: {mismatch}", path.display())))
-}
-
 /// Rejects a restored job that could fail at an unmatched retraction while it waits for its backfill. The user may
 /// accept that, but wrong results are no remedy to offer.
 fn check_runs_until_takeover(
@@ -308,13 +299,6 @@ fn check_runs_until_takeover(
         operators.join("; ")
     );
     Err(Error::refused_job(spec.name.clone(), restore_refusal(reason)))
-}
-
-fn restore_refusal(reason: String) -> Refusal {
-    Refusal {
-        last_resort: Some("restore the previous query, and then upgrade the job".to_owned()),
-        ..reason.into()
-    }
 }
 
 fn invalid(spec: &JobSpec, reason: String) -> Error {
