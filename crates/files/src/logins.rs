@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, service};
@@ -30,10 +30,6 @@ pub(crate) struct Login {
 
 /// The registered logins, most recently used first.
 static LOGINS: Mutex<VecDeque<Login>> = Mutex::new(VecDeque::new());
-
-fn logins() -> MutexGuard<'static, VecDeque<Login>> {
-    LOGINS.lock()
-}
 
 /// Returns a path that accesses an S3 object with `settings`, which override the process's settings. The
 /// setting names are listed in [`S3_SETTINGS`](crate::settings::S3_SETTINGS). The path is valid only in this
@@ -57,7 +53,7 @@ pub fn vended_path(
         login.settings == *settings && login.vendor.as_ref().map(|vendor| vendor.identity()) == identity
     };
 
-    let mut logins = logins();
+    let mut logins = LOGINS.lock();
     let existing = logins.iter().position(is_same).and_then(|at| logins.remove(at));
     let login = existing.unwrap_or_else(|| Login {
         name: format!("{:016x}", RandomState::new().hash_one((settings, identity))),
@@ -95,14 +91,14 @@ pub fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
 /// Removes the `LOGIN@` prefixes from a text, such as an error message. [`vended_path`] adds these prefixes
 /// to bucket names.
 pub fn hidden(text: &str) -> String {
-    logins().iter().fold(text.to_owned(), |text, login| text.replace(&format!("{}@", login.name), ""))
+    LOGINS.lock().iter().fold(text.to_owned(), |text, login| text.replace(&format!("{}@", login.name), ""))
 }
 
 /// Splits `LOGIN@bucket` into the login, if it is a known one, and the bucket's name.
 #[cfg(feature = "s3")]
 pub(crate) fn split_login(bucket: &str) -> (Option<Login>, &str) {
     let registered = bucket.split_once('@').and_then(|(name, bucket)| {
-        logins().iter().find(|login| login.name == name).map(|login| (Some(login.clone()), bucket))
+        LOGINS.lock().iter().find(|login| login.name == name).map(|login| (Some(login.clone()), bucket))
     });
     registered.unwrap_or((None, bucket))
 }

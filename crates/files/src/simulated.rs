@@ -12,7 +12,7 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// The duration of a request while round trips are counted.
 const LATENCY: Duration = Duration::from_millis(10);
@@ -42,45 +42,41 @@ struct StoreState {
 }
 
 impl SimulatedObjectStore {
-    fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.0.lock()
-    }
-
     /// Begins or ends an outage, during which all requests fail.
     pub fn set_down(&self, is_down: bool) {
-        self.state().is_down = is_down;
+        self.0.lock().is_down = is_down;
     }
 
     /// Sets or clears the fault for the writes of all objects named `file_name`.
     pub fn set_write_fault(&self, file_name: &'static str, fault: Option<WriteFault>) {
-        self.state().write_fault = fault.map(|fault| (file_name, fault));
+        self.0.lock().write_fault = fault.map(|fault| (file_name, fault));
     }
 
     /// Loses all objects.
     pub fn wipe(&self) {
-        self.state().objects = Arc::default();
+        self.0.lock().objects = Arc::default();
     }
 
     /// Sets whether deletions hang.
     pub fn block_deletions(&self, blocks: bool) {
-        self.state().blocks_deletions = blocks;
+        self.0.lock().blocks_deletions = blocks;
     }
 
     /// Runs an operation, and returns its number of sequential round trips.
     pub fn round_trips(&self, operation: impl FnOnce()) -> u64 {
-        self.state().round_trips = Some(0);
+        self.0.lock().round_trips = Some(0);
         operation();
-        self.state().round_trips.take().unwrap_or(0)
+        self.0.lock().round_trips.take().unwrap_or(0)
     }
 
     /// Simulates one request, blocking the thread, and returns the objects that it operates on.
     fn simulate_request(&self) -> Result<Arc<InMemory>> {
-        let preceding = self.state().round_trips;
+        let preceding = self.0.lock().round_trips;
         if preceding.is_some() {
             std::thread::sleep(LATENCY);
         }
 
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.round_trips = state.round_trips.max(preceding.map(|count| count + 1));
         if state.is_down {
             return Err(object_store::Error::Generic {
@@ -102,7 +98,7 @@ impl fmt::Display for SimulatedObjectStore {
 impl ObjectStore for SimulatedObjectStore {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
         let objects = self.simulate_request()?;
-        let fault = self.state().write_fault.filter(|(file_name, _)| to.filename() == Some(file_name));
+        let fault = self.0.lock().write_fault.filter(|(file_name, _)| to.filename() == Some(file_name));
         match fault {
             None => objects.put_opts(to, content, options).await,
             Some((_, WriteFault::Dropped)) => InMemory::new().put_opts(to, content, options).await,
@@ -130,7 +126,7 @@ impl ObjectStore for SimulatedObjectStore {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        while self.state().blocks_deletions {
+        while self.0.lock().blocks_deletions {
             std::thread::sleep(LATENCY);
         }
         match self.simulate_request() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 
 /// A set of planning warnings. Clones share it, and duplicates are dropped.
@@ -20,28 +20,24 @@ struct WarningSet {
 impl Warnings {
     /// Adds a warning. The kind states why it is safe to continue, and is not shown.
     pub fn add(&self, _kind: WarningKind, text: impl Into<String>) {
-        self.locked().other_warnings.insert(text.into());
+        self.0.lock().other_warnings.insert(text.into());
     }
 
     /// Records an ignored option. All ignored options of a table are reported in one warning.
     pub fn add_ignored(&self, table: &str, option: impl Into<String>) {
-        self.locked().ignored_options.entry(table.to_owned()).or_default().insert(option.into());
+        self.0.lock().ignored_options.entry(table.to_owned()).or_default().insert(option.into());
     }
 
     /// Takes the warnings collected since the last call.
     pub fn take(&self) -> Vec<String> {
         let WarningSet { ignored_options: ignored, other_warnings: others } =
-            std::mem::take(&mut *self.locked());
+            std::mem::take(&mut *self.0.lock());
         let sentence = |(table, options): (String, BTreeSet<String>)| {
             let names: Vec<String> = options.iter().map(|name| format!("'{name}'")).collect();
             let change = if names.len() == 1 { "changes" } else { "change" };
             format!("table `{table}`: {} {change} nothing here", names.join(", "))
         };
         ignored.into_iter().map(sentence).chain(others).collect()
-    }
-
-    fn locked(&self) -> MutexGuard<'_, WarningSet> {
-        self.0.lock()
     }
 }
 

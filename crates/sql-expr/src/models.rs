@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_openai as openai;
@@ -128,26 +128,22 @@ impl Models {
 
     pub fn find(&self, name: &ObjectName) -> Result<Arc<Model>, SqlError> {
         let model = self.named.get(&unqualified_name(name)).ok_or_else(|| not_found_error(name))?;
-        self.lock_used_models().insert(model.name.clone());
+        self.used.lock().insert(model.name.clone());
         Ok(Arc::clone(model))
     }
 
     /// Clears the set of referenced models at the start of a statement.
     pub fn forget_used(&self) {
-        self.lock_used_models().clear();
+        self.used.lock().clear();
     }
 
     /// The CREATE statements of the models that were looked up since [`Self::forget_used`].
     pub fn statements(&self) -> Vec<String> {
-        let used = self.lock_used_models();
+        let used = self.used.lock();
         let models = used.iter().filter_map(|name| self.named.get(name));
         models
             .map(|model| CreateModel { if_not_exists: true, ..model.definition.clone() }.to_string())
             .collect()
-    }
-
-    fn lock_used_models(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.used.lock()
     }
 }
 

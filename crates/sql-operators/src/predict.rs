@@ -12,7 +12,7 @@ use std::time::Duration;
 use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_dataflow::api::bad_rows::BadRows;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -64,12 +64,6 @@ enum Request {
 struct ResponseQueue {
     replies: Mutex<Vec<(u64, Reply)>>,
     has_replies: Condvar,
-}
-
-impl ResponseQueue {
-    fn replies(&self) -> MutexGuard<'_, Vec<(u64, Reply)>> {
-        self.replies.lock()
-    }
 }
 
 pub struct Predict {
@@ -183,7 +177,7 @@ impl Predict {
                 let responses = self.responses.clone();
                 let waker = waker.clone();
                 let pending = self.client.ask(texts.value(row), move |reply| {
-                    responses.replies().push((number, reply));
+                    responses.replies.lock().push((number, reply));
                     responses.has_replies.notify_one();
                     waker.notify();
                 });
@@ -210,7 +204,7 @@ impl Predict {
     /// Stores the received responses with their requests, and counts their tokens. Fails on an error
     /// response, unless the model ignores failures or the row becomes a dead letter.
     fn take_replies(&mut self) -> OperatorResult<()> {
-        let replies = std::mem::take(&mut *self.responses.replies());
+        let replies = std::mem::take(&mut *self.responses.replies.lock());
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
         let add_tokens = |used: u64| Some(used.saturating_add(tokens));
         let _ = self.spec.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add_tokens);
@@ -335,7 +329,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        if !self.responses.replies().is_empty() || (self.holds_idle && self.is_drained()) {
+        if !self.responses.replies.lock().is_empty() || (self.holds_idle && self.is_drained()) {
             return Some(0);
         }
         (self.unsent_rows > 0 && self.is_rate_limited()).then_some(self.rate_limit_window.0)
@@ -351,7 +345,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         while self.in_flight > 0 {
             self.responses
                 .has_replies
-                .wait_while(&mut self.responses.replies(), |replies| replies.is_empty());
+                .wait_while(&mut self.responses.replies.lock(), |replies| replies.is_empty());
             self.advance(out)?;
         }
         Ok(())

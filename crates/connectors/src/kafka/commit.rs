@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
@@ -42,32 +42,28 @@ struct IdPoolState {
 }
 
 impl TransactionalIdPool {
-    fn state(&self) -> MutexGuard<'_, IdPoolState> {
-        self.state.lock()
-    }
-
     fn on_committed(&self, checkpoint: CheckpointId, id: String) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.completed_checkpoint = state.completed_checkpoint.max(checkpoint);
         state.ids.push((id, None));
     }
 
     /// Whether this process has committed the id's last transaction, and has not reused the id since.
     pub(super) fn was_committed(&self, id: &str) -> bool {
-        self.state().ids.iter().any(|(committed, _)| committed == id)
+        self.state.lock().ids.iter().any(|(committed, _)| committed == id)
     }
 
     /// Records that the writer with this id prefix has taken a checkpoint. That checkpoint does not contain
     /// the transactions that were committed so far.
     pub(super) fn snapshot(&self, prefix: &str, checkpoint: CheckpointId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let writer_ids = state.ids.iter_mut().filter(|(id, _)| belongs_to_writer(id, prefix));
         writer_ids.for_each(|(_, absent_since)| *absent_since = absent_since.or(Some(checkpoint)));
     }
 
     /// Takes a reusable id of the writer with this prefix from the pool.
     pub(super) fn take(&self, prefix: &str) -> Option<String> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let completed_checkpoint = state.completed_checkpoint;
         let is_free =
             |absent_since: Option<CheckpointId>| absent_since.is_some_and(|id| id <= completed_checkpoint);

@@ -4,7 +4,6 @@
 //! Invariant: parts are appended in order, and an upload with a failed part cannot be closed. Once it is closed,
 //! any process can complete it, but only once.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
 use std::sync::Arc;
@@ -13,7 +12,6 @@ use async_trait::async_trait;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{MultipartId, MultipartUpload, PutPayload, PutResult, Result, UploadPart};
-use parking_lot::MutexGuard;
 use streamkeeper_hdfs::{Client, FileWriter};
 use tokio::sync::oneshot;
 
@@ -25,14 +23,10 @@ use crate::responses::wait;
 const IN_PROGRESS_SUFFIX: &str = "inprogress";
 
 impl HdfsStore {
-    fn open_uploads(&self) -> MutexGuard<'_, HashMap<String, Option<FileWriter>>> {
-        self.open_uploads.lock()
-    }
-
     /// Appends a part to an open upload, or closes the upload if `part` is `None`. Neither operation can be
     /// retried.
     async fn append_or_close_upload(&self, id: &str, part: Option<PutPayload>) -> Result<()> {
-        let writer = self.open_uploads().get_mut(id).and_then(Option::take);
+        let writer = self.open_uploads.lock().get_mut(id).and_then(Option::take);
         let written = spawn(async move {
             let mut writer =
                 writer.ok_or_else(|| io::Error::other("an earlier write to the file has failed"))?;
@@ -44,7 +38,7 @@ impl HdfsStore {
 
         let writer = written.await.map_err(|error| to_store(id, error))?;
         // Put the writer back, unless the upload was closed or has been aborted meanwhile.
-        if let Entry::Occupied(mut entry) = self.open_uploads().entry(id.to_owned()) {
+        if let Entry::Occupied(mut entry) = self.open_uploads.lock().entry(id.to_owned()) {
             match writer {
                 Some(writer) => entry.insert(Some(writer)),
                 None => entry.remove(),
@@ -91,7 +85,7 @@ impl MultipartStore for HdfsStore {
             Ok((id, writer))
         };
         let (id, writer) = self.request(key, create).await?;
-        self.open_uploads().insert(id.clone(), Some(writer));
+        self.open_uploads.lock().insert(id.clone(), Some(writer));
         Ok(id)
     }
 
@@ -112,7 +106,7 @@ impl MultipartStore for HdfsStore {
     }
 
     async fn abort_multipart(&self, key: &Key, id: &MultipartId) -> Result<()> {
-        self.open_uploads().remove(id);
+        self.open_uploads.lock().remove(id);
         self.remove(&Key::parse(hidden_path(&absolute_path(key), id, IN_PROGRESS_SUFFIX))?, false).await
     }
 }
@@ -163,6 +157,6 @@ impl MultipartUpload for OrderedUpload {
 /// Stops renewing the file's lease. The hidden file is deleted with its directory.
 impl Drop for OrderedUpload {
     fn drop(&mut self) {
-        self.store.open_uploads().remove(&self.id);
+        self.store.open_uploads.lock().remove(&self.id);
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
     let mut commits_failing_since: Option<Instant> = None;
     while let Some((unresolved, commit)) = next_work(shared, discover_at) {
         // Release the state lock before sending events, because the receiver may need it.
-        let health = check_health(&mut shared.state(), shared.settings.patience);
+        let health = check_health(&mut shared.state.lock(), shared.settings.patience);
         match health {
             ConsumerHealth::Healthy => {}
             ConsumerHealth::Waiting(text) => {
@@ -75,10 +75,10 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
 
         let mut result =
             if unresolved.is_empty() { Ok(()) } else { resolve_leaders(shared, &mut client, unresolved) };
-        if std::mem::take(&mut shared.state().needs_end_offsets) {
+        if std::mem::take(&mut shared.state.lock().needs_end_offsets) {
             list_end_offsets(shared, &mut client);
         }
-        if std::mem::take(&mut shared.state().topic_was_recreated) {
+        if std::mem::take(&mut shared.state.lock().topic_was_recreated) {
             discover_at = discover.map(|_| Instant::now());
         }
 
@@ -104,7 +104,7 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
                 shared.send_event(Event::Failed(error));
                 return;
             }
-            Err(error) => shared.state().last_error = Some(error),
+            Err(error) => shared.state.lock().last_error = Some(error),
             Ok(()) => {}
         }
     }
@@ -116,7 +116,7 @@ fn next_work(
     shared: &Shared,
     discover_at: Option<Instant>,
 ) -> Option<(UnresolvedPartitions, Vec<(TopicPartition, CommittedOffset)>)> {
-    let mut state = shared.state();
+    let mut state = shared.state.lock();
     loop {
         if state.closed {
             return None;
@@ -143,7 +143,7 @@ fn next_work(
 /// Lists the partitions' end offsets, so that the lag stays current while nothing is fetched.
 fn list_end_offsets(shared: &Shared, client: &mut Client) {
     let mut by_leader = BTreeMap::<i32, Vec<(TopicPartition, i64)>>::new();
-    for (partition, position) in &shared.state().partitions {
+    for (partition, position) in &shared.state.lock().partitions {
         if let Some(leader) = position.leader {
             by_leader.entry(leader).or_default().push((partition.clone(), LATEST));
         }
@@ -151,7 +151,7 @@ fn list_end_offsets(shared: &Shared, client: &mut Client) {
     for (leader, times) in by_leader {
         match client.list_offsets(leader, &times) {
             Ok(ends) => {
-                let mut state = shared.state();
+                let mut state = shared.state.lock();
                 for (partition, end) in ends {
                     if let Some(position) = state.partitions.get_mut(&partition) {
                         position.listed_end_offset = end;
@@ -233,7 +233,7 @@ fn resolve_leaders(
         let leader = match leader(topic, &topic_partition) {
             Ok(leader) => leader,
             Err(error) if error.is_transient() => {
-                let mut state = shared.state();
+                let mut state = shared.state.lock();
                 if let Some(position) = state.partitions.get_mut(&topic_partition) {
                     let topic_exists = topic.is_some_and(|topic| topic.code == Code::NONE);
                     let missing =
@@ -252,7 +252,7 @@ fn resolve_leaders(
                 let end = position.end;
                 position = Position::new(EARLIEST, Some(topic_id), shared.settings.partition_max_bytes);
                 shared.update_position(&topic_partition, &position);
-                shared.state().topic_was_recreated = true;
+                shared.state.lock().topic_was_recreated = true;
                 // All batches fetched from the old topic precede this event.
                 shared.send_event(Event::Anew { partition: topic_partition.clone(), topic_id, end });
             }
@@ -356,7 +356,7 @@ fn skip_out_of_range(shared: &Shared, partition: &TopicPartition, from: i64, to:
 
 /// Stores the resolved leaders, and starts a fetcher thread for each leader that lacks one.
 fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPartitions) {
-    let mut state = shared.state();
+    let mut state = shared.state.lock();
     let State { partitions, addresses, active_fetchers, .. } = &mut *state;
     for (topic_partition, resolved) in positions {
         // The partition may have been unassigned in the meantime.
@@ -382,7 +382,7 @@ fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPa
 impl Shared {
     /// Stores a partition's position, unless the partition was unassigned in the meantime.
     fn update_position(&self, topic_partition: &TopicPartition, updated: &Position) {
-        if let Some(position) = self.state().partitions.get_mut(topic_partition) {
+        if let Some(position) = self.state.lock().partitions.get_mut(topic_partition) {
             *position = updated.clone();
         }
     }

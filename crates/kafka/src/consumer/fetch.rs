@@ -29,7 +29,7 @@ const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_READER_FETCH_BYTES: usize = 4 << 20;
 
 pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
-    let address = shared.state().addresses.get(&broker).cloned().unwrap_or_default();
+    let address = shared.state.lock().addresses.get(&broker).cloned().unwrap_or_default();
     match fetch_from(shared, broker, &address) {
         Ok(()) => {}
         Err(error) if error.is_transient() => {
@@ -63,7 +63,7 @@ impl Shared {
             let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
             !state.closed && assigned.all(Position::has_caught_up)
         };
-        self.changed.wait_while_for(&mut self.state(), may_pause, pause);
+        self.changed.wait_while_for(&mut self.state.lock(), may_pause, pause);
     }
 
     /// Applies a fetch response to the positions, and adds an event for each partition with records.
@@ -74,7 +74,7 @@ impl Shared {
         results: Vec<(usize, FetchedPartition)>,
         events: &mut Vec<Event>,
     ) -> Result<(), Error> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.end_offsets_updated_at = Some(Instant::now());
 
         for (at, fetched) in results {
@@ -117,7 +117,7 @@ impl Shared {
 
     /// Marks a broker's partitions for a new leader lookup.
     fn invalidate_leader(&self, broker: i32, error: Error) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.active_fetchers.remove(&broker);
         state.last_error = Some(error);
         let positions = state.partitions.values_mut().filter(|position| position.leader == Some(broker));
@@ -168,7 +168,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         let is_limited = buffers.was_exhausted || settings.has_partition_fetch_limit;
         let min_bytes = if is_limited { 0 } else { FAST_READER_FETCH_BYTES };
         let requested = {
-            let mut state = shared.state();
+            let mut state = shared.state.lock();
             let requested = state.partitions_to_fetch(broker, min_bytes);
             if state.closed || requested.is_empty() {
                 state.active_fetchers.remove(&broker);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 pub use self::buffers::ResponseSlice;
 use crate::client::Client;
@@ -218,7 +218,7 @@ impl Position {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.shared.state().closed = true;
+        self.shared.state.lock().closed = true;
         self.shared.changed.notify_all();
     }
 }
@@ -275,41 +275,41 @@ impl Consumer {
         epoch: Option<i32>,
     ) {
         let position = Position::new(offset, topic_id, self.shared.settings.partition_max_bytes);
-        self.shared.state().partitions.insert(partition, Position { end, epoch, ..position });
+        self.shared.state.lock().partitions.insert(partition, Position { end, epoch, ..position });
         self.shared.changed.notify_all();
     }
 
     /// Stops reading a partition.
     pub fn remove(&self, partition: &TopicPartition) {
-        self.shared.state().partitions.remove(partition);
+        self.shared.state.lock().partitions.remove(partition);
     }
 
     /// Whether a partition may have records at or after the offset `read`. This is true until a broker
     /// confirms that it has none.
     pub fn has_unread(&self, partition: &TopicPartition, read: i64) -> bool {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let has_unread = |position: &Position| read < position.delivered_offset || !position.has_caught_up();
         state.partitions.get(partition).is_some_and(has_unread)
     }
 
     /// Whether any partition has not been fetched since it was assigned, or since its leader was lost.
     pub fn has_unavailable_partitions(&self) -> bool {
-        self.shared.state().partitions.values().any(|position| position.unavailable_since.is_some())
+        self.shared.state.lock().partitions.values().any(|position| position.unavailable_since.is_some())
     }
 
     /// The partition's end offset, according to the last fetch.
     pub fn end(&self, partition: &TopicPartition) -> Option<i64> {
-        self.shared.state().partitions.get(partition).and_then(|position| position.end)
+        self.shared.state.lock().partitions.get(partition).and_then(|position| position.end)
     }
 
     /// The leader epoch to [resume](Self::resume) with at `offset`, if nothing was fetched beyond it.
     pub fn epoch_at(&self, partition: &TopicPartition, offset: i64) -> Option<i32> {
-        self.shared.state().partitions.get(partition).filter(|position| position.next == offset)?.epoch
+        self.shared.state.lock().partitions.get(partition).filter(|position| position.next == offset)?.epoch
     }
 
     /// The total lag of partitions, each given with the offset that the caller reads next.
     pub fn lag<'a>(&self, offsets: impl Iterator<Item = (&'a TopicPartition, i64)>) -> u64 {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let mut lag = 0;
         let mut has_prefetched = false;
         for (partition, read) in offsets {
@@ -340,7 +340,7 @@ impl Consumer {
     pub fn commit(&self, mut offsets: Vec<(TopicPartition, CommittedOffset)>) {
         let settings = &self.shared.settings;
         if settings.group.is_some() && settings.commits_offsets {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             offsets.retain(|(topic_partition, committed)| {
                 state
                     .partitions
@@ -373,10 +373,6 @@ impl Consumer {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Queues an event. Returns false if the consumer was dropped.
     fn send_event(&self, event: Event) -> bool {
         self.send_events(vec![event])

@@ -423,7 +423,7 @@ fn slow_caller_limits_the_prefetched_responses() {
     consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
     for offset in 0..20 {
         std::thread::sleep(Duration::from_millis(10));
-        assert!(consumer.shared.state().partitions[&topic_partition(0)].next <= offset + 3);
+        assert!(consumer.shared.state.lock().partitions[&topic_partition(0)].next <= offset + 3);
         assert_eq!(describe_next_event(&consumer), format!("0:{offset} a"));
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn validate_positions(
                 if !error.is_transient() {
                     return Err(error);
                 }
-                shared.state().last_error = Some(error);
+                shared.state.lock().last_error = Some(error);
                 continue;
             }
         }

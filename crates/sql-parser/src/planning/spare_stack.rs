@@ -9,7 +9,7 @@ use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 #[derive(Default)]
 pub struct SpareStack(Mutex<State>);
@@ -27,18 +27,14 @@ impl SpareStack {
         Self(Mutex::new(State { bytes: None, holder: None }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     pub fn reserve(&self, bytes: usize) {
-        self.state().bytes = Some(bytes);
+        self.0.lock().bytes = Some(bytes);
         self.replenish();
     }
 
     /// Reserves the spare stack again after it was released. If that fails, a later call retries.
     pub fn replenish(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if let (Some(bytes), None) = (state.bytes, &state.holder) {
             let (release, released) = channel();
             let hold = move || while released.recv().is_ok() {};
@@ -50,7 +46,7 @@ impl SpareStack {
     /// Calls `spawn`. If it fails, releases the spare stack and retries once.
     pub fn spawn<T>(&self, mut spawn: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         spawn().or_else(|error| {
-            let mut state = self.state();
+            let mut state = self.0.lock();
             let Some((release, thread)) = state.holder.take() else { return Err(error) };
             drop(release);
             // Joining the holder thread unmaps its stack.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
 use streamkeeper_connector_api::jar::{HostedCatalog, JarChange};
@@ -94,10 +94,6 @@ impl CachedExternalCatalog {
         }
     }
 
-    fn table_cache(&self) -> MutexGuard<'_, TableCache> {
-        self.table_cache.lock()
-    }
-
     /// Adds the catalog's name to the error of a request.
     pub(super) fn with_error_context<T>(
         &self,
@@ -148,7 +144,7 @@ impl CachedExternalCatalog {
 
     /// Looks up a table or view.
     pub(super) fn object(&self, path: &ObjectPath, span: Span) -> Result<Option<CatalogObject>> {
-        if let Some(cached) = self.table_cache().get(path) {
+        if let Some(cached) = self.table_cache.lock().get(path) {
             return Ok(cached.clone());
         }
 
@@ -159,7 +155,7 @@ impl CachedExternalCatalog {
             }
             Backend::Jar(catalog) => JarBacked { external: self, catalog: &**catalog }.load(path, span)?,
         };
-        self.table_cache().insert(path.clone(), object.clone());
+        self.table_cache.lock().insert(path.clone(), object.clone());
         Ok(object)
     }
 
@@ -242,7 +238,7 @@ impl CachedExternalCatalog {
         span: Span,
         apply: impl FnOnce() -> std::result::Result<(), E>,
     ) -> Result<()> {
-        self.table_cache().clear();
+        self.table_cache.lock().clear();
         match mode {
             ExternalChanges::Made => self.with_error_context(apply(), span),
             ExternalChanges::Skipped => Ok(()),
@@ -313,6 +309,6 @@ impl Catalog {
         self.catalogs
             .values()
             .filter_map(|entry| entry.external.as_ref())
-            .for_each(|external| external.table_cache().clear());
+            .for_each(|external| external.table_cache.lock().clear());
     }
 }

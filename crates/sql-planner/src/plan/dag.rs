@@ -22,7 +22,7 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{Node, Plan};
 
@@ -55,17 +55,15 @@ impl PlanRef {
     /// Returns the cached property of type `P`, which `derive` computes on first use. Each property needs a
     /// type of its own, and must depend only on the plan.
     pub fn property<P: Any + Clone + Send>(&self, derive: impl FnOnce(&Plan) -> P) -> P {
-        if let Some(cached) = self.properties().iter().find_map(|property| property.downcast_ref::<P>()) {
+        if let Some(cached) =
+            self.0.properties.lock().iter().find_map(|property| property.downcast_ref::<P>())
+        {
             return cached.clone();
         }
 
         let property = derive(self);
-        self.properties().push(Box::new(property.clone()));
+        self.0.properties.lock().push(Box::new(property.clone()));
         property
-    }
-
-    fn properties(&self) -> MutexGuard<'_, Vec<Box<dyn Any + Send>>> {
-        self.0.properties.lock()
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::sharing::ReaderObserver;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
@@ -64,12 +64,6 @@ pub(super) struct ReaderSpec<L: ChangeLogReader> {
     pub(super) observer: Option<Arc<dyn ReaderObserver>>,
     /// The tables that a restarted reader suspends at its checkpoint, each with the cause.
     pub(super) early_suspensions: Mutex<BTreeMap<usize, String>>,
-}
-
-impl<L: ChangeLogReader> ReaderSpec<L> {
-    fn early_suspensions(&self) -> MutexGuard<'_, BTreeMap<usize, String>> {
-        self.early_suspensions.lock()
-    }
 }
 
 pub(super) struct Reader<L: ChangeLogReader> {
@@ -255,7 +249,8 @@ impl<L: ChangeLogReader> Reader<L> {
         };
 
         self.spec
-            .early_suspensions()
+            .early_suspensions
+            .lock()
             .extend(suspensions.iter().map(|(index, cause)| (tables[*index], cause.clone())));
         Err(OperatorError::recoverable(format!(
             "cannot suspend `{}` within a transaction or snapshot, so the job restarts and suspends it at the last \
@@ -436,10 +431,10 @@ impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
             if self.spec.tables[table].replaces_sink && restored.is_none() {
                 self.awaited_tables.insert(table);
                 // Its new snapshot follows the cause.
-                self.spec.early_suspensions().remove(&table);
+                self.spec.early_suspensions.lock().remove(&table);
             }
             self.stored.0.push(restored.map_or_else(|| split.payload.clone(), |restored| restored.payload));
-            if let Some(cause) = self.spec.early_suspensions().get(&table) {
+            if let Some(cause) = self.spec.early_suspensions.lock().get(&table) {
                 self.stored.suspend(table, cause);
             }
             self.apply_suspension(table);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_db_client::AbortHandle;
@@ -132,18 +132,14 @@ impl Drop for Lease<'_> {
         if self.reusable.is_none() && self.shared.purpose == Purpose::Staging {
             self.shared.has_lost_tables.store(true, Ordering::Relaxed);
         }
-        *self.shared.state() = LeaseState { is_leased: false, idle: self.reusable.take() };
+        *self.shared.state.lock() = LeaseState { is_leased: false, idle: self.reusable.take() };
         self.shared.released.notify_one();
     }
 }
 
 impl SharedConnection {
-    fn state(&self) -> MutexGuard<'_, LeaseState> {
-        self.state.lock()
-    }
-
     fn lease(&self) -> Result<Lease<'_>, DatabaseError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while state.is_leased {
             interrupt::check().map_err(|error| DatabaseError::settings(error.to_string()))?;
             self.released.wait_for(&mut state, CANCELLATION_POLL_INTERVAL);

@@ -90,10 +90,6 @@ impl IcebergCommitter {
         resolver
     }
 
-    fn initial_load(&self) -> MutexGuard<'_, InitialLoad> {
-        self.initial_load.lock()
-    }
-
     fn state(&self) -> MutexGuard<'_, CommitterState> {
         let mut state = self.state.lock();
         state.prepared_at.retain(|_, prepared| prepared.elapsed() < MAX_RECENT_AGE);
@@ -237,7 +233,7 @@ impl IcebergCommitter {
 
         let Some(mut files) = scoped_files(table_ref, table, commit)? else { return Ok(None) };
         if commit.replacement_rounds.is_none()
-            && let Some(pruned) = self.initial_load().prune(table, &commit.branch, &files)
+            && let Some(pruned) = self.initial_load.lock().prune(table, &commit.branch, &files)
         {
             files = Cow::Owned(pruned);
         }
@@ -457,7 +453,7 @@ impl Committer for IcebergCommitter {
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         let committed = self.commit(committables);
         // Recovery runs on the job master, which would otherwise hold the key index for the rest of the job.
-        *self.initial_load() = InitialLoad::default();
+        *self.initial_load.lock() = InitialLoad::default();
         committed
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 const BLOCK_BYTES: usize = 512 << 10;
 
@@ -16,13 +16,9 @@ const BLOCK_BYTES: usize = 512 << 10;
 pub(in crate::parquet) struct OutputBlocks(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
 impl OutputBlocks {
-    fn blocks(&self) -> MutexGuard<'_, VecDeque<Vec<u8>>> {
-        self.0.lock()
-    }
-
     /// Moves the first block to the end of `out`. Returns false if the queue is empty.
     pub(in crate::parquet) fn take_block(&self, out: &mut Vec<u8>) -> bool {
-        let Some(block) = self.blocks().pop_front() else { return false };
+        let Some(block) = self.0.lock().pop_front() else { return false };
         if out.is_empty() {
             *out = block;
         } else {
@@ -33,7 +29,7 @@ impl OutputBlocks {
 
     /// Moves all blocks to the end of `out`.
     pub(in crate::parquet) fn take_all(&self, out: &mut Vec<u8>) {
-        let blocks = std::mem::take(&mut *self.blocks());
+        let blocks = std::mem::take(&mut *self.0.lock());
         out.reserve(blocks.iter().map(Vec::len).sum());
         blocks.into_iter().for_each(|block| out.extend_from_slice(&block));
     }
@@ -41,7 +37,7 @@ impl OutputBlocks {
 
 impl Write for OutputBlocks {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut blocks = self.blocks();
+        let mut blocks = self.0.lock();
         if blocks.back().is_none_or(|last| last.len() == BLOCK_BYTES) {
             // The first block grows gradually, because the file may be small.
             let capacity = if blocks.is_empty() { 0 } else { BLOCK_BYTES };

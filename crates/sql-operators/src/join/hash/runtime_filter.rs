@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -69,21 +69,17 @@ pub struct KeyChannel {
 }
 
 impl KeyChannel {
-    fn parts(&self) -> MutexGuard<'_, BTreeMap<usize, Weak<BuildKeys>>> {
-        self.parts.lock()
-    }
-
     /// Publishes a subtask's keys. They stay available until the caller drops the returned `Arc`.
     pub(super) fn publish(&self, subtask: usize, keys: BuildKeys) -> Arc<BuildKeys> {
         let keys = Arc::new(keys);
-        self.parts().insert(subtask, Arc::downgrade(&keys));
+        self.parts.lock().insert(subtask, Arc::downgrade(&keys));
         keys
     }
 
     /// The keys of the whole build input, if a filter that has passed `last_barrier` can use them.
     fn complete_keys(&self, attempt: &Attempt, last_barrier: CheckpointId) -> Option<Vec<ArrayRef>> {
         let is_usable = |part: &Arc<BuildKeys>| part.attempt == *attempt && part.last_barrier <= last_barrier;
-        let parts: Vec<_> = self.parts().values().filter_map(Weak::upgrade).filter(is_usable).collect();
+        let parts: Vec<_> = self.parts.lock().values().filter_map(Weak::upgrade).filter(is_usable).collect();
         let parts = parts.get(..parts.first()?.part_count)?;
         Some(parts.iter().map(|part| Arc::clone(&part.values)).collect())
     }

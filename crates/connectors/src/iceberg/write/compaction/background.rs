@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::base::notice::{self, Notices};
 use streamkeeper_dataflow::processing::interrupt;
@@ -98,7 +98,7 @@ impl BackgroundCompactor {
 
     /// Applies table properties and sink options. Starts the thread when they first enable compaction.
     pub(in crate::iceberg::write) fn configure(&self, options: &OptionMap) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.options = is_enabled(options).then(|| CompactionOptions::of(options));
         if state.options.is_none() || state.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
@@ -126,7 +126,7 @@ impl BackgroundCompactor {
 
     /// Counts a commit of the sink towards the schedule.
     pub(in crate::iceberg::write) fn on_commit(&self, sequence: i64, files: &[ContentFile]) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         // The first commit also counts all earlier commits, or a job that restarts often would never compact.
         state.backlog.commits += if state.has_seen_commit { 1 } else { sequence };
         state.has_seen_commit = true;
@@ -139,8 +139,8 @@ impl BackgroundCompactor {
 
     /// Runs a last pass, and waits for it unless the task is cancelled.
     pub(in crate::iceberg::write) fn finish(&self) {
-        let Some(thread) = self.shared.state().thread.take() else { return };
-        self.shared.state().is_finishing = true;
+        let Some(thread) = self.shared.state.lock().thread.take() else { return };
+        self.shared.state.lock().is_finishing = true;
         self.shared.changed.notify_all();
         while !thread.is_finished() && interrupt::sleep(FINISH_POLL_INTERVAL).is_ok() {}
     }
@@ -148,17 +148,13 @@ impl BackgroundCompactor {
 
 impl Drop for BackgroundCompactor {
     fn drop(&mut self) {
-        let _state = self.shared.state();
+        let _state = self.shared.state.lock();
         self.shared.is_cancelled.store(true, Ordering::Relaxed);
         self.shared.changed.notify_all();
     }
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn run(&self, mut compaction: Compaction) {
         let name = compaction.table_ref.description();
         let mut cooldown = Duration::ZERO;
@@ -166,7 +162,7 @@ impl Shared {
         let mut conflicts = 0;
         while let Some(options) = self.wait_until_due(cooldown, has_work_left) {
             let Some(_permit) = PassPermit::acquire(&self.is_cancelled) else { return };
-            let is_last = self.state().is_finishing;
+            let is_last = self.state.lock().is_finishing;
             if !has_work_left {
                 compaction.first_sequence = None;
             }
@@ -204,7 +200,7 @@ impl Shared {
     /// Waits for the next pass, and returns its options. Returns `None` if there is no further pass.
     fn wait_until_due(&self, cooldown: Duration, has_work_left: bool) -> Option<CompactionOptions> {
         let since = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while !self.is_cancelled.load(Ordering::Relaxed) {
             let schedule = &state.options.as_ref()?.schedule;
             let is_due = has_work_left
