@@ -31,6 +31,11 @@ pub fn exact_digits(kind: &TypeKind) -> Option<(u32, u32)> {
     })
 }
 
+/// The scale of an exact number, or 0 for any other type.
+pub(crate) fn scale_of(data_type: &DataType) -> u32 {
+    exact_digits(&data_type.kind).map_or(0, |(_, scale)| scale)
+}
+
 /// The type of `left operator right` for exact numbers of which at least one is a DECIMAL.
 pub(crate) fn decimal_result(operator: &str, left: (u32, u32), right: (u32, u32)) -> TypeKind {
     let (p1, s1) = left;

@@ -596,7 +596,7 @@ pub(crate) fn mark_differences(before: &ArrayRef, after: &ArrayRef, same: &mut [
     Ok(())
 }
 
-fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+pub(crate) fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
     let rows = UInt32Array::from(rows);
     columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect()
 }

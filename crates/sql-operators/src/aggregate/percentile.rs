@@ -197,7 +197,7 @@ pub(super) struct Percentile {
 }
 
 /// Maps the bits of a double to an integer that compares as `f64::total_cmp` does. It is its own inverse.
-fn total_order_bits(bits: i64) -> i64 {
+pub(super) fn total_order_bits(bits: i64) -> i64 {
     bits ^ (((bits >> 63).cast_unsigned() >> 1).cast_signed())
 }
 

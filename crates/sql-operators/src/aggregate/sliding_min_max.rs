@@ -15,6 +15,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::integer_columns::{is_integer_like, narrow, widen};
 
+use super::percentile::total_order_bits;
 use super::rows::{flatten_lists, list_column, list_type};
 use super::{Accumulator, TREE_ENTRY_BYTES, growth};
 
@@ -77,11 +78,6 @@ impl Frame {
         (self.values.capacity() + self.candidates.capacity()) * size_of::<Rank>()
             + self.restored_counts.len() * TREE_ENTRY_BYTES
     }
-}
-
-/// Maps the bits of a double to an integer that compares as `f64::total_cmp` does, and back.
-fn total_order_bits(bits: i64) -> i64 {
-    bits ^ ((bits >> 63).cast_unsigned() >> 1).cast_signed()
 }
 
 impl SlidingMinMax {

@@ -28,7 +28,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 pub use self::local::LocalGroupAggregate;
 use super::ROW_KIND;
 use super::aggregate::{
-    Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, mark_differences,
+    Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, mark_differences, take_all,
 };
 use super::bad_rows::row_ids;
 use super::calc::changelog_schema;
@@ -328,11 +328,6 @@ fn find_unchanged_rows(changed: &RunningResults, rows: usize) -> OperatorResult<
         mark_differences(&before, &after, &mut is_unchanged)?;
     }
     Ok(Some(is_unchanged))
-}
-
-fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-    let rows = UInt32Array::from(rows);
-    columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect()
 }
 
 impl GroupAggregateState {

@@ -368,3 +368,7 @@ impl Shard {
         Ok(replaced.iter().all(Option::is_none))
     }
 }
+
+pub(super) fn transient_error(error: OperatorError) -> ShardError {
+    ShardError::Passing(error.into())
+}

@@ -5,14 +5,15 @@
 //! Invariant: the local phase flushes at every barrier and watermark, so it has no state.
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::spec::WindowAggregateSpec;
 
 use super::sliced::SlicedAggregate;
 use crate::account::{Footprint, SqlOperator};
+use crate::window_rows::not_open_error;
 
 /// Maximum number of rows that the local phase consumes before it flushes its partial results.
 const MAX_LOCAL_ROWS: usize = 1 << 18;
@@ -37,10 +38,6 @@ impl LocalWindowAggregate {
     pub fn output_keys(spec: &WindowAggregateSpec) -> Vec<usize> {
         (3..3 + spec.keys.len()).collect()
     }
-}
-
-fn not_open_error() -> OperatorError {
-    OperatorError::fatal("the operator was not opened")
 }
 
 impl SqlOperator for LocalWindowAggregate {

@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, ObjectName};
 use streamkeeper_diagnostics::sql_state::SqlState;
-use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
+use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::postgres::rules::TableRules;
 use streamkeeper_sql_parser::parser::{ColumnChange, ColumnChanges, CreateTable, TableAction, walk};
 
 use super::alter::{apply_operation, drop_column};
+use super::table_rules::invalid;
 use super::{CatalogTable, ColumnSource, Result};
 
 /// A column that the table had before the statement.
@@ -37,10 +38,6 @@ pub struct AlteredTable {
     pub added_rules: TableRules,
     name: String,
     has_exact_names: bool,
-}
-
-fn invalid(state: SqlState, message: String) -> SqlError {
-    SqlError::new(ErrorKind::Validation, state.error(message))
 }
 
 /// The declared spelling of a name. An unquoted name matches in any case, unless there is a closer match.

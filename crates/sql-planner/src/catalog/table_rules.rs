@@ -21,7 +21,7 @@ use super::{
     TEMPORARY_DATABASE,
 };
 
-fn invalid(state: SqlState, message: impl Into<String>) -> SqlError {
+pub(super) fn invalid(state: SqlState, message: impl Into<String>) -> SqlError {
     SqlError::new(ErrorKind::Validation, state.error(message))
 }
 

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;
-use streamkeeper_sql_expr::expr::error_values::attempted;
+use streamkeeper_sql_expr::expr::error_values::{attempted, calls_udf};
 use streamkeeper_sql_expr::expr::failed_results::{ResultFailure, valid_result};
 use streamkeeper_sql_expr::expr::{ScalarExpr, cast};
 use streamkeeper_sql_expr::spec::AggregateCall;
@@ -53,10 +53,6 @@ fn has_accumulators(function: &UserFunction, features: PlanFeatures) -> bool {
     function.evaluation.accumulation().is_some_and(|accumulation| {
         accumulation.layout() != PYTHON_LAYOUT || features.includes(PlanChange::PythonAccumulators)
     })
-}
-
-fn calls_udf(expr: &ScalarExpr) -> bool {
-    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
 }
 
 /// Adds the UDF call to `aggregation`, and returns its result column. Returns `None` if the call cannot use

@@ -31,7 +31,7 @@ use crate::expr::decimal::{fits, rescale, rescale_narrow};
 use crate::expr::eval::Args;
 use crate::expr::infer::coerce;
 use crate::expr::overflow::overflow_error;
-use crate::expr::types::{common_type, exact_digits, is_numeric};
+use crate::expr::types::{common_type, is_numeric, scale_of};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, call, literal_int};
 
 pub(crate) const TABLE: &[Function] = &[
@@ -303,10 +303,6 @@ fn checked_column<T: ArrowPrimitiveType>(
     };
     let values = primitives::<T>((0..args.rows).map(eval_row));
     if has_overflow { Err(overflow_error("the result", &args.data_type.kind)) } else { Ok(values) }
-}
-
-fn scale_of(data_type: &DataType) -> u32 {
-    exact_digits(&data_type.kind).map_or(0, |(_, scale)| scale)
 }
 
 fn abs(args: &Args<'_>) -> Result<ArrayRef, EvalError> {

@@ -28,7 +28,7 @@ use super::{Bound, flink_call, has_corrections, input, invalid, output, to_sql_e
 use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
 use crate::expr::infer::typed_call;
-use crate::expr::types::{MAX_PRECISION, exact_digits};
+use crate::expr::types::{MAX_PRECISION, exact_digits, scale_of};
 use crate::expr::zone_use::cast_uses_zone;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
 
@@ -384,10 +384,6 @@ fn truncate_to_length(mut text: String, kind: &TypeKind) -> String {
         text.truncate(end);
     }
     text
-}
-
-fn scale_of(to: &DataType) -> u32 {
-    exact_digits(&to.kind).map_or(0, |(_, scale)| scale)
 }
 
 /// Converts a float to `numeric`, with 6 significant digits for `real` and 15 for `double precision`.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_queryable::ShardError;
@@ -24,7 +24,7 @@ use super::changes::{duplicate_key_error, size_limit_message};
 use super::queue::SessionId;
 use crate::keys::key_columns;
 use crate::materialized_table::rows::{Epoch, counts_and_epochs, with_count_column};
-use crate::materialized_table::shard::{Committer, Shard, ShardState};
+use crate::materialized_table::shard::{Committer, Shard, ShardState, transient_error};
 
 /// How long a request waits before it returns `Pending`.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
@@ -41,10 +41,6 @@ pub(in crate::materialized_table) struct ShardWriteSession {
     schema: SchemaRef,
     staged: Vec<(StagedRows, RecordBatch)>,
     outcome: Option<Outcome>,
-}
-
-fn transient_error(error: OperatorError) -> ShardError {
-    ShardError::Passing(error.into())
 }
 
 fn is_visible(state: &ShardState, epoch: Epoch) -> bool {

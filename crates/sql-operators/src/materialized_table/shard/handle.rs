@@ -16,8 +16,8 @@ use streamkeeper_queryable::{
     self as queryable, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
 };
 
-use super::Shard;
 use super::index_reads::PendingIndexRead;
+use super::{Shard, transient_error};
 use crate::materialized_table::BATCH_ROWS;
 use crate::materialized_table::increments::{SeenKeys, to_increments};
 use crate::materialized_table::plain::ShardWriteSession;
@@ -29,10 +29,6 @@ const MAX_SNAPSHOTS: usize = 256;
 
 /// How often a subscriber gets a heartbeat while the table is unchanged.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-
-fn transient_error(error: OperatorError) -> ShardError {
-    ShardError::Passing(error.into())
-}
 
 fn lagging_reader_error() -> OperatorError {
     OperatorError::recoverable("the reader has fallen behind the retained change history")
