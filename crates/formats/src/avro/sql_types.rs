@@ -7,6 +7,7 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::envelope::{AFTER, NO_ENVELOPE_MESSAGE};
 use super::logical::Logical;
+use super::schema::full_name;
 use crate::widening::common_type;
 
 /// Maximum number of types that a schema may expand to. Named types can make the expansion exponential in the
@@ -47,10 +48,6 @@ fn fields(record: &Value) -> impl Iterator<Item = &Value> {
 fn namespace<'a>(schema: &'a Value, enclosing: &'a str) -> &'a str {
     let prefix = schema["name"].as_str().and_then(|name| name.rsplit_once('.')).map(|(prefix, _)| prefix);
     prefix.or_else(|| schema["namespace"].as_str()).unwrap_or(enclosing)
-}
-
-fn full_name(name: &str, namespace: &str) -> String {
-    if name.contains('.') || namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
 }
 
 struct TypeMapper<'a> {

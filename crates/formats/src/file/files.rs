@@ -170,14 +170,18 @@ fn walk(directory: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorErr
         if is_hidden(&entry.file_name().to_string_lossy()) {
             continue;
         }
-        let path = entry.path();
-        let meta = std::fs::metadata(&path).map_err(|e| io_error("cannot read", &path, e))?;
-        if meta.is_dir() {
-            walk(&path, files)?;
-        } else {
-            files.push(InputFile { path, length: meta.len() });
-        }
+        add_path(entry.path(), files)?;
     }
+    Ok(())
+}
+
+/// Adds a file, or the files below a directory.
+fn add_path(path: PathBuf, files: &mut Vec<InputFile>) -> Result<(), ConnectorError> {
+    let meta = std::fs::metadata(&path).map_err(|e| io_error("cannot read", &path, e))?;
+    if meta.is_dir() {
+        return walk(&path, files);
+    }
+    files.push(InputFile { path, length: meta.len() });
     Ok(())
 }
 
@@ -223,15 +227,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
         found = next;
     }
 
-    for path in found {
-        let meta = std::fs::metadata(&path).map_err(|e| io_error("cannot read", &path, e))?;
-        if meta.is_dir() {
-            walk(&path, files)?;
-        } else {
-            files.push(InputFile { path, length: meta.len() });
-        }
-    }
-    Ok(())
+    found.into_iter().try_for_each(|path| add_path(path, files))
 }
 
 #[cfg(test)]

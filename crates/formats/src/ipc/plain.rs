@@ -37,35 +37,16 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let offsets = to_i32_offsets(list.value_offsets())?;
             let start = list.value_offsets()[0] as usize;
             let end = list.value_offsets()[list.len()] as usize;
-            let items = to_sql_array(&list.values().slice(start, end - start))?;
-            Arc::new(ListArray::try_new(
-                with_value_type(field, &items),
-                offsets,
-                items,
-                list.nulls().cloned(),
-            )?)
+            to_sql_list(field, offsets, &list.values().slice(start, end - start), list.nulls())?
         }
         ArrowType::FixedSizeList(field, size) => {
             let list = array.as_fixed_size_list();
-            let items = to_sql_array(list.values())?;
             let offsets = OffsetBuffer::from_repeated_length(usize::try_from(*size).unwrap_or(0), list.len());
-            Arc::new(ListArray::try_new(
-                with_value_type(field, &items),
-                offsets,
-                items,
-                list.nulls().cloned(),
-            )?)
+            to_sql_list(field, offsets, list.values(), list.nulls())?
         }
         ArrowType::List(field) => {
             let list = array.as_list::<i32>();
-            let items = to_sql_array(list.values())?;
-            let offsets = list.offsets().clone();
-            Arc::new(ListArray::try_new(
-                with_value_type(field, &items),
-                offsets,
-                items,
-                list.nulls().cloned(),
-            )?)
+            to_sql_list(field, list.offsets().clone(), list.values(), list.nulls())?
         }
         ArrowType::Struct(fields) => {
             let rows = array.as_struct();
@@ -120,6 +101,17 @@ fn bytes_type(data_type: &ArrowType) -> ArrowType {
         ArrowType::Struct(fields) => ArrowType::Struct(fields.iter().map(strings_as_bytes).collect()),
         other => other.clone(),
     }
+}
+
+/// Converts the items of a list, and builds a list with 32-bit offsets from them.
+fn to_sql_list(
+    field: &Field,
+    offsets: OffsetBuffer<i32>,
+    items: &ArrayRef,
+    nulls: Option<&NullBuffer>,
+) -> Result<ArrayRef, ArrowError> {
+    let items = to_sql_array(items)?;
+    Ok(Arc::new(ListArray::try_new(with_value_type(field, &items), offsets, items, nulls.cloned())?))
 }
 
 /// The field with the type of the converted `values`.
