@@ -4,12 +4,10 @@
 //! A bound is treated as an opaque, nondecreasing function. It is inverted by binary search, so any date
 //! arithmetic or truncation works, in any time zone.
 
-use std::sync::Arc;
-
-use arrow::array::{Array, RecordBatch, RecordBatchOptions};
-use arrow::datatypes::Schema;
+use arrow::array::Array;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::subset::unnamed_batch;
 use super::{ExprRef, ScalarExpr, clock, literal_null};
 
 /// The functions that return the current time.
@@ -70,8 +68,7 @@ pub struct ClockBound(pub ExprRef);
 impl ClockBound {
     /// Evaluates the bound at the time `now_ms`, and returns the value's [ordinal](ordinals).
     pub fn at(&self, now_ms: i64) -> OperatorResult<i64> {
-        let options = RecordBatchOptions::new().with_row_count(Some(1));
-        let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), Vec::new(), &options)?;
+        let row = unnamed_batch(Vec::new(), 1)?;
         let _clock = clock::freeze_at(now_ms);
         let value = self.0.eval(&row).and_then(|value| value.into_array(1));
         let value = value.map_err(|error| OperatorError::coded(error, false))?;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions};
-use arrow::datatypes::{Float64Type, Schema};
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray};
+use arrow::datatypes::Float64Type;
 use streamkeeper_sql_parser::planning::spend;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -15,6 +15,7 @@ use super::functions::signature::Volatility;
 use super::infallible::{marked_operand, never_fails};
 use super::infer::typed_call;
 use super::membership::{self, MAX_COMPARISON_CHAIN_LENGTH};
+use super::subset::unnamed_batch;
 use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
 
 impl ScalarExpr {
@@ -264,8 +265,7 @@ fn positive_zero(value: ArrayRef) -> ArrayRef {
 /// Evaluates an expression that reads no column. It may read the clock.
 pub fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::array::ArrayRef> {
     let compiled = compile(expr, ctx).ok()?;
-    let options = RecordBatchOptions::new().with_row_count(Some(1));
-    let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options).ok()?;
+    let batch = unnamed_batch(Vec::new(), 1).ok()?;
     match compiled.eval(&batch).ok()? {
         ColumnarValue::Array(mut value) | ColumnarValue::Scalar(mut value) => {
             value.shrink_to_fit();

@@ -1,12 +1,10 @@
 //! Evaluates the references in DEFINE and MEASURES: values of matched rows, and aggregates over them.
 
-use std::sync::Arc;
-
-use arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions, TimestampMillisecondArray};
+use arrow::array::{ArrayRef, AsArray, TimestampMillisecondArray};
 use arrow::compute::cast;
-use arrow::datatypes::{Field as ArrowField, Schema};
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::subset::unnamed_batch;
 use streamkeeper_sql_expr::expr::{ColumnarValue, ExprRef};
 use streamkeeper_sql_expr::pattern::{MatchReference, MatchValue};
 use streamkeeper_sql_expr::spec::AggregateCall;
@@ -198,11 +196,4 @@ impl<'a> CallAccumulator<'a> {
         let results = self.aggregates.evaluate(&Vec::from_iter(0..self.group_count as u32))?;
         results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate returned no column"))
     }
-}
-
-fn unnamed_batch(columns: Vec<ArrayRef>, row_count: usize) -> OperatorResult<RecordBatch> {
-    let fields = columns.iter().map(|column| ArrowField::new("", column.data_type().clone(), true));
-    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
-    let options = RecordBatchOptions::new().with_row_count(Some(row_count));
-    Ok(RecordBatch::try_new_with_options(schema, columns, &options)?)
 }

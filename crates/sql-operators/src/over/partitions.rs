@@ -3,14 +3,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{
-    Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, RecordBatchOptions,
-};
+use arrow::array::{Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch};
 use arrow::compute::concat;
-use arrow::datatypes::{Field, Int32Type, Schema};
+use arrow::datatypes::Int32Type;
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction as F;
+use streamkeeper_sql_expr::expr::subset::unnamed_batch;
 use streamkeeper_sql_expr::gather::{gather_from, take_rows};
 use streamkeeper_sql_expr::integer_columns::widen;
 use streamkeeper_sql_expr::spec::{AggregateCall, Bound, ExtendedFrame, Frame, SortKey};
@@ -253,7 +252,7 @@ impl<'a> SortedPartitions<'a> {
         if let Some(frame) = self.extended_frame
             && !self.peers.is_empty()
         {
-            let args = batch_of(args, self.peers.len())?;
+            let args = unnamed_batch(args, self.peers.len())?;
             let ranges = self.extended_frames(frame)?;
             return frame_tree::aggregate(&call, &args, &ranges, RANGES_PER_FRAME, self.sequential_rows);
         }
@@ -265,7 +264,7 @@ impl<'a> SortedPartitions<'a> {
         {
             return frame_tree::aggregate(
                 &call,
-                &batch_of(args, frames.len())?,
+                &unnamed_batch(args, frames.len())?,
                 &frames,
                 1,
                 self.sequential_rows,
@@ -274,7 +273,7 @@ impl<'a> SortedPartitions<'a> {
 
         let is_whole = |partition: &Range<usize>| partition.clone().all(|row| frames[row] == *partition);
         if !frames.is_empty() && self.partitions.iter().all(is_whole) {
-            return self.aggregate_whole(call, &batch_of(args, frames.len())?);
+            return self.aggregate_whole(call, &unnamed_batch(args, frames.len())?);
         }
         self.aggregate_sliding_frames(call, &args, &frames)
     }
@@ -334,7 +333,7 @@ impl<'a> SortedPartitions<'a> {
         }
 
         let retract = is_retraction.contains(&true);
-        let batch = batch_of(take_rows(args, &rows)?, rows.len())?;
+        let batch = unnamed_batch(take_rows(args, &rows)?, rows.len())?;
         let mut aggregates = Aggregates::for_over_frames(&[call], retract)?;
         let capacity = self.partitions.len() + 1;
         aggregates.grow(capacity);
@@ -350,14 +349,4 @@ impl<'a> SortedPartitions<'a> {
             result_indices.iter().map(|index| index.map_or((0, 0), |index| (1, index as usize))).collect();
         gather_from(&[&empty[0], &running[0]], &sources)
     }
-}
-
-fn batch_of(columns: Vec<ArrayRef>, rows: usize) -> OperatorResult<RecordBatch> {
-    let fields = columns.iter().map(|column| Field::new("", column.data_type().clone(), true));
-    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
-    Ok(RecordBatch::try_new_with_options(
-        schema,
-        columns,
-        &RecordBatchOptions::new().with_row_count(Some(rows)),
-    )?)
 }

@@ -11,6 +11,7 @@ use streamkeeper_sql_parser::parser;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::cast_text::{parse_date, parse_timestamp};
+use crate::expr::subset::unnamed_batch;
 use crate::expr::{
     ColumnarValue, EvalContext, ScalarExpr, cast, compile, literal, literal_bigint, literal_boolean,
     literal_int, literal_null, literal_string,
@@ -123,12 +124,7 @@ pub(super) fn bind_typed_string(
     let expr = cast(literal_string(&text), data_type.clone(), false).map_err(|_| invalid())?;
     let ctx = EvalContext::default();
     let compiled = compile(&expr, &ctx).map_err(|_| invalid())?;
-    let row = arrow::array::RecordBatch::try_new_with_options(
-        Arc::new(arrow::datatypes::Schema::empty()),
-        vec![],
-        &arrow::array::RecordBatchOptions::new().with_row_count(Some(1)),
-    )
-    .map_err(|_| invalid())?;
+    let row = unnamed_batch(Vec::new(), 1).map_err(|_| invalid())?;
     match compiled.eval(&row).map_err(|_| invalid())? {
         ColumnarValue::Array(value) | ColumnarValue::Scalar(value)
             if !arrow::array::Array::is_null(&value, 0) =>

@@ -5,8 +5,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
-use arrow::datatypes::Schema;
+use arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::TextType;
@@ -28,6 +27,7 @@ use super::{Bound, flink_call, has_corrections, input, invalid, output, to_sql_e
 use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
 use crate::expr::infer::typed_call;
+use crate::expr::subset::unnamed_batch;
 use crate::expr::types::{MAX_PRECISION, exact_digits, scale_of};
 use crate::expr::zone_use::cast_uses_zone;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
@@ -52,9 +52,7 @@ pub(super) fn convert_argument(args: &Args<'_>) -> Result<ArrayRef> {
 
 /// Evaluates a constant expression to an array of length 1.
 pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<ArrayRef, SqlError> {
-    let options = RecordBatchOptions::new().with_row_count(Some(1));
-    let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options);
-    let row = row.map_err(|error| invalid(error.to_string()))?;
+    let row = unnamed_batch(Vec::new(), 1).map_err(|error| invalid(error.to_string()))?;
     let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(|error| invalid(error))?;
     Ok(Arc::clone(value.array()))
 }
