@@ -70,7 +70,6 @@ use self::objects::AttachedSnapshot;
 pub use self::objects::{CatalogSnapshot, ListedObject};
 pub use self::permanent::permanent_path;
 pub use self::search_path::{NameScope, TEMPORARY_DATABASE};
-pub use self::secrets::is_same_definition;
 use self::secrets::{Difference, difference};
 pub use show::DescribeRow;
 pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};

@@ -18,15 +18,11 @@ pub(super) enum Difference {
     Other,
 }
 
-/// Whether two statements are equal after decryption. Only `stored` needs to have ciphertext. The cluster is asked
+/// Compares two statements after decryption. Only `stored` needs to have ciphertext. The cluster is asked
 /// only if the statements differ in nothing but secrets.
 ///
 /// # Errors
 /// When the cluster cannot be reached.
-pub fn is_same_definition(stored: &str, new: &str) -> Result<bool> {
-    Ok(difference(stored, new)? == Difference::None)
-}
-
 pub(super) fn difference(stored: &str, new: &str) -> Result<Difference> {
     if stored == new {
         return Ok(Difference::None);
