@@ -107,9 +107,7 @@ impl<'a> OrderAndLimit<'a> {
         if plan.schema.len() == width {
             return Ok(plan);
         }
-        let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
-        let names = plan.schema[..width].iter().map(|column| column.name.clone()).collect();
-        Ok(plan.calc(None, projection, names))
+        Ok(plan.first_columns(width))
     }
 }
 

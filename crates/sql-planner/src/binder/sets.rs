@@ -170,9 +170,7 @@ impl Binder<'_> {
         ];
         let plan = plan.filter(conditions);
 
-        let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
-        let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
-        Ok(plan.calc(None, projection, names))
+        Ok(plan.first_columns(width))
     }
 }
 
@@ -188,7 +186,5 @@ fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Resu
     schema.push(Column::new("$repeated", TypeKind::Boolean.into()));
     let node = Node::Unnest { input: PlanRef::new(plan), collection, outer: false, with_ordinality: false };
     let plan = Plan { node, schema };
-    let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
-    let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
-    Ok(plan.calc(None, projection, names))
+    Ok(plan.first_columns(width))
 }

@@ -83,9 +83,7 @@ impl Binder<'_> {
         if plan.schema.len() == width {
             return Ok(plan);
         }
-        let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
-        let names = plan.schema[..width].iter().map(|column| column.name.clone()).collect();
-        Ok(plan.calc(None, projection, names))
+        Ok(plan.first_columns(width))
     }
 
     /// Binds a subquery that will be joined with the rows of `scope`. The subquery can reference the names of

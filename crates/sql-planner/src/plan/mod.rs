@@ -432,6 +432,13 @@ impl Plan {
         Self { node: Node::Calc { input: PlanRef::new(self), filter, projection }, schema }
     }
 
+    /// Projects the first `width` columns.
+    pub(crate) fn first_columns(self, width: usize) -> Self {
+        let projection = (0..width).map(|at| column(&self.schema, at)).collect();
+        let names = self.schema[..width].iter().map(|column| column.name.clone()).collect();
+        self.calc(None, projection, names)
+    }
+
     /// Builds the UNION ALL of `inputs`, which have the columns `schema`.
     pub(crate) fn union(inputs: Vec<Plan>, schema: Schema) -> Self {
         Self { node: Node::Union { inputs: inputs.into_iter().map(PlanRef::new).collect() }, schema }
