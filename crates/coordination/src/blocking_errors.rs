@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::warn;
 
 use crate::cluster::Cluster;
@@ -24,13 +24,9 @@ const LONG_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct BlockingErrors(Mutex<BTreeMap<&'static str, String>>);
 
 impl BlockingErrors {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.0.lock()
-    }
-
     /// Records the error of an operation. Returns whether it differs from the previous one.
     fn record(&self, operation: &'static str, reason: String) -> bool {
-        self.lock().insert(operation, reason.clone()).is_none_or(|previous| previous != reason)
+        self.0.lock().insert(operation, reason.clone()).is_none_or(|previous| previous != reason)
     }
 }
 
@@ -69,7 +65,7 @@ impl Cluster {
 
     /// Clears the recorded error of `operation`.
     pub fn has_succeeded(&self, operation: &'static str) {
-        if self.blocking_errors().lock().remove(operation).is_some() {
+        if self.blocking_errors().0.lock().remove(operation).is_some() {
             tracing::info!("recovered: able to {operation} again");
         }
     }
@@ -79,7 +75,7 @@ impl Cluster {
         if let Some(behind) = self.zookeeper().behind() {
             return Some(format!("cannot use ZooKeeper: {behind}"));
         }
-        let errors = self.blocking_errors().lock();
+        let errors = self.blocking_errors().0.lock();
         errors.iter().next().map(|(operation, reason)| format!("cannot {operation}: {reason}"))
     }
 

@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use hadoop_native::HadoopError;
 use hadoop_native::rpc::{RpcCallError, RpcConnection, RpcConnectionSettings};
 use hadoop_native::security::user;
-use parking_lot::MutexGuard;
 use prost::Message;
 use streamkeeper_diagnostics::warn;
 use tokio::runtime::Handle;
@@ -101,22 +100,18 @@ impl FailedNodes {
 }
 
 impl Client {
-    fn failed_nodes(&self) -> MutexGuard<'_, FailedNodes> {
-        self.failed_nodes.lock()
-    }
-
     /// The nodes that reads and writes should avoid.
     pub(crate) fn excluded_nodes(&self) -> Vec<DatanodeInfo> {
-        self.failed_nodes().current(Instant::now())
+        self.failed_nodes.lock().current(Instant::now())
     }
 
     /// The excluded nodes that a block group of `width` units can do without.
     pub(crate) fn replaceable_excluded_nodes(&self, width: usize) -> Vec<DatanodeInfo> {
-        self.failed_nodes().replaceable(width, Instant::now())
+        self.failed_nodes.lock().replaceable(width, Instant::now())
     }
 
     pub(crate) fn record_offered_nodes(&self, nodes: &[DatanodeInfo]) {
-        self.failed_nodes().record_offer(nodes);
+        self.failed_nodes.lock().record_offer(nodes);
     }
 
     pub(crate) fn is_excluded(&self, node: &DatanodeInfo) -> bool {
@@ -127,20 +122,20 @@ impl Client {
         if !self.is_excluded(node) {
             warn!(Retry, "excluding {node} of hdfs://{}: {cause}", self.authority());
         }
-        self.failed_nodes().insert(node, Instant::now(), self.config.exclusion_time);
+        self.failed_nodes.lock().insert(node, Instant::now(), self.config.exclusion_time);
     }
 
     pub(crate) fn readmit(&self, node: &DatanodeInfo) {
-        self.failed_nodes().remove(node);
+        self.failed_nodes.lock().remove(node);
     }
 
     /// Readmits the excluded nodes that respond again, and returns whether there are any. Any block serves for
     /// the probe.
     pub(crate) async fn readmit_responsive_nodes(&self, block: &ExtendedBlock, token: &Token) -> bool {
         let started = Instant::now();
-        let nodes = self.failed_nodes().take_due_probes(started);
+        let nodes = self.failed_nodes.lock().take_due_probes(started);
         let responses = self.probe(&nodes, block, token).await;
-        self.failed_nodes().schedule_probes(&nodes, started, started.elapsed());
+        self.failed_nodes.lock().schedule_probes(&nodes, started, started.elapsed());
 
         for (node, _) in nodes.iter().zip(&responses).filter(|(_, has_responded)| **has_responded) {
             self.readmit(node);

@@ -106,15 +106,11 @@ impl LocalTables {
     /// Stores the tables in this directory from now on.
     pub(crate) fn store_in(&self, directory: PathBuf) {
         self.directory.get_or_init(|| directory);
-        self.lock().clear();
+        self.open.lock().clear();
     }
 
     pub(crate) fn has_files(&self) -> bool {
         self.directory.get().is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TableKey, OpenTable>> {
-        self.open.lock()
     }
 
     pub(crate) fn staged(&self) -> MutexGuard<'_, StagedNames> {
@@ -133,22 +129,24 @@ impl LocalTables {
     /// Evicts the tables that other processes have written, so that their next use reads the new files.
     pub(crate) fn evict_changed(&self) {
         // Reloading an unreadable file reports its error.
-        self.lock()
+        self.open
+            .lock()
             .retain(|key, table| self.path(key).is_none_or(|path| table.is_current(&path).unwrap_or(false)));
     }
 
     /// Releases the rows of a table, but keeps its file.
     pub(crate) fn evict(&self, key: &TableKey) {
-        self.lock().remove(key);
+        self.open.lock().remove(key);
     }
 
     pub(crate) fn tables(&self) -> TableSet {
-        self.lock().iter().map(|(key, table)| (key.clone(), table.rows.clone())).collect()
+        self.open.lock().iter().map(|(key, table)| (key.clone(), table.rows.clone())).collect()
     }
 
     pub(crate) fn set_tables(&self, tables: TableSet) {
         debug_assert!(!self.has_files(), "a session that stores files has no transactions");
-        *self.lock() = tables.into_iter().map(|(key, rows)| (key, OpenTable { rows, file: None })).collect();
+        *self.open.lock() =
+            tables.into_iter().map(|(key, rows)| (key, OpenTable { rows, file: None })).collect();
     }
 
     fn path(&self, key: &TableKey) -> Option<PathBuf> {
@@ -165,7 +163,7 @@ impl LocalTables {
         }
         self.check_definition(key)?;
 
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         if let Some(table) = open.get(key) {
             if table.rows.shape() == shape {
                 return Ok(Some(table.rows.clone()));
@@ -192,7 +190,7 @@ impl LocalTables {
     }
 
     pub(crate) fn has_rows(&self, key: &TableKey) -> bool {
-        match self.lock().get(key) {
+        match self.open.lock().get(key) {
             Some(table) => !table.rows.is_empty(),
             None => self.path(key).is_some_and(|path| path.exists()),
         }
@@ -200,7 +198,7 @@ impl LocalTables {
 
     /// Whether any table may have rows.
     pub(crate) fn is_used(&self) -> bool {
-        !self.lock().is_empty() || self.directory.get().is_some_and(|directory| directory.exists())
+        !self.open.lock().is_empty() || self.directory.get().is_some_and(|directory| directory.exists())
     }
 
     /// Deletes the rows of a table. A job that is reading them sees no further changes.
@@ -215,7 +213,7 @@ impl LocalTables {
     /// Replaces the rows of a table. No other process may run a statement of the session meanwhile.
     pub(crate) fn replace(&self, key: &TableKey, rows: Arc<LocalTable>) -> OperatorResult<()> {
         let file = self.path(key).map(|path| write_file(&rows, &path)).transpose()?.flatten();
-        self.lock().insert(key.clone(), OpenTable { rows, file });
+        self.open.lock().insert(key.clone(), OpenTable { rows, file });
         Ok(())
     }
 
@@ -232,7 +230,7 @@ impl LocalTables {
         directory_lock.lock().map_err(io_error)?;
 
         // Evict the cached table, so that it is reloaded from its file if the commit fails.
-        let table = self.lock().remove(key).ok_or_else(|| conflict(key))?;
+        let table = self.open.lock().remove(key).ok_or_else(|| conflict(key))?;
         if !table.is_current(&path).map_err(io_error)? {
             return Err(conflict(key));
         }
@@ -240,7 +238,7 @@ impl LocalTables {
 
         let file = write_file(&table.rows, &path)?;
         sync_directory(directory).and_then(|()| sync_parent(directory)).map_err(io_error)?;
-        self.lock().insert(key.clone(), OpenTable { rows: table.rows, file });
+        self.open.lock().insert(key.clone(), OpenTable { rows: table.rows, file });
         Ok(())
     }
 }

@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_zk_client::client::{Chroot, Incoming, Pipeline, Reply, ResponseBody};
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::numbers::op;
@@ -57,10 +57,6 @@ impl Dispatcher {
         Self(Arc::new(Shared { chroot, state: Mutex::default(), has_outgoing_bytes: Notify::new() }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, DispatcherState> {
-        self.0.state.lock()
-    }
-
     /// Queues `request` immediately, and returns a future of its response. Dropping the future does not cancel
     /// the request. Errors name `operation` and `path`.
     pub(crate) fn send(
@@ -91,7 +87,7 @@ impl Dispatcher {
     ) -> impl Future<Output = Result<ResponseBody, Error>> + use<> {
         let (sender, receiver) = oneshot::channel();
         let body = chroot.encode(request);
-        self.enqueue(&mut self.lock(), request.op(), &body, Recipient::Caller(sender));
+        self.enqueue(&mut self.0.state.lock(), request.op(), &body, Recipient::Caller(sender));
 
         let path = path.to_owned();
         async move {
@@ -109,7 +105,7 @@ impl Dispatcher {
 
     /// Queues a request whose response no caller waits for.
     pub(crate) fn send_unawaited(&self, request: &Request) {
-        self.enqueue(&mut self.lock(), request.op(), &self.0.chroot.encode(request), Recipient::None);
+        self.enqueue(&mut self.0.state.lock(), request.op(), &self.0.chroot.encode(request), Recipient::None);
     }
 
     /// Queues a request for the current connection. Without one, drops it with its recipient.
@@ -123,7 +119,7 @@ impl Dispatcher {
     /// Waits for queued frames, and takes them.
     pub(crate) async fn outgoing_bytes(&self) -> Vec<u8> {
         loop {
-            let bytes = self.lock().outgoing.as_mut().map(std::mem::take).unwrap_or_default();
+            let bytes = self.0.state.lock().outgoing.as_mut().map(std::mem::take).unwrap_or_default();
             if !bytes.is_empty() {
                 return bytes;
             }
@@ -134,7 +130,7 @@ impl Dispatcher {
     /// Handles a frame from the server. Breaks once the server has closed the session, and fails if the
     /// connection must be replaced.
     pub(crate) fn dispatch(&self, frame: &[u8]) -> Result<ControlFlow<()>, ConnectionError> {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         let (mut reply, recipient) = match state.pipeline.decode(frame)? {
             Incoming::Reply(reply, recipient) => (reply, recipient),
             Incoming::Notification(mut notification) => {
@@ -167,7 +163,7 @@ impl Dispatcher {
 
     /// Starts to queue requests for a new connection, beginning with those that set the watches.
     pub(crate) fn attach(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.outgoing = Some(Vec::new());
         for key in state.watchers.keys() {
             self.set_watch(&mut state, key);
@@ -176,7 +172,7 @@ impl Dispatcher {
 
     /// Fails the pending requests of a lost connection. The server has dropped its watches.
     pub(crate) fn detach(&self, reason: &str) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.outgoing = None;
         state.watchers.suspend_all();
         for recipient in state.pipeline.abandon() {
@@ -189,7 +185,7 @@ impl Dispatcher {
 
     /// Ends all present and future watches, because there will be no other connection.
     pub(crate) fn end(&self, reason: Error) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         for key in state.watchers.keys() {
             state.watchers.end(&key, &reason);
         }
@@ -198,17 +194,17 @@ impl Dispatcher {
 
     /// The newest zxid in a response.
     pub(crate) fn last_zxid(&self) -> i64 {
-        self.lock().last_zxid
+        self.0.state.lock().last_zxid
     }
 
     /// Restarts the tracking of zxids, for a server that may have an older history.
     pub(crate) fn reset_last_zxid(&self) {
-        self.lock().last_zxid = 0;
+        self.0.state.lock().last_zxid = 0;
     }
 
     /// Registers a watcher, whose watch is set on this and each later connection.
     pub(crate) fn add_watcher(&self, path: &str, mode: WatchMode, queue: EventQueue) -> WatcherKey {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         let key = state.watchers.add(path, mode, queue);
         if let Some(reason) = state.end_reason.clone() {
             state.watchers.end(&key, &reason);
@@ -220,7 +216,7 @@ impl Dispatcher {
 
     /// Unregisters a watcher. The server's watch is removed with the last watcher of its path.
     pub(crate) fn remove_watcher(&self, key: &WatcherKey) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.watchers.remove(key);
         // One-shot watches are left to fire, because the emulation of another watcher may rely on them.
         if !state.watchers.is_watched(&key.path) && !state.emulates_watches {
@@ -232,7 +228,7 @@ impl Dispatcher {
 
     /// Ends a watch with an error.
     pub(crate) fn fail_watcher(&self, key: &WatcherKey, error: &Error) {
-        self.lock().watchers.end(key, error);
+        self.0.state.lock().watchers.end(key, error);
     }
 
     fn set_watch(&self, state: &mut DispatcherState, key: WatcherKey) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::jobs::{parse_file_row, parse_printed_row};
 use super::schedule::{Arrival, Arrivals};
@@ -28,27 +28,23 @@ pub(super) struct ArrivalLog(Arc<Mutex<HashMap<String, Arrivals>>>);
 impl ArrivalLog {
     /// Starts recording the arrivals of this load.
     pub(super) fn start_recording(&self, name: &str) {
-        self.lock().insert(name.to_owned(), Arrivals::default());
+        self.0.lock().insert(name.to_owned(), Arrivals::default());
     }
 
     /// Calls `inspect` with a load's arrivals so far.
     pub(super) fn with_arrivals<T>(&self, name: &str, inspect: impl FnOnce(&Arrivals) -> T) -> T {
-        inspect(self.lock().get(name).unwrap_or(&Arrivals::default()))
+        inspect(self.0.lock().get(name).unwrap_or(&Arrivals::default()))
     }
 
     /// Returns a load's arrivals, and stops recording them.
     pub(super) fn take(&self, name: &str) -> Arrivals {
-        self.lock().remove(name).unwrap_or_default()
+        self.0.lock().remove(name).unwrap_or_default()
     }
 
     fn record(&self, name: &str, arrival: Arrival) {
-        if let Some(arrivals) = self.lock().get_mut(name) {
+        if let Some(arrivals) = self.0.lock().get_mut(name) {
             arrivals.record(arrival);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arrivals>> {
-        self.0.lock()
     }
 
     /// Records the rows on a TaskManager's standard output, until the process closes it.

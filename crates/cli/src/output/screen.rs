@@ -4,7 +4,7 @@
 
 use std::io::{IsTerminal, Write};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 pub(crate) use streamkeeper_text::visible;
 use unicode_width::UnicodeWidthChar;
@@ -14,10 +14,6 @@ use super::messages::{self, Message};
 /// The height of the live display that is currently on the terminal. It is global, because the process has
 /// only one terminal.
 static LIVE_DISPLAY_LINES: Mutex<usize> = Mutex::new(0);
-
-fn lock_display_height() -> MutexGuard<'static, usize> {
-    LIVE_DISPLAY_LINES.lock()
-}
 
 /// Prints a message on standard error.
 pub(crate) fn print_message(text: &str) {
@@ -53,7 +49,7 @@ impl Write for StderrWriter {
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        let mut lines = lock_display_height();
+        let mut lines = LIVE_DISPLAY_LINES.lock();
         let mut err = std::io::stderr().lock();
         if *lines > 0 && err.is_terminal() {
             err.write_all(erase_sequence(std::mem::take(&mut *lines)).as_bytes())?;
@@ -75,7 +71,7 @@ impl Write for StderrWriter {
 
 /// Replaces the live display with as much of `text` as fits in `size`, the terminal's columns and rows.
 pub(crate) fn draw(text: &str, size: (usize, usize)) {
-    let mut lines = lock_display_height();
+    let mut lines = LIVE_DISPLAY_LINES.lock();
     let (shown, count) = fit_to_terminal(text, size);
     write_stdout(&(erase_sequence(*lines) + &shown));
     *lines = count;
@@ -83,7 +79,7 @@ pub(crate) fn draw(text: &str, size: (usize, usize)) {
 
 /// Erases the live display.
 pub(crate) fn erase() {
-    write_stdout(&erase_sequence(std::mem::take(&mut *lock_display_height())));
+    write_stdout(&erase_sequence(std::mem::take(&mut *LIVE_DISPLAY_LINES.lock())));
 }
 
 /// Clears the cursor's line, where the terminal echoes `^C`.

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_cluster_alerts::settings::{Receiver, Settings};
 use streamkeeper_cluster_alerts::state::{
     ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, Silence,
@@ -131,11 +131,7 @@ impl Alerts {
 
     /// Returns a snapshot of the alerts. Only the leading JobManager's snapshot is complete.
     pub fn shown(&self) -> AlertsSnapshot {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, AlertsSnapshot> {
-        self.snapshot.lock()
+        self.snapshot.lock().clone()
     }
 
     /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.

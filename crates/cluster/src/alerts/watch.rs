@@ -195,7 +195,7 @@ impl AlertingThread {
     }
 
     fn settings(&self) -> Arc<Settings> {
-        self.alerts.lock().settings.clone()
+        self.alerts.snapshot.lock().settings.clone()
     }
 
     /// Evaluates all rules. Returns the pause that the jobs call for before the next evaluation.
@@ -251,7 +251,7 @@ impl AlertingThread {
         }
 
         let Some(stored) = self.settings.as_ref().map(WatchedSubtree::peek) else { return };
-        let mut snapshot = self.alerts.lock();
+        let mut snapshot = self.alerts.snapshot.lock();
         let followed = stored.followed();
         let revision = followed.in_force().map_or(0, |document| document.revision);
         if revision == snapshot.revision && snapshot.problem.as_deref() == followed.problem() {
@@ -694,7 +694,7 @@ impl AlertingThread {
             .leader_state
             .as_ref()
             .map_or_else(Vec::new, |leading| leading.evaluator.state().silences.clone());
-        let mut snapshot = self.alerts.lock();
+        let mut snapshot = self.alerts.snapshot.lock();
         (snapshot.firing, snapshot.receivers, snapshot.silences) = (firing, receivers, silences);
     }
 }

@@ -15,7 +15,7 @@ mod sample;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
@@ -102,7 +102,7 @@ impl Trends {
     ) {
         let now_ms = now.unix_ms;
         let steady_ms = monotonic_ms(now);
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if !view.is_leader {
             // Discard the history: only the leader sees tasks, so a former leader's history is stale.
             state.histories.clear();
@@ -130,14 +130,14 @@ impl Trends {
 
     /// The latest sample of a job's metric.
     pub(crate) fn latest(&self, job: &str, measure: &str) -> Option<f64> {
-        let state = self.state();
+        let state = self.0.lock();
         let history = state.histories.get(&TrendSubject::Job(job.to_owned()))?;
         history.samples.latest(measure).map(f64::from)
     }
 
     /// The last 15 minutes of a job's metric, downsampled to at most `points`.
     pub(crate) fn downsample(&self, job: &str, measure: &str, points: usize) -> Vec<Option<f32>> {
-        let state = self.state();
+        let state = self.0.lock();
         let history = state.histories.get(&TrendSubject::Job(job.to_owned()));
         history.map(|history| history.samples.downsample(measure, points)).unwrap_or_default()
     }
@@ -149,13 +149,9 @@ impl Trends {
         minutes: u32,
         now: ClockReading,
     ) -> Option<(Measures, SeriesWindow)> {
-        let mut window = self.state().histories.get(subject)?.samples.window(minutes);
+        let mut window = self.0.lock().histories.get(subject)?.samples.window(minutes);
         window.from_ms += now.unix_ms - monotonic_ms(now);
         Some((subject.measures(), window))
-    }
-
-    fn state(&self) -> MutexGuard<'_, TrendState> {
-        self.0.lock()
     }
 }
 
@@ -205,10 +201,10 @@ mod tests {
             trends.record_sample(at(round * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
         }
         assert!((100..MAX_ENTITIES + 9).all(|id| window_of(id).is_some()));
-        assert_eq!(trends.state().histories.len(), MAX_ENTITIES);
+        assert_eq!(trends.0.lock().histories.len(), MAX_ENTITIES);
 
         trends.record_sample(at(25_000), &ClusterView::default(), &process, None);
-        assert!(trends.state().histories.is_empty());
+        assert!(trends.0.lock().histories.is_empty());
     }
 
     #[test]

@@ -104,7 +104,7 @@ impl Random {
 
 impl std::fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SimDisk").field("names", &self.lock().names.keys()).finish_non_exhaustive()
+        f.debug_struct("SimDisk").field("names", &self.state.lock().names.keys()).finish_non_exhaustive()
     }
 }
 
@@ -116,28 +116,28 @@ impl SimDisk {
 
     /// Number of changes so far: writes, syncs, creations, renames, removals.
     pub fn operations(&self) -> u64 {
-        self.lock().operations
+        self.state.lock().operations
     }
 
     /// Number of bytes read so far.
     #[cfg(test)]
     pub(crate) fn bytes_read(&self) -> u64 {
-        self.lock().bytes_read
+        self.state.lock().bytes_read
     }
 
     /// Cuts the power just before change number `operation`, so that it and all later changes fail.
     pub fn stop_at(&self, operation: u64) {
-        self.lock().stop_at_operation = Some(operation);
+        self.state.lock().stop_at_operation = Some(operation);
     }
 
     /// Sets the free space in bytes. `None` means unlimited.
     pub fn set_room(&self, free_bytes: Option<u64>) {
-        self.lock().free_bytes = free_bytes;
+        self.state.lock().free_bytes = free_bytes;
     }
 
     /// Returns a disk with the contents that survive a power loss.
     pub fn power_loss(&self, seed: u64) -> SimDisk {
-        let state = self.lock();
+        let state = self.state.lock();
         let random = &mut Random(seed);
 
         let mut names = state.durable_names.clone();
@@ -172,13 +172,13 @@ impl SimDisk {
 
     /// A file's bytes.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.files.get(state.names.get(path)?).map(|file| file.current.clone())
     }
 
     /// Creates a file durably.
     pub fn put(&self, path: &Path, bytes: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let file = state.next_file;
         state.next_file += 1;
         let contents = Contents { current: bytes.into(), durable: bytes.into(), pending: Vec::new() };
@@ -187,13 +187,9 @@ impl SimDisk {
         state.durable_names.insert(path.into(), file);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Counts a change and locks the state, or fails if the power is cut.
     fn begin_change(&self) -> io::Result<MutexGuard<'_, State>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.stop_at_operation.is_some_and(|stop_at| state.operations >= stop_at) {
             return Err(io::Error::other("simulated power loss"));
         }
@@ -238,7 +234,7 @@ fn not_found() -> io::Error {
 
 impl Disk for SimDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let state = self.lock();
+        let state = self.state.lock();
         let names = state.names.keys().filter(|path| path.parent() == Some(dir));
         Ok(names.filter_map(|path| Some(path.file_name()?.to_str()?.into())).collect())
     }
@@ -285,7 +281,7 @@ impl Disk for SimDisk {
     }
 
     fn modify(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let file = *self.lock().names.get(path).ok_or_else(not_found)?;
+        let file = *self.state.lock().names.get(path).ok_or_else(not_found)?;
         Ok(Box::new(SimFile { disk: self.clone(), file }))
     }
 
@@ -300,7 +296,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if !self.lock().names.contains_key(path) {
+        if !self.state.lock().names.contains_key(path) {
             return Err(not_found());
         }
         let mut state = self.begin_change()?;
@@ -323,7 +319,7 @@ impl Disk for SimDisk {
     }
 
     fn free_space(&self, _: &Path) -> io::Result<u64> {
-        Ok(self.lock().free_bytes.unwrap_or(u64::MAX))
+        Ok(self.state.lock().free_bytes.unwrap_or(u64::MAX))
     }
 }
 
@@ -336,7 +332,7 @@ struct CountingReader {
 impl Read for CountingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.bytes.read(buffer)?;
-        self.disk.lock().bytes_read += count as u64;
+        self.disk.state.lock().bytes_read += count as u64;
         Ok(count)
     }
 }

@@ -20,7 +20,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 pub use options::Options;
 
@@ -149,7 +149,7 @@ impl Shell {
         }
         let connected = match is_offline {
             true => Ok(()),
-            false => shell.link().connect(None, options.wait_for_connection),
+            false => shell.link.lock().connect(None, options.wait_for_connection),
         };
         let failed = connected.is_err();
         if let Err(problem) = connected {
@@ -162,14 +162,10 @@ impl Shell {
             (false, true) => false,
             (false, false) => {
                 let outcome = shell.execute(&options.command, None);
-                shell.link().close();
+                shell.link.lock().close();
                 !matches!(outcome, Outcome::Failed)
             }
         }
-    }
-
-    fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock()
     }
 
     fn print_line(&mut self, text: &str) {
@@ -187,7 +183,7 @@ impl Shell {
         let mut succeeded = true;
         loop {
             let prompt = {
-                let link = self.link();
+                let link = self.link.lock();
                 format!("[zk: {}({}) {}] ", link.servers(), link.state(), self.history.len())
             };
             input.request_line(prompt);
@@ -216,13 +212,13 @@ impl Shell {
             }
         }
 
-        self.link().close();
+        self.link.lock().close();
         succeeded
     }
 
     /// Waits for notifications, and formats them.
     fn poll_notifications(&mut self, timeout: Duration) -> String {
-        let notifications = self.link().poll_notifications(timeout);
+        let notifications = self.link.lock().poll_notifications(timeout);
         match self.print_watches {
             true => notifications.iter().map(format::watcher_block).collect(),
             false => String::new(),
@@ -308,8 +304,8 @@ impl Shell {
     /// Runs a built-in command.
     fn run_builtin(&mut self, name: &str, arguments: &Arguments) -> Result<(), CommandError> {
         match (name, arguments.operand(0)) {
-            ("connect", servers) => return self.link().connect(servers, false),
-            ("close", _) => self.link().close(),
+            ("connect", servers) => return self.link.lock().connect(servers, false),
+            ("close", _) => self.link.lock().close(),
             ("history", _) => {
                 let first = self.history.len().saturating_sub(11);
                 for (number, line) in self.history.iter().enumerate().skip(first) {

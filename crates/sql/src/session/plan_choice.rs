@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
 use streamkeeper_dataflow::snapshot::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
@@ -67,11 +67,7 @@ impl PlanChoice {
 
     /// Discards the choice that was made for the previous statement.
     pub(super) fn reset(&self) {
-        *self.restored() = None;
-    }
-
-    fn restored(&self) -> MutexGuard<'_, Option<PlanRecord>> {
-        self.restored.lock()
+        *self.restored.lock() = None;
     }
 }
 
@@ -125,7 +121,7 @@ impl Session {
     fn state_plan(&self) -> PlanRecord {
         let choice = &self.plan_choice;
         let recovered = config::explicit_plan_version(&self.config).filter(|_| choice.may_recover);
-        let known = choice.restored().clone().or(recovered.map(PlanRecord::of_version));
+        let known = choice.restored.lock().clone().or(recovered.map(PlanRecord::of_version));
         known.unwrap_or_else(|| choice.default.clone())
     }
 
@@ -184,7 +180,7 @@ impl Session {
         }
 
         let chosen = choose_plan(&path, |version| {
-            *choice.restored() = Some(PlanRecord::of_version(version));
+            *choice.restored.lock() = Some(PlanRecord::of_version(version));
             let mut trial = graph.clone();
             add(&mut trial).ok()?;
             Some(trial)
@@ -197,7 +193,7 @@ impl Session {
             }
             chosen => chosen.unwrap_or_default(),
         };
-        *choice.restored() = chosen.map(check_supported).transpose()?;
+        *choice.restored.lock() = chosen.map(check_supported).transpose()?;
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use clap::ValueEnum;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_connector_api::collect::RowConsumer;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -226,7 +226,7 @@ impl Results {
         }
         let output = QueryOutput::new(query, settings, out)?;
         self.needs_no_more_rows.store(query.limit == Some(0), Ordering::Relaxed);
-        *self.lock_output() = Some(output);
+        *self.output.lock() = Some(output);
         Ok(())
     }
 
@@ -240,12 +240,8 @@ impl Results {
     /// # Errors
     /// When the rows cannot be written.
     pub(crate) fn finish(&self) -> OperatorResult<()> {
-        let output = self.lock_output().take();
+        let output = self.output.lock().take();
         output.map_or(Ok(()), |mut output| output.finish().or_else(|error| self.handle_error(error)))
-    }
-
-    fn lock_output(&self) -> MutexGuard<'_, Option<QueryOutput>> {
-        self.output.lock()
     }
 
     /// Handles an output error. A broken pipe (`| head`) counts as success.
@@ -266,7 +262,7 @@ impl RowConsumer for Results {
         if self.needs_no_more_rows() {
             return Ok(());
         }
-        let mut output = self.lock_output();
+        let mut output = self.output.lock();
         match output.as_mut() {
             Some(output) => {
                 output.push_rows(&batch).or_else(|error| self.handle_error(error))?;

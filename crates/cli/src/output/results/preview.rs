@@ -15,7 +15,7 @@ impl Results {
         max_rows: usize,
     ) -> Option<(String, usize)> {
         let (first_rows, total_rows) = {
-            let output = self.lock_output();
+            let output = self.output.lock();
             let buffered = output.as_ref()?.buffered.as_ref()?;
             let order = buffered.in_order();
             // Skip the preview if the rows are too large for one batch.

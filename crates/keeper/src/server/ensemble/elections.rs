@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use streamkeeper_diagnostics::warn;
 
 use super::stream::Stream;
@@ -95,25 +95,21 @@ impl ElectionConnections {
         elections
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock()
-    }
-
     /// Updates the servers' addresses.
     pub(super) fn set_members(&self, members: &Members) {
-        self.state().members = members.clone();
+        self.0.state.lock().members = members.clone();
     }
 
     /// A server's addresses.
     pub(super) fn addresses(&self, server_id: ServerId) -> Option<Vec<Address>> {
-        self.state().members.get(server_id).map(|member| member.addresses.clone())
+        self.0.state.lock().members.get(server_id).map(|member| member.addresses.clone())
     }
 
     /// Sends a notification to a server, replacing any that is still queued for it.
     pub(super) fn notify(&self, to: ServerId, notification: &Notification) {
         let mut bytes = Vec::new();
         notification.write(&mut bytes);
-        let mut state = self.state();
+        let mut state = self.0.state.lock();
         match state.connections.get(&to) {
             Some(connection) => connection.next_notification.put(Some(bytes)),
             None => {
@@ -127,13 +123,13 @@ impl ElectionConnections {
     /// Opens a connection to a server, unless an attempt is in progress.
     fn dial(&self, to: ServerId) {
         let Some(addresses) = self.addresses(to) else { return };
-        if !self.state().dialling.insert(to) {
+        if !self.0.state.lock().dialling.insert(to) {
             return;
         }
         let elections = self.clone();
         let spawned = super::spawn("keeper-election-dial", move || {
             let opened = elections.open(to, &addresses);
-            elections.state().dialling.remove(&to);
+            elections.0.state.lock().dialling.remove(&to);
             match opened {
                 Ok(Some(stream)) => elections.register(to, stream),
                 Ok(None) => {}
@@ -143,7 +139,7 @@ impl ElectionConnections {
         });
         if let Err(error) = spawned {
             warn!(Retry, server = to, %error, "cannot open an election connection");
-            self.state().dialling.remove(&to);
+            self.0.state.lock().dialling.remove(&to);
         }
     }
 
@@ -197,7 +193,7 @@ impl ElectionConnections {
                 "uses the protocol of ZooKeeper before 3.5, and cannot follow a current server; \
                  upgrade it",
             );
-        } else if self.state().members.get(greeting.id).is_none() {
+        } else if self.0.state.lock().members.get(greeting.id).is_none() {
             self.warn_once(
                 greeting.id,
                 "is not a member of this ensemble; it needs the same `server.` line on all servers",
@@ -211,7 +207,7 @@ impl ElectionConnections {
         } else if greeting.id < own_id {
             stream.shut_down();
             // Close any existing connection as stale: the other server dials only if it has none.
-            if let Some(old) = self.state().connections.remove(&greeting.id) {
+            if let Some(old) = self.0.state.lock().connections.remove(&greeting.id) {
                 old.close();
             }
             self.dial(greeting.id);
@@ -234,7 +230,7 @@ impl ElectionConnections {
 
         let next = Arc::new(NextNotification::default());
         let generation = {
-            let mut state = self.state();
+            let mut state = self.0.state.lock();
             state.opened_count += 1;
             let generation = state.opened_count;
             next.put(Some(state.pending_notifications.remove(&peer_id).unwrap_or_default()));
@@ -277,7 +273,7 @@ impl ElectionConnections {
 
     /// Logs a warning about another server, at most once.
     fn warn_once(&self, server: ServerId, problem: &str) {
-        let mut state = self.state();
+        let mut state = self.0.state.lock();
         if state.logged_warnings.len() < MAX_WARNINGS
             && state.logged_warnings.insert((server, problem.to_owned()))
         {
@@ -289,7 +285,7 @@ impl ElectionConnections {
     fn warn_on_config_mismatch(&self, server: ServerId, config: Option<&str>) {
         let Some(other) = config.and_then(|text| Members::parse(text).ok()) else { return };
         let difference = {
-            let own = &self.state().members;
+            let own = &self.0.state.lock().members;
             if own.version == other.version { describe_difference(own, &other) } else { None }
         };
         if let Some(difference) = difference {
@@ -327,7 +323,7 @@ impl ElectionConnections {
 
     /// Closes the connection to `peer_id` and reports the loss, unless a newer connection has replaced it.
     fn close(&self, peer_id: ServerId, generation: u64) {
-        let mut state = self.state();
+        let mut state = self.0.state.lock();
         if state.connections.get(&peer_id).is_some_and(|connection| connection.generation == generation)
             && let Some(connection) = state.connections.remove(&peer_id)
         {
@@ -339,7 +335,7 @@ impl ElectionConnections {
 
     /// Closes all connections.
     pub(super) fn stop(&self) {
-        let mut state = self.state();
+        let mut state = self.0.state.lock();
         state.members = Members::default();
         std::mem::take(&mut state.connections).into_values().for_each(|connection| connection.close());
     }

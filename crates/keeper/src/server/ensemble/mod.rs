@@ -247,7 +247,7 @@ impl Network {
                 self.dial(to, self.links.connect_timeout.min(RELAY_CONNECT_TIMEOUT), move |_| port);
             }
             NetworkAction::HangUp(link) => {
-                if let Some(link) = self.links.lock_open_links().remove(&link) {
+                if let Some(link) = self.links.open.lock().remove(&link) {
                     link.send(Outgoing::HangUp);
                 }
             }
@@ -272,7 +272,7 @@ impl Network {
                 most = max_syncs,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
-            if let Some(link) = self.links.lock_open_links().get(&link) {
+            if let Some(link) = self.links.open.lock().get(&link) {
                 link.send(Outgoing::HangUp);
             }
             return;
@@ -325,32 +325,28 @@ impl Network {
 
     /// A link's traffic counters.
     pub(super) fn traffic(&self, link: LinkId) -> Option<Arc<LinkTraffic>> {
-        self.links.lock_open_links().get(&link).map(|link| link.traffic().clone())
+        self.links.open.lock().get(&link).map(|link| link.traffic().clone())
     }
 
     /// Removes a closed link.
     pub(super) fn on_link_closed(&self, link: LinkId) {
-        self.links.lock_open_links().remove(&link);
+        self.links.open.lock().remove(&link);
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
         self.elections.stop();
-        for (_, link) in self.links.lock_open_links().drain() {
+        for (_, link) in self.links.open.lock().drain() {
             link.send(Outgoing::HangUp);
         }
     }
 }
 
 impl Links {
-    fn lock_open_links(&self) -> parking_lot::MutexGuard<'_, HashMap<LinkId, Link>> {
-        self.open.lock()
-    }
-
     fn send(&self, link: LinkId, outgoing: Outgoing) {
         // Drop the item if the link is closed. The event loop has been or will be notified of the close.
-        if let Some(link) = self.lock_open_links().get(&link) {
+        if let Some(link) = self.open.lock().get(&link) {
             link.send(outgoing);
         }
     }
@@ -365,7 +361,7 @@ impl Links {
     fn start_link(&self, stream: Stream, first: impl Fn(LinkId) -> Option<Event>) -> io::Result<()> {
         let id = self.next_link_id.fetch_add(1, Ordering::Relaxed);
         // Hold the lock until the link is inserted, so that a response to its first packet finds it.
-        let mut open = self.lock_open_links();
+        let mut open = self.open.lock();
         open.insert(
             id,
             Link::start(id, stream, first(id), &self.events, self.log.clone(), self.extended_types)?,

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_queryable::{Directory, TableName};
@@ -45,10 +45,6 @@ pub(super) struct TableLock(Arc<Mutex<TableTransaction>>);
 impl TableLock {
     pub(super) fn new(holder: TableTransaction) -> Self {
         Self(Arc::new(Mutex::new(holder)))
-    }
-
-    fn holder(&self) -> MutexGuard<'_, TableTransaction> {
-        self.0.lock()
     }
 }
 
@@ -143,14 +139,14 @@ impl Session {
     /// # Errors
     /// When the lock of such a table is lost.
     pub fn confirm_locks(&self) -> Result<(), CodedError> {
-        self.plain.locks.iter().try_for_each(|lock| lock.holder().confirm_lock()).map_err(CodedError::from)
+        self.plain.locks.iter().try_for_each(|lock| lock.0.lock().confirm_lock()).map_err(CodedError::from)
     }
 
     pub(super) fn renewing_locks<'a>(&self, host: &'a dyn TableHost) -> RenewingHost<'a> {
         let locks = self.plain.locks.clone();
         RenewingHost {
             host,
-            renew: Box::new(move || locks.iter().try_for_each(|lock| lock.holder().heartbeat())),
+            renew: Box::new(move || locks.iter().try_for_each(|lock| lock.0.lock().heartbeat())),
         }
     }
 
