@@ -260,8 +260,9 @@ impl Core {
         for path in paths {
             let header = self.prep.next_header(0, 0, self.now.wall_ms);
             let request = Request::DeleteContainer { path: path.into() };
-            let requester = Requester { session_id: 0, ids: &server_ids };
-            let txn = self.prep.prepare(&self.tree, &self.access, requester, &header, &request);
+            let context =
+                WriteContext { tree: &self.tree, access: &self.access, header: &header, ids: &server_ids };
+            let txn = self.prep.prepare(context, &request);
             // If the container has gained a child, this logs an error transaction instead.
             self.propose(header, txn.unwrap_or_else(|code| Txn::Error(code as i32)), false);
         }

@@ -340,18 +340,16 @@ impl Core {
         let header = self.prep.next_header(session_id, *cxid, self.now.wall_ms);
         let txn = match Request::read(*op, &mut reader) {
             Ok(Some(request)) if is_write(&request) => {
-                let requester = Requester { session_id, ids };
                 let session_check = if self.is_local_to_learner(session_id, &request) {
                     Ok(())
                 } else {
                     self.sessions.check(session_id, learner)
                 };
                 let members = self.requested_membership(&request, header.zxid);
+                let context = WriteContext { tree: &self.tree, access: &self.access, header: &header, ids };
                 session_check.and_then(|()| match members {
-                    None => self.prep.prepare(&self.tree, &self.access, requester, &header, &request),
-                    Some(members) => {
-                        self.prep.reconfig(&self.tree, &self.access, requester, &header, &members?)
-                    }
+                    None => self.prep.prepare(context, &request),
+                    Some(members) => self.prep.reconfig(context, &members?),
                 })
             }
             _ => Err(Code::MarshallingError),

@@ -63,7 +63,7 @@ use crate::watch::{ConnectionId, Watches};
 use audit::{AuditRecord, Entry};
 use connection::QueuedRequest;
 use cxid::CxidMask;
-use prep::{Prep, Requester};
+use prep::{Prep, WriteContext};
 use throttle::TokenBucket;
 
 /// ZooKeeper's default trace mask.

@@ -44,10 +44,13 @@ struct PendingNode {
     content_crc: u32,
 }
 
-/// The session and identities of the client that made a request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Requester<'a> {
-    pub session_id: i64,
+/// The state against which a write request is validated, and the client that made the request.
+#[derive(Clone, Copy)]
+pub(super) struct WriteContext<'a> {
+    pub tree: &'a Tree,
+    pub access: &'a Access,
+    /// The header of the resulting transaction. Its `client_id` is the client's session.
+    pub header: &'a TxnHeader,
     /// The client's authenticated identities.
     pub ids: &'a [Id],
 }
@@ -127,28 +130,14 @@ impl Prep {
     }
 
     /// Turns a write request into a transaction.
-    pub(super) fn prepare(
-        &mut self,
-        tree: &Tree,
-        access: &Access,
-        requester: Requester,
-        header: &TxnHeader,
-        request: &Request,
-    ) -> Result<Txn, Code> {
+    pub(super) fn prepare(&mut self, context: WriteContext, request: &Request) -> Result<Txn, Code> {
         match request {
-            Request::Multi(parts) => self.prepare_multi(tree, access, requester, header, parts),
-            request => self.prepare_single(tree, access, requester, header, request),
+            Request::Multi(parts) => self.prepare_multi(context, parts),
+            request => self.prepare_single(context, request),
         }
     }
 
-    fn prepare_multi(
-        &mut self,
-        tree: &Tree,
-        access: &Access,
-        requester: Requester,
-        header: &TxnHeader,
-        parts: &[Request],
-    ) -> Result<Txn, Code> {
+    fn prepare_multi(&mut self, context: WriteContext, parts: &[Request]) -> Result<Txn, Code> {
         let queued = self.queue.len();
         let digest = self.digest;
         self.undo_log = Some(Vec::new());
@@ -161,7 +150,7 @@ impl Prep {
                 if failed || bytes > MAX_TXN_BYTES {
                     return Txn::Error(Code::RuntimeInconsistency as i32);
                 }
-                let txn = self.prepare_single(tree, access, requester, header, part).unwrap_or_else(|code| {
+                let txn = self.prepare_single(context, part).unwrap_or_else(|code| {
                     failed = true;
                     Txn::Error(code as i32)
                 });
@@ -184,20 +173,14 @@ impl Prep {
         if bytes > MAX_TXN_BYTES { Err(Code::BadArguments) } else { Ok(Txn::Multi(txns)) }
     }
 
-    fn prepare_single(
-        &mut self,
-        tree: &Tree,
-        access: &Access,
-        requester: Requester,
-        header: &TxnHeader,
-        request: &Request,
-    ) -> Result<Txn, Code> {
+    fn prepare_single(&mut self, context: WriteContext, request: &Request) -> Result<Txn, Code> {
+        let WriteContext { tree, access, header, ids } = context;
         match request {
-            Request::Create(create) => self.create(tree, access, requester, header, create),
+            Request::Create(create) => self.create(context, create),
             Request::Delete { path, version } => {
                 let parent_path = parent_of_deletable(path)?;
                 let parent = self.find(tree, parent_path)?;
-                access.check(&parent.acls, perms::DELETE, requester.ids)?;
+                access.check(&parent.acls, perms::DELETE, ids)?;
                 let node = self.find(tree, path)?;
                 next_version(node.stat.version, *version)?;
                 if node.children > 0 {
@@ -209,7 +192,7 @@ impl Prep {
             Request::DeleteContainer { path } => {
                 let parent_path = parent_of_deletable(path)?;
                 // Apache lets any client delete a container. This server requires the DELETE permission.
-                access.check(&self.find(tree, parent_path)?.acls, perms::DELETE, requester.ids)?;
+                access.check(&self.find(tree, parent_path)?.acls, perms::DELETE, ids)?;
                 let node = self.find(tree, path)?;
                 if node.children > 0 {
                     return Err(Code::NotEmpty);
@@ -223,7 +206,7 @@ impl Prep {
             }
             Request::SetData { path, data, version } => {
                 let mut node = self.find_valid(tree, path)?;
-                access.check(&node.acls, perms::WRITE, requester.ids)?;
+                access.check(&node.acls, perms::WRITE, ids)?;
                 let bytes = data.map_or(0, |data| data.len() as i64);
                 if self.options.enforce_quota {
                     tree.check_quota(path, bytes - node.data_bytes, 0)?;
@@ -243,9 +226,9 @@ impl Prep {
                 if !path::is_valid(path) {
                     return Err(Code::BadArguments);
                 }
-                let acls = access.fixup(acl, requester.ids)?;
+                let acls = access.fixup(acl, ids)?;
                 let mut node = self.find(tree, path)?;
-                access.check(&node.acls, perms::ADMIN, requester.ids)?;
+                access.check(&node.acls, perms::ADMIN, ids)?;
                 let version = next_version(node.stat.aversion, *version)?;
 
                 let digest_before = node_digest(path, &node);
@@ -256,7 +239,7 @@ impl Prep {
             }
             Request::Check { path, version } => {
                 let node = self.find_valid(tree, path)?;
-                access.check(&node.acls, perms::READ, requester.ids)?;
+                access.check(&node.acls, perms::READ, ids)?;
                 let version = next_version(node.stat.version, *version)?;
                 Ok(Txn::Check { path: (**path).into(), version })
             }
@@ -271,16 +254,10 @@ impl Prep {
     }
 
     /// Prepares the transaction that writes the new membership to `/zookeeper/config`.
-    pub(super) fn reconfig(
-        &mut self,
-        tree: &Tree,
-        access: &Access,
-        requester: Requester,
-        header: &TxnHeader,
-        members: &str,
-    ) -> Result<Txn, Code> {
+    pub(super) fn reconfig(&mut self, context: WriteContext, members: &str) -> Result<Txn, Code> {
+        let WriteContext { tree, access, header, ids } = context;
         let mut node = self.find(tree, CONFIG)?;
-        access.check(&node.acls, perms::WRITE, requester.ids)?;
+        access.check(&node.acls, perms::WRITE, ids)?;
 
         let digest_before = node_digest(CONFIG, &node);
         node.stat.version = -1;
@@ -292,14 +269,8 @@ impl Prep {
         Ok(Txn::Reconfig { path: CONFIG.into(), data: Some(members.as_bytes().into()), version: -1 })
     }
 
-    fn create(
-        &mut self,
-        tree: &Tree,
-        access: &Access,
-        requester: Requester,
-        header: &TxnHeader,
-        create: &CreateRequest,
-    ) -> Result<Txn, Code> {
+    fn create(&mut self, context: WriteContext, create: &CreateRequest) -> Result<Txn, Code> {
+        let WriteContext { tree, access, header, ids } = context;
         let mode = CreateMode::from_flags(create.flags).ok_or(Code::BadArguments)?;
         if mode.ttl && !tree.extended_types() {
             return Err(Code::Unimplemented);
@@ -314,9 +285,9 @@ impl Prep {
         if requested_path.contains('\0') {
             return Err(Code::BadArguments);
         }
-        let acl = access.fixup(&create.acl, requester.ids)?;
+        let acl = access.fixup(&create.acl, ids)?;
         let mut parent = self.find(tree, parent_path)?;
-        access.check(&parent.acls, perms::CREATE, requester.ids)?;
+        access.check(&parent.acls, perms::CREATE, ids)?;
 
         let path = if mode.sequential {
             format!("{requested_path}{:010}", parent.stat.cversion).into()
@@ -341,8 +312,8 @@ impl Prep {
         let (kind, ephemeral_owner) = match create.op {
             op::CREATE_CONTAINER => (CreateKind::Container, owner::CONTAINER),
             op::CREATE_TTL => (CreateKind::Ttl(create.ttl_ms), ttl_owner.ok_or(Code::BadArguments)?),
-            op::CREATE2 => (CreateKind::Plain2, if mode.ephemeral { requester.session_id } else { 0 }),
-            _ => (CreateKind::Plain, if mode.ephemeral { requester.session_id } else { 0 }),
+            op::CREATE2 => (CreateKind::Plain2, if mode.ephemeral { header.client_id } else { 0 }),
+            _ => (CreateKind::Plain, if mode.ephemeral { header.client_id } else { 0 }),
         };
 
         let digest_before = node_digest(parent_path, &parent);

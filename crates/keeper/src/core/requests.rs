@@ -292,13 +292,11 @@ impl Core {
         let txn_header = self.prep.next_header(session_id, cxid, self.now.wall_ms);
         let members = self.requested_membership(request, txn_header.zxid);
         let ids = self.connections.get(&id).map_or(&[][..], |connection| &connection.ids);
-        let requester = Requester { session_id, ids };
+        let context = WriteContext { tree: &self.tree, access: &self.access, header: &txn_header, ids };
         let txn = session_check
             .and_then(|()| match members {
-                None => self.prep.prepare(&self.tree, &self.access, requester, &txn_header, request),
-                Some(members) => {
-                    self.prep.reconfig(&self.tree, &self.access, requester, &txn_header, &members?)
-                }
+                None => self.prep.prepare(context, request),
+                Some(members) => self.prep.reconfig(context, &members?),
             })
             .unwrap_or_else(|code| Txn::Error(code as i32));
 
