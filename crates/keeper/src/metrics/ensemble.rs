@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::measurements::ResponseSizes;
-use super::summary::Summary;
+use super::summary::{DetailedSummary, Summary};
 use crate::ensemble::{ServerId, State};
 use crate::member_status::{Learner, WriteRole};
 
 /// Ensemble metrics, recorded by the server's thread. Times are in ms.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct EnsembleMetrics {
     /// The number of times that the member has started looking for a leader.
@@ -37,35 +37,12 @@ pub struct EnsembleMetrics {
     pub revalidated: u64,
     /// The latency from a transaction's proposal to its quorum acknowledgement. `commit_propagation` is the
     /// latency from the proposal until a learner applies the transaction.
-    pub quorum_ack: Summary,
-    pub commit_propagation: Summary,
+    pub quorum_ack: DetailedSummary,
+    pub commit_propagation: DetailedSummary,
     /// The sizes of this leader's proposals, in bytes.
     pub proposal_sizes: ResponseSizes,
     /// The length and waiting time of each learner's packet queue.
-    pub(super) learner_queues: BTreeMap<ServerId, (Summary, Summary)>,
-}
-
-impl Default for EnsembleMetrics {
-    fn default() -> Self {
-        EnsembleMetrics {
-            looked: 0,
-            election: Summary::default(),
-            unavailable: Summary::default(),
-            leader_unavailable: Summary::default(),
-            follower_sync: Summary::default(),
-            observer_sync: Summary::default(),
-            learned_txns: 0,
-            informed_txns: 0,
-            learner_commits: 0,
-            diffs: 0,
-            snapshots: 0,
-            revalidated: 0,
-            quorum_ack: Summary::detailed(),
-            commit_propagation: Summary::detailed(),
-            proposal_sizes: ResponseSizes::default(),
-            learner_queues: BTreeMap::new(),
-        }
-    }
+    pub(super) learner_queues: BTreeMap<ServerId, (Summary, DetailedSummary)>,
 }
 
 impl EnsembleMetrics {
@@ -85,10 +62,7 @@ impl EnsembleMetrics {
         // Drop disconnected learners, so that servers outside the membership cannot grow the map.
         self.learner_queues.retain(|id, _| learners.iter().any(|learner| learner.id == *id));
         for learner in learners {
-            let (lengths, times) = self
-                .learner_queues
-                .entry(learner.id)
-                .or_insert_with(|| (Summary::default(), Summary::detailed()));
+            let (lengths, times) = self.learner_queues.entry(learner.id).or_default();
             lengths.add(learner.traffic.waiting.load(Ordering::Relaxed) as u64);
             times.add(learner.traffic.waited_ms.load(Ordering::Relaxed));
         }

@@ -1,7 +1,6 @@
 //! Reports an ensemble member's metrics under ZooKeeper's names.
 
-use super::summary::Summary;
-use super::{Metric, Number, Value};
+use super::{Metric, Number, Value, summary};
 use crate::core::Core;
 use crate::ensemble::State;
 use crate::member_status::Learner;
@@ -62,17 +61,15 @@ pub(super) fn counters(core: &Core) -> Vec<Metric> {
 /// The ensemble summaries.
 pub(super) fn summaries(core: &Core) -> Vec<Metric> {
     let figures = &core.counters().figures.ensemble;
-    let all = [
-        ("election_time", &figures.election),
-        ("unavailable_time", &figures.unavailable),
-        ("leader_unavailable_time", &figures.leader_unavailable),
-        ("follower_sync_time", &figures.follower_sync),
-        ("observer_sync_time", &figures.observer_sync),
-        ("quorum_ack_latency", &figures.quorum_ack),
-        ("commit_propagation_latency", &figures.commit_propagation),
+    let mut metrics = vec![
+        summary("election_time", &figures.election),
+        summary("unavailable_time", &figures.unavailable),
+        summary("leader_unavailable_time", &figures.leader_unavailable),
+        summary("follower_sync_time", &figures.follower_sync),
+        summary("observer_sync_time", &figures.observer_sync),
+        summary("quorum_ack_latency", &figures.quorum_ack),
+        summary("commit_propagation_latency", &figures.commit_propagation),
     ];
-    let summary = |(name, summary): (_, &Summary)| Metric { name, value: Value::Summary(summary.figures()) };
-    let mut metrics: Vec<Metric> = all.into_iter().map(summary).collect();
     let lengths = figures.learner_queues.iter().map(|(id, (lengths, _))| (id.to_string(), lengths.figures()));
     let times = figures.learner_queues.iter().map(|(id, (_, times))| (id.to_string(), times.figures()));
     metrics.extend([

@@ -8,7 +8,7 @@ use streamkeeper_zk_client::proto::EventType;
 use streamkeeper_zk_client::proto::numbers::op;
 
 use super::ensemble::EnsembleMetrics;
-use super::summary::Summary;
+use super::summary::{DetailedSummary, Summary};
 
 /// Maximum number of namespaces (children of the root) that are tracked separately. Clients choose their
 /// names, and must not be able to exhaust memory.
@@ -21,14 +21,14 @@ const DIGEST_INTERVAL: i64 = 128;
 const MAX_DIGESTS: usize = 1024;
 
 /// Metrics of the core and the event loop. They are plain numbers, because the core is single-threaded.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct CoreMetrics {
     /// The time from a request's receipt to its response, in ms.
-    pub read_latency: Summary,
-    pub update_latency: Summary,
+    pub read_latency: DetailedSummary,
+    pub update_latency: DetailedSummary,
     /// The time from a transaction's proposal to its application, in ms.
-    pub propagation_latency: Summary,
+    pub propagation_latency: DetailedSummary,
     /// The number of watchers notified per event, for each event type.
     pub created_watchers: Summary,
     pub deleted_watchers: Summary,
@@ -52,35 +52,6 @@ pub struct CoreMetrics {
     pub ensemble: EnsembleMetrics,
     /// The metrics of the storage threads.
     pub storage: Arc<Mutex<StorageMetrics>>,
-}
-
-impl Default for CoreMetrics {
-    fn default() -> Self {
-        CoreMetrics {
-            read_latency: Summary::detailed(),
-            update_latency: Summary::detailed(),
-            propagation_latency: Summary::detailed(),
-            created_watchers: Summary::default(),
-            deleted_watchers: Summary::default(),
-            changed_watchers: Summary::default(),
-            children_watchers: Summary::default(),
-            bytes_received: 0,
-            response_bytes: 0,
-            watch_bytes: 0,
-            client_responses: ResponseSizes::default(),
-            connect_requests: 0,
-            connections_dropped: 0,
-            failed_handshakes: 0,
-            ensemble_auth_success: 0,
-            ensemble_auth_fail: 0,
-            ensemble_auth_skip: 0,
-            proposals: 0,
-            reads: Namespaces::default(),
-            writes: Namespaces::default(),
-            ensemble: EnsembleMetrics::default(),
-            storage: Arc::default(),
-        }
-    }
 }
 
 impl CoreMetrics {
@@ -172,14 +143,14 @@ fn is_update(op: i32) -> bool {
 }
 
 /// Metrics of the storage threads, updated at most once per batch of transactions. Times are in ms.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct StorageMetrics {
     pub sync: Summary,
     /// The number of syncs that took longer than `fsync.warningthresholdms`.
     pub slow_syncs: u64,
     /// The time to write and sync a batch.
-    pub flush: Summary,
+    pub flush: DetailedSummary,
     /// The number of transactions per log sync.
     pub batch: Summary,
     pub snapshot: Summary,
@@ -194,27 +165,6 @@ pub struct StorageMetrics {
     pub start_snapshot: Summary,
     pub start_transactions: Summary,
     pub start_replay: Summary,
-}
-
-impl Default for StorageMetrics {
-    fn default() -> Self {
-        StorageMetrics {
-            sync: Summary::default(),
-            slow_syncs: 0,
-            flush: Summary::detailed(),
-            batch: Summary::default(),
-            snapshot: Summary::default(),
-            snapshot_errors: 0,
-            snapshots_rate_limited: 0,
-            restore: Summary::default(),
-            restore_errors: 0,
-            restores_rate_limited: 0,
-            start: Summary::default(),
-            start_snapshot: Summary::default(),
-            start_transactions: Summary::default(),
-            start_replay: Summary::default(),
-        }
-    }
 }
 
 /// The sizes of the last, smallest and largest response to a client, in bytes; -1 before the first response.

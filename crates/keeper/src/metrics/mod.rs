@@ -14,7 +14,7 @@ pub mod summary;
 use streamkeeper_zk_client::proto::numbers::op;
 
 use crate::core::Core;
-use summary::{Summary, SummarySnapshot};
+use summary::{DetailedSummary, Summary, SummarySnapshot};
 
 /// A metric's name and current value.
 #[derive(Debug, Clone, PartialEq)]
@@ -189,8 +189,11 @@ fn counters(core: &Core) -> Vec<Metric> {
     metrics
 }
 
+fn summary<const DETAILED: bool>(name: &'static str, summary: &Summary<DETAILED>) -> Metric {
+    Metric { name, value: Value::Summary(summary.figures()) }
+}
+
 fn summaries(core: &Core) -> Vec<Metric> {
-    let summary = |name, summary: &Summary| Metric { name, value: Value::Summary(summary.figures()) };
     let figures = &core.counters().figures;
     let storage = figures.storage();
 
@@ -215,8 +218,8 @@ fn summaries(core: &Core) -> Vec<Metric> {
     drop(storage);
 
     metrics.extend(ensemble_report::summaries(core));
-    let basic = Summary::default();
-    let detailed = Summary::detailed();
+    let basic: Summary = Summary::default();
+    let detailed = DetailedSummary::default();
     metrics.extend(absent::SUMMARIES.iter().map(|name| summary(name, &basic)));
     metrics.extend(absent::DETAILED_SUMMARIES.iter().map(|name| summary(name, &detailed)));
 
@@ -315,12 +318,12 @@ mod tests {
 
     #[test]
     fn metrics_are_formatted_for_prometheus() {
-        let mut summary = Summary::default();
+        let mut summary: Summary = Summary::default();
         summary.add(7);
         let metrics = [
             Metric { name: "up", value: Value::Gauge(Number::Whole(3)) },
             Metric { name: "seen", value: Value::Counter(4) },
-            Metric { name: "took", value: Value::Summary(Summary::detailed().figures()) },
+            Metric { name: "took", value: Value::Summary(DetailedSummary::default().figures()) },
             Metric { name: "each", value: Value::SummarySet(vec![("a\"b".into(), summary.figures())]) },
         ];
         let expected = r#"# HELP up up
@@ -349,7 +352,7 @@ each_sum{key="a\"b"} 7.0
     fn flattened_metrics_use_mntr_names() {
         let metrics = [Metric {
             name: "took",
-            value: Value::SummarySet(vec![("a".into(), Summary::default().figures())]),
+            value: Value::SummarySet(vec![("a".into(), Summary::<false>::default().figures())]),
         }];
         let lines: Vec<String> =
             lines(&metrics).iter().map(|(name, value)| format!("{name} {value}")).collect();

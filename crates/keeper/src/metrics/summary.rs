@@ -8,17 +8,19 @@ const BASIC_SAMPLES: usize = 128;
 /// A distribution of measurements. Recording a value takes no lock, and does not allocate once the sample is
 /// full.
 #[derive(Debug, Clone, Default)]
-pub struct Summary {
+pub struct Summary<const DETAILED: bool = false> {
     count: u64,
     sum: u64,
     min: u64,
     max: u64,
-    detailed: bool,
     /// A uniform sample (Vitter's algorithm R).
     samples: Vec<u32>,
     /// The state of the random number generator for sampling.
     random: u64,
 }
+
+/// A summary that reports percentiles, rather than only the median.
+pub(super) type DetailedSummary = Summary<true>;
 
 /// A snapshot of a summary.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -34,12 +36,7 @@ pub struct SummarySnapshot {
     pub samples: Vec<u32>,
 }
 
-impl Summary {
-    /// Creates a summary that reports percentiles.
-    pub(crate) fn detailed() -> Self {
-        Summary { detailed: true, ..Summary::default() }
-    }
-
+impl<const DETAILED: bool> Summary<DETAILED> {
     /// Records a measurement.
     pub fn add(&mut self, value: u64) {
         self.min = if self.count == 0 { value } else { self.min.min(value) };
@@ -48,7 +45,7 @@ impl Summary {
         self.sum = self.sum.saturating_add(value);
 
         let sample = u32::try_from(value).unwrap_or(u32::MAX);
-        let limit = if self.detailed { DETAILED_SAMPLES } else { BASIC_SAMPLES };
+        let limit = if DETAILED { DETAILED_SAMPLES } else { BASIC_SAMPLES };
         if self.samples.len() < limit {
             self.samples.push(sample);
             return;
@@ -67,15 +64,15 @@ impl Summary {
 
     /// Discards all measurements.
     pub(crate) fn reset(&mut self) {
-        *self = Summary { detailed: self.detailed, ..Summary::default() };
+        *self = Self::default();
     }
 
     /// Takes a snapshot of the summary.
     pub(crate) fn figures(&self) -> SummarySnapshot {
         let mut samples = self.samples.clone();
         samples.sort_unstable();
-        let Summary { count, sum, min, max, detailed, .. } = *self;
-        SummarySnapshot { count, sum, min, max, detailed, samples }
+        let Self { count, sum, min, max, .. } = *self;
+        SummarySnapshot { count, sum, min, max, detailed: DETAILED, samples }
     }
 }
 
@@ -114,14 +111,14 @@ mod tests {
 
     #[test]
     fn empty_summary_reports_zeros() {
-        let figures = Summary::detailed().figures();
+        let figures = DetailedSummary::default().figures();
         assert_eq!((figures.count, figures.sum, figures.min, figures.max, figures.avg()), (0, 0, 0, 0, 0.0));
         assert_eq!(figures.quantile(0.5), None);
     }
 
     #[test]
     fn summary_reports_min_max_mean_and_quantiles() {
-        let mut summary = Summary::default();
+        let mut summary: Summary = Summary::default();
         [5, 3, 9].into_iter().for_each(|value| summary.add(value));
         let figures = summary.figures();
         assert_eq!((figures.count, figures.sum, figures.min, figures.max), (3, 17, 3, 9));
@@ -129,12 +126,12 @@ mod tests {
         assert_eq!(figures.quantile(0.5), Some(5.0));
         assert_eq!(figures.quantile(0.999), Some(9.0));
         summary.reset();
-        assert_eq!(summary.figures(), Summary::default().figures());
+        assert_eq!(summary.figures(), Summary::<false>::default().figures());
     }
 
     #[test]
     fn the_sample_is_bounded_and_uniform() {
-        let mut summary = Summary::detailed();
+        let mut summary = DetailedSummary::default();
         (0..100_000).for_each(|value| summary.add(value));
         let figures = summary.figures();
         assert_eq!(figures.samples.len(), DETAILED_SAMPLES);
