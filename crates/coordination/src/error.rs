@@ -157,6 +157,12 @@ pub enum Error {
     Secret(String),
 }
 
+/// Whether a concurrent write won, so that the documents must be read again.
+pub(crate) fn is_race(error: &streamkeeper_zookeeper::Error) -> bool {
+    use streamkeeper_zookeeper::Error::{BadVersion, NoNode, NodeExists};
+    matches!(error, BadVersion { .. } | NodeExists { .. } | NoNode { .. })
+}
+
 /// Returns the advice to append to a permission error, or an empty string.
 fn authentication_hint(error: &streamkeeper_zookeeper::Error) -> &'static str {
     match error {

@@ -12,7 +12,7 @@ use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, ZooKeeper};
 use super::Scope;
 use super::document::Document;
 use super::edit::{Edit, StoredRevisions, WritePlan, plan};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_race};
 use crate::layout::Layout;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
@@ -220,11 +220,6 @@ impl ConfigStore {
         }
         multi
     }
-}
-
-/// Whether a concurrent write won, so that the document must be read again.
-fn is_race(error: &ZkError) -> bool {
-    matches!(error, ZkError::BadVersion { .. } | ZkError::NodeExists { .. } | ZkError::NoNode { .. })
 }
 
 fn absent_is_none<T>(result: std::result::Result<T, ZkError>) -> Result<Option<T>> {

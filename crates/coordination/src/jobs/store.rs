@@ -14,7 +14,7 @@ use super::document::{
 use super::view::{Job, JobsView};
 use crate::cluster::{Cluster, now_ms};
 use crate::document::{encode, encode_large, read};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_race};
 use crate::layout::{JobPart, validate_name};
 
 /// Maximum number of jobs, including ended ones.
@@ -320,9 +320,4 @@ pub(super) async fn documents(
 
 pub(super) fn job_ended_error(job: &str, result: JobResult) -> Error {
     Error::JobEnded { job: job.to_owned(), result: Box::new(result) }
-}
-
-/// Whether a concurrent write won, so that the documents must be read again.
-fn is_race(error: &ZkError) -> bool {
-    matches!(error, ZkError::BadVersion { .. } | ZkError::NodeExists { .. } | ZkError::NoNode { .. })
 }

@@ -8,6 +8,7 @@ use streamkeeper_connector_api::sharing::MAX_CHECKPOINT_DELAY;
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_dataflow::processing::pacing::PacedOperator;
 use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_values::calls_udf;
 use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 use streamkeeper_sql_planner::plan::describe::describe;
@@ -27,10 +28,6 @@ const MAX_REQUEST_ROWS: usize = 4096;
 /// The minimum rows per slice of an input batch for a paced operator that cancels opposite changes within a
 /// batch.
 const MIN_NETTED_ROWS: usize = 32;
-
-fn calls_udf(expr: &ScalarExpr) -> bool {
-    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
-}
 
 /// Whether lookups in the table, or writes to it, wait for an external server that processes each row.
 fn is_remote(table: &Table) -> bool {

@@ -208,7 +208,7 @@ impl TableWriter {
     }
 }
 
-fn is_number(kind: &TypeKind) -> bool {
+pub(super) fn is_number(kind: &TypeKind) -> bool {
     use TypeKind as T;
     matches!(kind, T::TinyInt | T::SmallInt | T::Int | T::BigInt | T::Float | T::Double | T::Decimal { .. })
 }

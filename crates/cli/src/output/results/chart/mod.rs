@@ -14,6 +14,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::zone::Zone;
 
 use self::layout::layout;
+use super::table::is_number;
 use crate::output::chart::{png, svg};
 
 /// Maximum number of points. Further rows are only counted.
@@ -101,11 +102,6 @@ impl ChartWriter {
             ChartFormat::Characters(width) => bars::draw(&chart, width).into_bytes(),
         })
     }
-}
-
-fn is_number(kind: &TypeKind) -> bool {
-    use TypeKind as T;
-    matches!(kind, T::TinyInt | T::SmallInt | T::Int | T::BigInt | T::Float | T::Double | T::Decimal { .. })
 }
 
 fn is_time(kind: &TypeKind) -> bool {
