@@ -166,56 +166,6 @@ impl CatalogStore {
         Err(Error::Contended { scope: path, attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    /// Replaces an object if it is still at `version`. Returns the new version.
-    ///
-    /// # Errors
-    /// [`Error::Changed`] if the object was modified or dropped; [`Error::InvalidDocument`],
-    /// [`Error::ZooKeeper`].
-    pub async fn replace(
-        &self,
-        database: &str,
-        object: &str,
-        content: &CatalogObject,
-        version: i32,
-    ) -> Result<i32> {
-        let path = self.path(database, object)?;
-        let text = encode(&path, content)?;
-        match self.cluster.zookeeper().set(&path, text, Some(version)).await {
-            Ok(stat) => Ok(stat.version),
-            Err(ZkError::BadVersion { .. } | ZkError::NoNode { .. }) => Err(Error::Changed { path }),
-            Err(error) if error.is_outcome_unknown() => {
-                self.cluster.sync().await?;
-                let found = self.get(database, object).await?;
-                // If the write was not applied, the caller decides whether to retry.
-                match found.filter(|found| found.version == version + 1 && found.value == *content) {
-                    Some(found) => Ok(found.version),
-                    None => Err(error.into()),
-                }
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Drops an object if it is still at `version`. Dropping a missing object succeeds.
-    ///
-    /// # Errors
-    /// [`Error::Changed`], [`Error::ZooKeeper`].
-    pub async fn drop_object(&self, database: &str, object: &str, version: i32) -> Result<()> {
-        let path = self.path(database, object)?;
-        match self.cluster.zookeeper().delete(&path, Some(version)).await {
-            Ok(()) | Err(ZkError::NoNode { .. }) => Ok(()),
-            Err(ZkError::BadVersion { .. }) => Err(Error::Changed { path }),
-            Err(error) if error.is_outcome_unknown() => {
-                self.cluster.sync().await?;
-                match self.get(database, object).await? {
-                    None => Ok(()),
-                    Some(_) => Err(error.into()),
-                }
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
     /// Applies the changes atomically, in order. A database must be created before its objects, and dropped
     /// after them.
     ///

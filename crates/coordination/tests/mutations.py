@@ -48,7 +48,7 @@ MUTATIONS = [
     ("what is gone is still shown", "follow.rs", "                paths.extend(self.known_paths.iter().cloned());\n", ""),
     ("a document of a lost session stays", "membership.rs", "Some(found) if owner == own_session && found == *own_document => Step::Nothing,", "Some(found) if found == *own_document => Step::Nothing,"),
     ("another's registration is taken away", "membership.rs", "Some(found) if identity(&found) == identity(own_document) => Step::Replace,", "Some(found) if identity(&found).slots < 100 => Step::Replace,"),
-    ("an object is replaced at any version", "catalog.rs", "set(&path, text, Some(version))", "set(&path, text, None)"),
+    ("an object is replaced at any version", "catalog.rs", "(Some(text), version) => multi.set(&path, text, version)", "(Some(text), _) => multi.set(&path, text, None)"),
 ]
 
 main("crates/coordination/src", MUTATIONS, ["-p", "streamkeeper-coordination", "--lib", "--test", "it"])

@@ -19,30 +19,30 @@ fn catalog_writes_are_conditional_on_the_version() {
         let other = CatalogStore::new(cluster(address).await);
         let mut seen = other.watch().await.unwrap();
         let created = table("CREATE TABLE t (a INT) WITH ('connector' = 'datagen')");
-        catalog.create("default_database", "t", &created).await.unwrap();
-        let exists = catalog.create("default_database", "t", &created).await.unwrap_err();
+        catalog.create("db", "t", &created).await.unwrap();
+        let exists = catalog.create("db", "t", &created).await.unwrap_err();
         assert!(matches!(exists, Error::ObjectExists { .. }), "{exists}");
 
         let view = CatalogObject { kind: ObjectKind::View, ..table("CREATE VIEW v AS SELECT a FROM t") };
-        catalog.create("default_database", "v", &view).await.unwrap();
+        catalog.create("db", "v", &view).await.unwrap();
         let now = seen.wait_for(|catalog| catalog.objects().count() == 2).await.unwrap();
-        assert_eq!(now.get("default_database", "v").unwrap().value, view);
+        assert_eq!(now.get("db", "v").unwrap().value, view);
 
         let changed = table("CREATE TABLE t (a INT, b INT) WITH ('connector' = 'datagen')");
-        assert_eq!(other.replace("default_database", "t", &changed, 0).await.unwrap(), 1);
-        let late = catalog.replace("default_database", "t", &created, 0).await.unwrap_err();
+        other.apply(&[object_change("t", Some(&changed), Some(0))]).await.unwrap();
+        assert_eq!(other.get("db", "t").await.unwrap().unwrap().version, 1);
+        let late = catalog.apply(&[object_change("t", Some(&created), Some(0))]).await.unwrap_err();
         assert!(matches!(late, Error::Changed { .. }), "{late}");
 
-        let late = catalog.drop_object("default_database", "t", 0).await.unwrap_err();
+        let late = catalog.apply(&[object_change("t", None, Some(0))]).await.unwrap_err();
         assert!(matches!(late, Error::Changed { .. }), "{late}");
-        catalog.drop_object("default_database", "t", 1).await.unwrap();
-        catalog.drop_object("default_database", "t", 1).await.unwrap();
+        catalog.apply(&[object_change("t", None, Some(1))]).await.unwrap();
         seen.wait_for(|catalog| catalog.objects().count() == 1).await.unwrap();
-        assert_eq!(catalog.get("default_database", "t").await.unwrap(), None);
+        assert_eq!(catalog.get("db", "t").await.unwrap(), None);
 
         assert!(catalog.create("..", "t", &created).await.is_err());
         let large = table(&"x".repeat(300_000));
-        let error = catalog.create("default_database", "large", &large).await.unwrap_err();
+        let error = catalog.create("db", "large", &large).await.unwrap_err();
         assert!(matches!(error, Error::InvalidDocument { .. }), "{error}");
     });
 }
