@@ -132,10 +132,99 @@ impl EventGenerator {
 
     fn write_row(&mut self, event: u64, row: &mut Vec<u8>) -> std::io::Result<()> {
         match self.kind {
-            Kind::Person => write_person(event, self.events_per_second, &mut self.random, row),
-            Kind::Auction => write_auction(event, self.events_per_second, &mut self.random, row),
-            Kind::Bid => write_bid(event, self.events_per_second, &mut self.random, row),
+            Kind::Person => self.write_person(event, row),
+            Kind::Auction => self.write_auction(event, row),
+            Kind::Bid => self.write_bid(event, row),
         }
+    }
+
+    fn write_person(&mut self, event: u64, row: &mut Vec<u8>) -> std::io::Result<()> {
+        let random = &mut self.random;
+        let mut pick = |names: &[&'static str]| names[random.below(names.len() as u64) as usize];
+        let first = pick(&FIRST_NAMES);
+        let last = pick(&LAST_NAMES);
+        let city = pick(&CITIES);
+        let state = pick(&STATES);
+
+        write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS_PER_EPOCH)?;
+        random.push_letters(7, row);
+        row.push(b'@');
+        random.push_letters(5, row);
+        row.extend_from_slice(b".com,");
+        for group in 0..4 {
+            write!(row, "{}{:04}", if group > 0 { " " } else { "" }, random.below(10_000))?;
+        }
+
+        write!(row, ",{city},{state},")?;
+        write_time(event, self.events_per_second, row)?;
+        random.push_letters(100, row);
+        row.push(b'\n');
+        Ok(())
+    }
+
+    fn write_auction(&mut self, event: u64, row: &mut Vec<u8>) -> std::io::Result<()> {
+        let random = &mut self.random;
+        let epoch = event / EVENTS_PER_EPOCH;
+        write!(
+            row,
+            "{},",
+            FIRST_ID + epoch * AUCTIONS_PER_EPOCH + event % EVENTS_PER_EPOCH - PERSONS_PER_EPOCH
+        )?;
+        random.push_letters(10, row);
+        row.push(b',');
+        random.push_letters(50, row);
+
+        let initial = random_price(random);
+        write!(row, ",{initial},{},", initial + random_price(random))?;
+        write_time(event, self.events_per_second, row)?;
+        // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
+        let open_event_count = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS_PER_EPOCH / AUCTIONS_PER_EPOCH);
+        write_time(event + open_event_count, self.events_per_second, row)?;
+
+        let seller = if random.below(4) > 0 { epoch / 100 * 100 } else { active_person(epoch, random) };
+        write!(row, "{},{},", FIRST_ID + seller, 10 + random.below(5))?;
+        random.push_letters(250, row);
+        row.push(b'\n');
+        Ok(())
+    }
+
+    fn write_bid(&mut self, event: u64, row: &mut Vec<u8>) -> std::io::Result<()> {
+        let random = &mut self.random;
+        let epoch = event / EVENTS_PER_EPOCH;
+        let last_auction = epoch * AUCTIONS_PER_EPOCH + AUCTIONS_PER_EPOCH - 1;
+        let auction = if random.below(2) > 0 {
+            last_auction / 100 * 100
+        } else {
+            let oldest = last_auction.saturating_sub(IN_FLIGHT_AUCTIONS);
+            oldest + random.below(last_auction - oldest + 1)
+        };
+
+        let bidder = if random.below(4) > 0 { epoch / 100 * 100 + 1 } else { active_person(epoch, random) };
+        write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, random_price(random))?;
+
+        let channel = if random.below(2) > 0 {
+            let hot = random.below(4);
+            row.extend_from_slice(HOT_CHANNELS[hot as usize].as_bytes());
+            hot
+        } else {
+            let channel = random.below(10_000);
+            write!(row, "channel-{channel}")?;
+            channel
+        };
+
+        row.extend_from_slice(b",https://www.nexmark.com/");
+        let mut url_random = Random(channel * 77 + 12345);
+        for _ in 0..3 {
+            url_random.push_letters(5, row);
+            row.push(b'/');
+        }
+        write!(row, "item.htm?query=1&channel_id={},", url_random.below(1 << 30))?;
+
+        write_time(event, self.events_per_second, row)?;
+        let length = 4 + random.below(12);
+        random.push_letters(length, row);
+        row.push(b'\n');
+        Ok(())
     }
 }
 
@@ -154,103 +243,6 @@ fn random_price(random: &mut Random) -> u64 {
 fn active_person(epoch: u64, random: &mut Random) -> u64 {
     let active = (epoch + 1).min(ACTIVE_PEOPLE);
     epoch + 1 - active + random.below(active)
-}
-
-fn write_person(
-    event: u64,
-    events_per_second: u64,
-    random: &mut Random,
-    row: &mut Vec<u8>,
-) -> std::io::Result<()> {
-    let mut pick = |names: &[&'static str]| names[random.below(names.len() as u64) as usize];
-    let first = pick(&FIRST_NAMES);
-    let last = pick(&LAST_NAMES);
-    let city = pick(&CITIES);
-    let state = pick(&STATES);
-
-    write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS_PER_EPOCH)?;
-    random.push_letters(7, row);
-    row.push(b'@');
-    random.push_letters(5, row);
-    row.extend_from_slice(b".com,");
-    for group in 0..4 {
-        write!(row, "{}{:04}", if group > 0 { " " } else { "" }, random.below(10_000))?;
-    }
-
-    write!(row, ",{city},{state},")?;
-    write_time(event, events_per_second, row)?;
-    random.push_letters(100, row);
-    row.push(b'\n');
-    Ok(())
-}
-
-fn write_auction(
-    event: u64,
-    events_per_second: u64,
-    random: &mut Random,
-    row: &mut Vec<u8>,
-) -> std::io::Result<()> {
-    let epoch = event / EVENTS_PER_EPOCH;
-    write!(row, "{},", FIRST_ID + epoch * AUCTIONS_PER_EPOCH + event % EVENTS_PER_EPOCH - PERSONS_PER_EPOCH)?;
-    random.push_letters(10, row);
-    row.push(b',');
-    random.push_letters(50, row);
-
-    let initial = random_price(random);
-    write!(row, ",{initial},{},", initial + random_price(random))?;
-    write_time(event, events_per_second, row)?;
-    // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
-    let open_event_count = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS_PER_EPOCH / AUCTIONS_PER_EPOCH);
-    write_time(event + open_event_count, events_per_second, row)?;
-
-    let seller = if random.below(4) > 0 { epoch / 100 * 100 } else { active_person(epoch, random) };
-    write!(row, "{},{},", FIRST_ID + seller, 10 + random.below(5))?;
-    random.push_letters(250, row);
-    row.push(b'\n');
-    Ok(())
-}
-
-fn write_bid(
-    event: u64,
-    events_per_second: u64,
-    random: &mut Random,
-    row: &mut Vec<u8>,
-) -> std::io::Result<()> {
-    let epoch = event / EVENTS_PER_EPOCH;
-    let last_auction = epoch * AUCTIONS_PER_EPOCH + AUCTIONS_PER_EPOCH - 1;
-    let auction = if random.below(2) > 0 {
-        last_auction / 100 * 100
-    } else {
-        let oldest = last_auction.saturating_sub(IN_FLIGHT_AUCTIONS);
-        oldest + random.below(last_auction - oldest + 1)
-    };
-
-    let bidder = if random.below(4) > 0 { epoch / 100 * 100 + 1 } else { active_person(epoch, random) };
-    write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, random_price(random))?;
-
-    let channel = if random.below(2) > 0 {
-        let hot = random.below(4);
-        row.extend_from_slice(HOT_CHANNELS[hot as usize].as_bytes());
-        hot
-    } else {
-        let channel = random.below(10_000);
-        write!(row, "channel-{channel}")?;
-        channel
-    };
-
-    row.extend_from_slice(b",https://www.nexmark.com/");
-    let mut url_random = Random(channel * 77 + 12345);
-    for _ in 0..3 {
-        url_random.push_letters(5, row);
-        row.push(b'/');
-    }
-    write!(row, "item.htm?query=1&channel_id={},", url_random.below(1 << 30))?;
-
-    write_time(event, events_per_second, row)?;
-    let length = 4 + random.below(12);
-    random.push_letters(length, row);
-    row.push(b'\n');
-    Ok(())
 }
 
 #[cfg(test)]
