@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError};
 
 use crate::cluster::Cluster;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, absent_is_none};
 
 /// The subtrees of the configuration documents and the projects. Revisions must not change, because a job ignores
 /// those below the one in its state.
@@ -95,9 +95,6 @@ impl Cluster {
     /// # Errors
     /// [`Error::ZooKeeper`].
     pub async fn finish_restore(&self) -> Result<()> {
-        match self.zookeeper().delete(&self.layout().restore(), None).await {
-            Ok(()) | Err(ZkError::NoNode { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        absent_is_none(self.zookeeper().delete(&self.layout().restore(), None).await).map(drop)
     }
 }

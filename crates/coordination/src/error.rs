@@ -1,5 +1,7 @@
 //! Errors of reading and writing Streamkeeper's data in ZooKeeper.
 
+use streamkeeper_zookeeper::Error as ZkError;
+
 /// This crate's result.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -53,7 +55,7 @@ pub enum Error {
     },
     /// A ZooKeeper request failed.
     #[error("ZooKeeper: {0}{todo}", todo = authentication_hint(.0))]
-    ZooKeeper(#[from] streamkeeper_zookeeper::Error),
+    ZooKeeper(#[from] ZkError),
     /// A document that this build cannot read.
     #[error("cannot read {path}: {reason}")]
     UnreadableDocument {
@@ -157,22 +159,30 @@ pub enum Error {
     Secret(String),
 }
 
+/// Maps the error for a missing znode to `None`.
+pub(crate) fn absent_is_none<T>(result: std::result::Result<T, ZkError>) -> Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(ZkError::NoNode { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Whether a concurrent write won, so that the documents must be read again.
-pub(crate) fn is_race(error: &streamkeeper_zookeeper::Error) -> bool {
-    use streamkeeper_zookeeper::Error::{BadVersion, NoNode, NodeExists};
-    matches!(error, BadVersion { .. } | NodeExists { .. } | NoNode { .. })
+pub(crate) fn is_race(error: &ZkError) -> bool {
+    matches!(error, ZkError::BadVersion { .. } | ZkError::NodeExists { .. } | ZkError::NoNode { .. })
 }
 
 /// Returns the advice to append to a permission error, or an empty string.
-fn authentication_hint(error: &streamkeeper_zookeeper::Error) -> &'static str {
+fn authentication_hint(error: &ZkError) -> &'static str {
     match error {
-        streamkeeper_zookeeper::Error::NoAuth { .. } => {
+        ZkError::NoAuth { .. } => {
             ". If the cluster has a shared secret, set security.hosts.secret to the one with which it last ran; \
              after a change, put the old secret back. Otherwise set high-availability.zookeeper.client.digest to \
              the cluster's credentials, as file:PATH; for `standalone` they are in the file zookeeper-login in \
              its data directory"
         }
-        streamkeeper_zookeeper::Error::Multi { source, .. } => authentication_hint(source),
+        ZkError::Multi { source, .. } => authentication_hint(source),
         _ => "",
     }
 }

@@ -11,7 +11,7 @@ use streamkeeper_zookeeper::{CreateMode, Error as ZkError};
 
 use crate::cluster::Cluster;
 use crate::document::{Versioned, encode_large, read};
-use crate::error::Result;
+use crate::error::{Result, absent_is_none};
 
 /// A kind of intent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,9 +89,6 @@ impl Cluster {
     /// When ZooKeeper fails, or the intent has changed.
     pub async fn delete_intent(&self, kind: IntentKind, name: &str, version: i32) -> Result<()> {
         let path = format!("{}/{name}", self.layout().intents(kind));
-        match self.zookeeper().delete(&path, Some(version)).await {
-            Ok(()) | Err(ZkError::NoNode { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        absent_is_none(self.zookeeper().delete(&path, Some(version)).await).map(drop)
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::cluster::Cluster;
 use crate::document::{Versioned, decode, encode};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, absent_is_none};
 use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::validate_name;
 
@@ -80,10 +80,7 @@ impl Registration {
         // Wait for the task to stop, or it would recreate the znode.
         while self.registered.changed().await.is_ok() {}
 
-        match self.cluster.zookeeper().delete(&self.path, None).await {
-            Ok(()) | Err(ZkError::NoNode { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        absent_is_none(self.cluster.zookeeper().delete(&self.path, None).await).map(drop)
     }
 }
 

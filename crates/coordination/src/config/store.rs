@@ -12,7 +12,7 @@ use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, ZooKeeper};
 use super::Scope;
 use super::document::Document;
 use super::edit::{Edit, StoredRevisions, WritePlan, plan};
-use crate::error::{Error, Result, is_race};
+use crate::error::{Error, Result, absent_is_none, is_race};
 use crate::layout::Layout;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
@@ -219,13 +219,5 @@ impl ConfigStore {
             multi = multi.delete(&self.layout.config_revision(scope, *revision), None);
         }
         multi
-    }
-}
-
-fn absent_is_none<T>(result: std::result::Result<T, ZkError>) -> Result<Option<T>> {
-    match result {
-        Ok(found) => Ok(Some(found)),
-        Err(ZkError::NoNode { .. }) => Ok(None),
-        Err(error) => Err(error.into()),
     }
 }
