@@ -337,10 +337,7 @@ impl Core {
         self.proposed_txns.clear();
         self.reset_proposed_bytes();
         self.proposals = Proposals::default();
-        let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
-        for id in ids {
-            self.close(id);
-        }
+        self.close_all();
     }
 
     /// Discards the outstanding changes, but preserves the counts of queued and removed changes.
