@@ -7,6 +7,7 @@ use streamkeeper_queryable::TableName;
 use streamkeeper_queryable::sink_audit::attach_audit;
 use streamkeeper_queryable::standby;
 use streamkeeper_sql_expr::expr::ScalarExpr;
+use streamkeeper_sql_expr::expr::error_values::calls_udf;
 use streamkeeper_sql_expr::expr::live_config::documents;
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_operators::account::SqlOperator;
@@ -60,9 +61,6 @@ fn table_reader(
 
 /// Whether a source can evaluate an expression too, with the same result and without side effects.
 fn is_repeatable(expr: &ScalarExpr) -> bool {
-    fn calls_udf(expr: &ScalarExpr) -> bool {
-        matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
-    }
     expr.is_deterministic()
         && documents(expr).is_empty()
         && expr.operator_supplied_function().is_none()
