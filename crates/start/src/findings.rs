@@ -24,10 +24,9 @@ const MAX_CONCURRENT_PROBES: usize = 16;
 /// Asks the probes of the tables with these names. The result omits the tables that have none.
 fn ask<'a, T: Send>(
     plan: &'a PlanInfo,
-    names: impl IntoIterator<Item = &'a String>,
-    question: impl Fn(&dyn TableProbe) -> OperatorResult<Option<T>> + Sync,
+    names: BTreeSet<&'a String>,
+    question: fn(&dyn TableProbe) -> OperatorResult<Option<T>>,
 ) -> BTreeMap<&'a String, OperatorResult<Option<T>>> {
-    let names = BTreeSet::from_iter(names);
     let probes = Vec::from_iter(names.into_iter().filter_map(|name| plan.probes.0.get_key_value(name)));
 
     let mut responses = BTreeMap::new();
@@ -49,7 +48,7 @@ pub fn identify_sinks<'a>(
     plan: &'a PlanInfo,
     sinks: impl IntoIterator<Item = &'a SinkResult>,
 ) -> BTreeMap<&'a String, TableIdentity> {
-    let responses = ask(plan, sinks.into_iter().map(|sink| &sink.name), |probe| probe.identity());
+    let responses = ask(plan, sinks.into_iter().map(|sink| &sink.name).collect(), |probe| probe.identity());
     responses.into_iter().filter_map(|(name, response)| Some((name, response.ok()??))).collect()
 }
 
@@ -59,10 +58,10 @@ pub fn probe_sinks(plan: &PlanInfo, is_selected: impl Fn(&SinkResult) -> bool) -
     let is_selected = |sink: &SinkResult| sink.snapshot_id.is_none() && is_selected(sink);
     let sinks = Vec::from_iter(plan.results.iter().filter(|sink| is_selected(sink)));
     let tables = sinks.iter().flat_map(|sink| sink.inputs.iter().chain([&sink.name]));
-    let identities = ask(plan, tables, |probe| probe.identity());
+    let identities = ask(plan, tables.collect(), |probe| probe.identity());
     let replaceable = sinks.iter().filter(|sink| !sink.is_append_only || sink.adds_snapshot);
     let replaceable = replaceable.filter(|sink| !matches!(identities.get(&sink.name), Some(Err(_))));
-    let contents = ask(plan, replaceable.map(|sink| &sink.name), |probe| probe.has_rows());
+    let contents = ask(plan, replaceable.map(|sink| &sink.name).collect(), |probe| probe.has_rows());
 
     let examine = |sink: &SinkResult| {
         let mut found = SinkFindings::default();

@@ -3,6 +3,7 @@
 //! Blocking code must not run on it.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::OnceLock;
 
 use tokio::runtime::{Builder, Runtime};
@@ -26,6 +27,8 @@ pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
 
 /// Runs `task` on the I/O thread until it completes or the returned guard is dropped. It must not block.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<SpawnedTask, Error> {
+    // Tokio instantiates its whole task machinery for each type of future.
+    let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     Ok(SpawnedTask(runtime()?.spawn(task).abort_handle()))
 }
 

@@ -32,30 +32,32 @@ impl CheckpointStorage {
             return items.iter().map(request).collect();
         }
 
-        let remaining = Mutex::new(0..items.len());
-        let results = Mutex::new(Vec::with_capacity(items.len()));
-        let next_index = || remaining.lock().next();
-        let work = || {
-            while let Some(index) = next_index() {
-                let result = request(&items[index]);
-                if result.is_err() {
-                    *remaining.lock() = 0..0;
-                }
-                results.lock().push((index, result));
-            }
-        };
-        std::thread::scope(|scope| {
-            for _ in 1..items.len().min(limit) {
-                // Ignore a failed spawn, because the other threads process the remaining items.
-                let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
-            }
-            work();
+        let results = Vec::from_iter(items.iter().map(|_| Mutex::new(None)));
+        run_concurrently(limit, items.len(), &|index| {
+            results[index].lock().insert(request(&items[index])).is_ok()
         });
-
-        let mut results = std::mem::take(&mut *results.lock());
-        results.sort_by_key(|(index, _)| *index);
-        results.into_iter().map(|(_, result)| result).collect()
+        results.into_iter().filter_map(Mutex::into_inner).collect()
     }
+}
+
+/// Calls `request` for the indexes below `count`, on up to `limit` threads. None starts after one has returned false.
+fn run_concurrently(limit: usize, count: usize, request: &(dyn Fn(usize) -> bool + Sync)) {
+    let remaining = Mutex::new(0..count);
+    let next_index = || remaining.lock().next();
+    let work = || {
+        while let Some(index) = next_index() {
+            if !request(index) {
+                *remaining.lock() = 0..0;
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..count.min(limit) {
+            // Ignore a failed spawn, because the other threads process the remaining items.
+            let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
+        }
+        work();
+    });
 }
 
 #[cfg(test)]

@@ -215,10 +215,15 @@ pub(super) fn read_page(
         }
     }
 
-    rows.sort_by_key(|(position, _)| *position);
+    sort_by_position(&mut rows);
     take(&rows);
     positions.start = end;
     Ok(())
+}
+
+/// A sort within a generic function would be instantiated again for each caller.
+fn sort_by_position(rows: &mut [(u64, &[u8])]) {
+    rows.sort_by_key(|(position, _)| *position);
 }
 
 /// A bit for each row.

@@ -484,7 +484,7 @@ mod tests {
 
     /// Applies the delta of key 0 to `base`. Also returns the number of entries in the delta.
     fn checkpoint(wide: &WideKeyStore, base: &StoredKey) -> (StoredKey, usize) {
-        let (snapshot, deltas) = wide.deltas(&[0], |_| base.version.as_deref()).expect("the key is wide");
+        let (snapshot, deltas) = wide.deltas(&[0], &|_| base.version.as_deref()).expect("the key is wide");
         let mut chunks = base.chunks.clone();
         for chunk in deltas[0].replaced_chunks() {
             assert!(chunks.remove(&chunk).is_some(), "the base has the chunk");

@@ -58,10 +58,18 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     }
     // A failed spawn drops its closure. The closure only borrows `work`, so that a retry can still run it.
     let work = Mutex::new(Some(work));
+    let result = Mutex::new(None);
+    run_on_planner_thread(&|| {
+        let work = work.lock().take();
+        *result.lock() = work.map(|work| work());
+    })?;
+    Ok(result.into_inner().expect("the thread has run the work"))
+}
+
+fn run_on_planner_thread(work: &(dyn Fn() + Sync)) -> Result<(), SqlError> {
     let run = || {
         REMAINING_STEPS.set(Some(MAX_STEPS));
-        let work = work.lock().take();
-        work.expect("only one thread is started")()
+        work();
     };
     std::thread::scope(|scope| {
         let builder = || std::thread::Builder::new().name("planner".into()).stack_size(STACK_BYTES);
@@ -74,7 +82,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
         let joined = thread.join();
         SPARE_STACK.replenish();
         match joined {
-            Ok(result) => Ok(result),
+            Ok(()) => Ok(()),
             Err(panic) if panic.is::<StepLimitExceeded>() => Err(SqlError::new(
                 ErrorKind::Validation,
                 SqlState::StatementTooComplex.error(format!(

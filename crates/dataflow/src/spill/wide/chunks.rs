@@ -160,7 +160,7 @@ impl WideKeyStore {
     pub fn deltas<'a>(
         &self,
         keys: &[u32],
-        base: impl Fn(u64) -> Option<&'a SeriesVersion>,
+        base: &dyn Fn(u64) -> Option<&'a SeriesVersion>,
     ) -> Option<(ChunkSnapshot, Vec<SeriesDelta>)> {
         let mut deltas = Vec::new();
         for (owner, key) in (0..).zip(keys) {

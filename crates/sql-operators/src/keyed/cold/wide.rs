@@ -80,7 +80,7 @@ fn resume_series(
 
     for state_index in 0..decoded.rows.len() {
         for source in state.wide_sources(state_index, &[])? {
-            let Some((_, deltas)) = source.store.deltas(&ids, |_| None) else { continue };
+            let Some((_, deltas)) = source.store.deltas(&ids, &|_| None) else { continue };
             for delta in deltas {
                 chunks[delta.owner as usize].resume_series(delta.version)?;
             }

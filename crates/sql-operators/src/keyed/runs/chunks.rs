@@ -95,7 +95,7 @@ impl StoredChunks {
         mut flush: impl FnMut(&mut WriteBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let stored_version = |series| self.0.get(&series).and_then(|stored| stored.version.as_deref());
-        let Some((snapshot, deltas)) = source.store.deltas(&[id], stored_version) else { return Ok(()) };
+        let Some((snapshot, deltas)) = source.store.deltas(&[id], &stored_version) else { return Ok(()) };
 
         let version = &deltas[0].version;
         let series = self.0.entry(version.series()).or_default();
