@@ -29,7 +29,6 @@ macro_rules! opt_ins {
 opt_ins! {
     AllowNonRestoredState = "--allow-non-restored-state";
     FromCheckpoint = "--from-checkpoint";
-    FromNow = "--from-now";
     ResetEventTime = "--reset-event-time";
     Stdout = "--stdout";
 
