@@ -48,6 +48,13 @@ def test_config_needs_no_quorum(address):
         assert c.sql("SELECT CONFIG('rules', 'threshold') IS NULL AS absent").df().absent.tolist() == [True]
 
 
+def test_result_follows_a_job_of_the_same_script(address, tmp_path):
+    c = sk.connect(address, user="ann", password="open sesame")
+    create = f"CREATE TABLE copied WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/copied', 'format' = 'json') AS SELECT 1 AS n"
+    assert c.sql(f"{create}; SELECT n FROM copied").fetchall() == [(1,)]
+    assert c.sql("SHOW JOBS").columns == ["job id", "job name", "status", "start time"]
+
+
 def test_a_week_of_work(address, tmp_path):
     c = sk.connect(address, user="ann", password="open sesame")
     script = tmp_path / "job.sql"

@@ -1,5 +1,6 @@
 """A query has the same columns and rows in the shell, `run`, the web editor, the SQL Gateway and Python."""
 
+import itertools
 import json
 import re
 import subprocess
@@ -19,7 +20,7 @@ from harness.sampling import sampled
 CASES = ROOT / "crates/streamkeeper/tests/data/queries"
 SCRIPTS = "/v1/streamkeeper/scripts"
 QUERY = re.compile(r"(?i)(?:\s|--.*\n)*(SELECT|WITH|TABLE|VALUES|FROM|\()")
-DECLARATION = re.compile(r"(?i)(?:\s|--.*\n)*(SET\b|CREATE (TEMPORARY )?(VIEW|TABLE\b(?=[\s\S]*'connector')))")
+DECLARATION = re.compile(r"(?i)(?:\s|--.*\n)*(SET\b|CREATE (TEMPORARY )?(VIEW|TABLE\b(?=[\s\S]*'connector')(?![\s\S]*\bAS\s+SELECT)))")
 KINDS = {"INSERT": "+I", "UPDATE_BEFORE": "-U", "UPDATE_AFTER": "+U", "DELETE": "-D"}
 
 # The types of these tables are inferred by the client, and must reach the job unchanged.
@@ -70,17 +71,20 @@ def conformance_queries():
                 yield from queries_of(name, statements_of(script))
 
 
+PAGES = {path.stem: examples_of(path.read_text()) for path in sorted([*ROOT.glob("docs/sql/*.md"), *ROOT.glob("docs/guides/*.md")])}
+
+
 def manual_queries():
     """The examples whose rows the manual shows."""
     shop = statements_of((ROOT / "examples/shop/tables.sql").read_text())
-    for path in sorted([*ROOT.glob("docs/sql/*.md"), *ROOT.glob("docs/guides/*.md")]):
+    for page, examples in PAGES.items():
         earlier = []
-        for example in examples_of(path.read_text()):
+        for example in examples:
             if example.language == "sql" and example.client == Client.LOCAL and not example.file and example.mark != "fails":
                 own = statements_of(example.code)
                 earlier = earlier if example.mark == "continues" else shop
                 if example.output:
-                    yield from queries_of(f"{path.stem}:{example.line}", earlier + own)
+                    yield from queries_of(f"{page}:{example.line}", earlier + own)
                 earlier = earlier + [statement for statement in own if not QUERY.match(statement)]
 
 
@@ -97,6 +101,12 @@ def cluster(binary, module_directory):
         (directory / "data" / path.name).symlink_to(path)
     for name, text in FILES.items():
         (directory / name).write_text(text)
+    for example in itertools.chain(*PAGES.values()):
+        if example.file:
+            (directory / example.file).parent.mkdir(parents=True, exist_ok=True)
+            (directory / example.file).write_text(example.code)
+        elif example.language == "sh" and re.fullmatch(r"printf .* > [\w.-]+\n", example.code):
+            subprocess.run(["sh", "-c", example.code], cwd=directory, check=True)
 
     cluster = Standalone(binary, module_directory)
     yield cluster
@@ -188,7 +198,13 @@ def in_gateway(cluster, statements):
 
 
 def in_python(session, script):
-    table = session.sql(script).arrow()
+    """The schema, and the rows unless Arrow cannot represent them."""
+    result = session.sql(script)
+    try:
+        table = result.arrow()
+    except sk.JobError as error:
+        assert "Arrow cannot hold a map with a NULL key" in str(error)
+        return result.schema, None
     return table.schema, Counter(zip(*([repr(value) for value in column] for column in table.columns)))
 
 
@@ -204,7 +220,7 @@ def test_every_interface_has_the_result_of_the_shell(cluster, monkeypatch, tmp_p
 
     header, rows = in_shell(cluster, script)
     assert header in (None, table_line(schema.names))
-    assert sum(rows.values()) == values.total()
+    assert values is None or rows.total() == values.total()
     assert in_shell(cluster, script, "-m", address) == (header, rows)
     assert in_editor(cluster, script) == (table_line(schema.names), rows)
     assert in_gateway(cluster, statements) == (table_line(schema.names), rows)

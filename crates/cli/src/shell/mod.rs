@@ -387,6 +387,11 @@ impl Shell {
                 file.write_all(text.as_bytes())
                     .map_err(|error| Failure::job(format!("cannot write {}: {error}", path.display())))
             }
+            // Text would corrupt the Arrow streams on standard output.
+            _ if self.format == Some(Format::Arrow) => {
+                print_message(text.trim_end());
+                Ok(())
+            }
             _ if self.terminal.is_some() => print(text),
             _ => print_verbatim(text),
         }
@@ -535,6 +540,9 @@ impl Shell {
     fn show_jobs(&mut self) -> Result<(), Failure> {
         let rows: Vec<Vec<String>> = self.job_rows()?.into_iter().map(Vec::from).collect();
         let columns = ["job id", "job name", "status", "start time"].map(str::to_owned);
+        if self.format == Some(Format::Arrow) {
+            return print_as_arrow(&columns, &rows);
+        }
         self.show(&table(&columns, &rows))
     }
 
