@@ -1,4 +1,4 @@
-//! Decides the parallelism of elastic jobs. Everything here is pure; `jobmanager/dispatcher/scaling.rs`
+//! Decides the parallelism of elastic jobs. Everything here is pure; `jobmanager/leader/dispatcher/scaling.rs`
 //! supplies the inputs, and the dispatcher's ordinary rescale applies the result.
 //!
 //! The autoscaler turns load into the parallelism that a job needs, which is its upper bound. The adaptive

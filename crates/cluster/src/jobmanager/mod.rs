@@ -6,93 +6,25 @@
 //! collects task inventories from the TaskManagers, and starts a job master per job, which adopts the running
 //! tasks. On losing leadership it abandons its job masters, and all tasks keep running.
 //!
-//! Decision logic performs no I/O, and is layered below the code that does. The modules of each list item
-//! use only those listed after them:
-//!
-//! - `shared_readers`: the jobs that read a database once for all its materialized tables
-//! - [`embedded`]: what a process needs that runs one pipeline on a cluster of its own
-//! - `pipelines`: follows the sources of pipeline jobs; `pipeline_status`: what it observes of such a job
-//! - `backfill`: upgrades that read their input again
-//! - `table_outages`: marks the materialized tables whose jobs or sources are down
-//! - `table_supervisor`: swaps and restores the jobs of materialized tables; `table_status`, `table_notices`: reports
-//!   on them
-//! - `periodic_task`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
-//!   ended jobs; `files`: the files of a submitted job
-//! - `slot_releases`: drops unused replication slots until that succeeds; `intents`: such stored work
-//! - `table_sources`: releases the replication slots of retired refresh jobs
-//! - `upgrades`: validates and stores upgrade requests; `remedies`: the options with which a refused start passes
-//! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views; `restore_refusals`:
-//!   why a job cannot restore a state
-//! - `pipeline_registry`: the state that a pipeline's checks share; [`abandoned`]: the checkpoints of a dead cluster
-//! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
-//!   `depose`: when a standby deposes a live leader
-//! - `overview`: builds the cluster view from the main thread's state
-//! - `leader`: the state of a leading JobManager; executes the effects of `dispatcher`
-//! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services
-//! - `event`: the main thread's events; `masters`, each with a `fence`; `connections` to TaskManagers;
-//!   `io_executor`, `services`: threads and storage; `leader_store`: the leader's ZooKeeper writes
-//! - `dispatcher`: the state machine of jobs and TaskManagers (no I/O from here on)
-//! - `job`: one job and its phases
-//! - `slot_manager`: available TaskManagers and their slots
-//! - [`view`]: read-only views of the cluster
-//! - `documents`: a job's ZooKeeper documents
+//! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
+//! - `submission`: new jobs; `changes`: upgrades, backfills and reruns; `backup`: backups and restores
+//! - `tables`: the jobs of materialized and plain tables; [`pipelines`]: the jobs of mirrors
+//! - `leader`: the election, and the control of jobs and TaskManagers; `periodic_task`: the leader's periodic work
+//! - [`view`]: read-only views of the cluster; `documents`: a job's ZooKeeper documents
 
-pub mod abandoned;
-pub(crate) mod backfill;
 pub(crate) mod backup;
 mod catalog;
-mod claims;
-mod connections;
-mod default_interval;
-mod depose;
-mod dispatcher;
+pub(crate) mod changes;
 pub(crate) mod documents;
-pub mod embedded;
-mod ended_claims;
-mod event;
-mod fence;
-mod files;
-mod flush;
 mod handle;
-mod intents;
-mod io_executor;
-mod job;
-mod job_master;
-mod key_groups;
 mod leader;
-mod leader_store;
-mod main_thread;
-mod masters;
-mod names;
-mod orphaned_queries;
-mod overview;
 mod periodic_task;
-mod pipeline_registry;
-pub(crate) mod pipeline_status;
-pub(crate) mod pipelines;
-mod plain_tables;
-mod projects;
-mod remedies;
-mod rerun;
-mod restore_refusals;
-mod services;
-mod shared_readers;
+pub mod pipelines;
 #[cfg(test)]
 mod simulation;
-mod slot_manager;
-mod slot_releases;
-mod standby;
-mod table_notices;
-mod table_outages;
-mod table_sources;
-mod table_starts;
-mod table_status;
-mod table_supervisor;
-mod table_swap;
+mod submission;
 mod tables;
-mod upgrades;
 pub mod view;
-mod watches;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -113,16 +45,17 @@ use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use self::catalog::CatalogCache;
-pub use self::claims::name_conflict_reason;
-pub(crate) use self::dispatcher::operations::{Operation, OperationKind};
 pub use self::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus};
-use self::event::Event;
+pub use self::handle::JobManagerHandle;
 use self::handle::SharedServices;
-pub use self::handle::{JobManagerHandle, Submitted};
-use self::main_thread::MainThread;
+pub(crate) use self::leader::dispatcher::operations::{Operation, OperationKind};
+use self::leader::event::Event;
+use self::leader::main_thread::MainThread;
 use self::periodic_task::PeriodicTasks;
-pub use self::table_status::{TableReport, TableStatus};
-use self::table_supervisor::TableSupervisor;
+pub use self::submission::claims::name_conflict_reason;
+pub use self::submission::submit::Submitted;
+pub use self::tables::status::{TableReport, TableStatus};
+use self::tables::supervisor::TableSupervisor;
 use crate::cluster_key::ClusterKey;
 use crate::gc;
 use crate::job_files::ChunkStore;
@@ -246,7 +179,7 @@ impl JobManager {
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
 
         let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
-        let on_hello = event::on_hello(leader_epoch.clone(), events.clone(), key);
+        let on_hello = leader::event::on_hello(leader_epoch.clone(), events.clone(), key);
         let base = options.layout.base();
         let (server, in_process_server, rpc_address) = if options.bind.is_empty() {
             (None, Some(InProcessServer::start(id.clone(), base, on_hello)), id.clone())
@@ -268,7 +201,7 @@ impl JobManager {
         };
         let details =
             serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION });
-        let zookeeper_watches = watches::follow(&cluster, candidate, details, events.clone())?;
+        let zookeeper_watches = leader::watches::follow(&cluster, candidate, details, events.clone())?;
         let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
         let start_message = format!(
             "streamkeeper {}, RPC on {rpc_address}, REST API on {}",
@@ -317,28 +250,28 @@ impl JobManager {
             INTENT_CHECK_INTERVAL,
             JobManagerHandle::supervise_backfills,
         )?;
-        let mut releaser = slot_releases::SlotReleaser::default();
+        let mut releaser = changes::slot_releases::SlotReleaser::default();
         periodic_tasks.start("cannot drop a replication slot yet", INTENT_CHECK_INTERVAL, move |handle| {
             releaser.check(handle)
         })?;
-        let mut pipelines = pipelines::PipelineSupervisor::default();
+        let mut pipelines = pipelines::supervisor::PipelineSupervisor::default();
         periodic_tasks.start("cannot supervise a pipeline", INTENT_CHECK_INTERVAL, move |handle| {
             pipelines.check(handle)
         })?;
-        let mut readers = shared_readers::ReaderSupervisor::default();
+        let mut readers = tables::shared_readers::ReaderSupervisor::default();
         periodic_tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
             readers.check(handle)
         })?;
-        let mut outages = table_outages::OutageMonitor::default();
+        let mut outages = tables::outages::OutageMonitor::default();
         periodic_tasks.start(
             "cannot mark a table as stale",
-            table_outages::CHECK_INTERVAL,
+            tables::outages::CHECK_INTERVAL,
             move |handle| outages.check(handle),
         )?;
-        let mut queries = orphaned_queries::OrphanedQueries::default();
+        let mut queries = leader::orphaned_queries::OrphanedQueries::default();
         periodic_tasks.start(
             "cannot cancel an orphaned query",
-            orphaned_queries::CHECK_INTERVAL,
+            leader::orphaned_queries::CHECK_INTERVAL,
             move |handle| queries.check(handle),
         )?;
         let mut supervisor = TableSupervisor::default();
@@ -348,7 +281,7 @@ impl JobManager {
             move |handle| supervisor.check(handle),
         )?;
 
-        let main_thread_options = main_thread::MainThreadOptions {
+        let main_thread_options = leader::main_thread::MainThreadOptions {
             id,
             rpc_address,
             cluster: options.layout.base().to_owned(),
@@ -357,7 +290,7 @@ impl JobManager {
             checkpoint_directory: options.checkpoint_directory,
             stabilization: options.stabilization,
             placement,
-            services: Arc::new(services::SystemServices),
+            services: Arc::new(leader::services::SystemServices),
             journal,
         };
         let main =

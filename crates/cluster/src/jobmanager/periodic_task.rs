@@ -6,8 +6,8 @@ use std::time::Duration;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_diagnostics::warn;
 
-use super::event::LeaderEpoch;
 use super::handle::JobManagerHandle;
+use super::leader::event::LeaderEpoch;
 
 /// The periodic tasks of a JobManager. Dropping it stops them.
 pub(super) struct PeriodicTasks {

@@ -13,7 +13,7 @@ use super::bodies::job_details::{
 };
 use super::jobs::saturating_i64;
 use super::upgrade;
-use crate::jobmanager::pipeline_status::source_tables;
+use crate::jobmanager::pipelines::status::source_tables;
 use crate::jobmanager::view::{
     CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, SubtaskView, VertexView,
 };

@@ -8,7 +8,7 @@ use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::bodies::job_details::SourceTable;
 use super::job_details::source_table;
 use super::scripts::console;
-use crate::jobmanager::pipeline_status::source_tables;
+use crate::jobmanager::pipelines::status::source_tables;
 use crate::jobmanager::view::JobView;
 use crate::lineage::{Flow, FlowRelation};
 use crate::tables::{is_materialized, plain};

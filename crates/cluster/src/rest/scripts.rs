@@ -14,7 +14,7 @@ use streamkeeper_zookeeper::block_on;
 use super::api::{ApiState, Reply, RestError, RestRequest, parse_choice};
 use super::bodies::jobs::{JobSql, SlotLocation};
 use crate::console::{Row, ScriptError, ScriptOptions, SqlConsole};
-use crate::jobmanager::pipelines::is_pipeline;
+use crate::jobmanager::pipelines::supervisor::is_pipeline;
 
 /// The route that redacts a script. It changes nothing, so it is neither journaled nor audited.
 pub(super) const REDACT_PATH: &str = "/v1/streamkeeper/redact";

@@ -11,7 +11,7 @@
 //! - `remote`: the client for a shard in another process; `serve`: the server side; `wire`: their protocol,
 //!   on the data exchange port
 //!
-//! `jobmanager/tables.rs` starts and stops the job when the catalog changes.
+//! `jobmanager/tables/catalog_changes.rs` starts and stops the job when the catalog changes.
 
 pub(crate) mod directory;
 mod documents;

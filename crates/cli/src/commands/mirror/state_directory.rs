@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use streamkeeper_cluster::jobmanager::abandoned;
+use streamkeeper_cluster::jobmanager::pipelines::abandoned;
 use streamkeeper_dataflow::checkpoint::undo_log::prune_archive;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;

@@ -9,8 +9,8 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
 use streamkeeper_queryable::{Directory, ExpectedSchema, TableName};
 
-use crate::jobmanager::dispatcher::operations::OperationKind;
 use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::leader::dispatcher::operations::OperationKind;
 
 /// The transaction that holds a table's lock may wait for one of ours, so all are released after this time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

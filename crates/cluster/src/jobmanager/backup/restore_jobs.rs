@@ -20,7 +20,7 @@ use super::manifest::{SavedJob, chunks_directory};
 use crate::job_files::files_of;
 use crate::jobmanager::documents::retained_spec::{CLAIM_MODE_KEY, for_rerun};
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::jobmanager::names::RESNAPSHOT_KEY;
+use crate::jobmanager::submission::names::RESNAPSHOT_KEY;
 use crate::plan_version::clear_decisions;
 use crate::planner::{PlanError, ReplicationSlot};
 use crate::rest::bodies::backup::{RestoreOutcome, RestoreRequest, RestoredJob};

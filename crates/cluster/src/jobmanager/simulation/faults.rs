@@ -1,8 +1,8 @@
 //! Fault injection for the simulation.
 
 use super::world::Simulation;
-use crate::jobmanager::dispatcher;
-use crate::jobmanager::event::Event;
+use crate::jobmanager::leader::dispatcher;
+use crate::jobmanager::leader::event::Event;
 
 impl Simulation {
     /// Lets ZooKeeper or a leader detect dead processes.

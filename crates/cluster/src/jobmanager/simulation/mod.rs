@@ -1,7 +1,7 @@
 //! A deterministic, single-threaded simulation of the control plane: JobManagers, TaskManagers and the
 //! network, with faults chosen by a seed.
 //!
-//! These parts are real: the leader's thread ([`MainThread`](super::main_thread::MainThread)) with everything
+//! These parts are real: the leader's thread ([`MainThread`](super::leader::main_thread::MainThread)) with everything
 //! below it (dispatcher, slots, placement, documents), the job masters with their checkpoint coordinators,
 //! the writes to checkpoint storage, and the TaskManager's leader tracking
 //! ([`LeaderLink`](crate::taskmanager::link::LeaderLink)). These are modelled: ZooKeeper and the election

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::base::time::Clock;
 use super::wire::SimulatedConnection;
 use super::worker::SLOTS;
 use super::world::Simulation;
-use crate::jobmanager::event::Event;
+use crate::jobmanager::leader::event::Event;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader};
 use crate::taskmanager::link;

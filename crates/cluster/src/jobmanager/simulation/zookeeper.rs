@@ -23,13 +23,13 @@ use streamkeeper_dataflow::job::master::stepped::committables;
 
 use super::job::{SimulatedJob, Transaction, version_of};
 use super::storages::Storages;
-use crate::jobmanager::backfill::record::BackfillRecord;
+use crate::jobmanager::changes::backfill::record::BackfillRecord;
+use crate::jobmanager::changes::slot_releases::steps::SlotRelease;
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::jobmanager::documents::desired::{
     UpgradeRequest, parallelism, with_parallelism, with_upgrade_request, with_vertex_bounds,
 };
-use crate::jobmanager::leader_store::{LeaderStore, StoreError};
-use crate::jobmanager::slot_releases::steps::SlotRelease;
+use crate::jobmanager::leader::store::{LeaderStore, StoreError};
 
 /// The panic payload that aborts a deposed leader's write. A real write would block until the process learns
 /// that it was deposed.

@@ -45,7 +45,7 @@ use super::documents;
 use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use super::documents::expiry;
-pub use super::job::execution::ExecutionState;
+pub use super::leader::job::execution::ExecutionState;
 use crate::lineage::Flow;
 use crate::plan_version::generations;
 use crate::tables::TableMarker;

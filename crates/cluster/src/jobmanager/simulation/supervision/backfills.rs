@@ -14,19 +14,21 @@ use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use super::oracle::is_caught_up;
 use super::session::{Session, compare_and_set};
 use super::versions::{Defect, TARGET, backfilled_version, defect_of, slots_of};
-use crate::jobmanager::backfill::gate::Verdict;
-use crate::jobmanager::backfill::observation::{Observation, has_recovered, observe_shadow, observe_target};
-use crate::jobmanager::backfill::phases::{Outcome, Phase, Shadow, Step};
-use crate::jobmanager::backfill::record::BackfillRecord;
-use crate::jobmanager::backfill::transitions::{
+use crate::jobmanager::changes::backfill::gate::Verdict;
+use crate::jobmanager::changes::backfill::observation::{
+    Observation, has_recovered, observe_shadow, observe_target,
+};
+use crate::jobmanager::changes::backfill::phases::{Outcome, Phase, Shadow, Step};
+use crate::jobmanager::changes::backfill::record::BackfillRecord;
+use crate::jobmanager::changes::backfill::transitions::{
     Retention, choose_step, next_record, orphaned_shadows, retention, starts_repair, unused_slots,
 };
+use crate::jobmanager::changes::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeRequest, cancel_request, last_upgrade};
 use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::documents::successors::live_successor;
 use crate::jobmanager::documents::{current_spec, shadow_checkpoint};
 use crate::jobmanager::simulation::job::version_of;
-use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 
 fn invalid(record: &BackfillRecord, reason: &str) -> Error {
     Error::invalid_job(record.request.spec.name.clone(), reason.to_owned())

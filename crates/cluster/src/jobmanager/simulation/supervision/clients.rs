@@ -1,4 +1,4 @@
-//! The requests of clients, with the reads and writes of `backfill/requests.rs` and `tables.rs`.
+//! The requests of clients, with the reads and writes of `backfill/requests.rs` and `tables/catalog_changes.rs`.
 
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Versioned;
@@ -12,12 +12,12 @@ use super::oracle::details_of;
 use super::session::Session;
 use super::tables::DATABASE;
 use super::versions::{Defect, reduced_version, rereading_version, slots_of};
-use crate::jobmanager::backfill::phases::{Outcome, Phase};
-use crate::jobmanager::backfill::record::BackfillRecord;
-use crate::jobmanager::dispatcher;
+use crate::jobmanager::changes::backfill::phases::{Outcome, Phase};
+use crate::jobmanager::changes::backfill::record::BackfillRecord;
+use crate::jobmanager::changes::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::documents::desired::{cancel_request, with_parallelism};
-use crate::jobmanager::event::Event;
-use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
+use crate::jobmanager::leader::dispatcher;
+use crate::jobmanager::leader::event::Event;
 use crate::plan_version::generations;
 use crate::tables::{Replacement, TableDetails, table_path};
 

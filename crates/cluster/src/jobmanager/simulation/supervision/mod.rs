@@ -29,7 +29,7 @@ use self::clients::Request;
 use self::session::{Environment, Session};
 use super::maintenance::for_each_seed;
 use super::world::Simulation;
-use crate::jobmanager::event::Event;
+use crate::jobmanager::leader::event::Event;
 
 /// The number of steps with faults and requests.
 const FAULTY_STEPS: usize = 24_000;

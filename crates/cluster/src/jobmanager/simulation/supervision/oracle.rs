@@ -25,7 +25,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 
 use super::versions::{Defect, TARGET, defect_of, slots_of};
-use crate::jobmanager::backfill::phases::{Outcome, Phase};
+use crate::jobmanager::changes::backfill::phases::{Outcome, Phase};
 use crate::jobmanager::documents::desired::last_upgrade;
 use crate::jobmanager::documents::{RecoveredJob, current_spec};
 use crate::jobmanager::simulation::zookeeper::ZooKeeper;

@@ -25,7 +25,7 @@ use super::oracle::Oracle;
 use super::versions::rereading_version;
 use crate::jobmanager::documents::current_spec;
 use crate::jobmanager::documents::desired::{UpgradeRequest, last_upgrade};
-use crate::jobmanager::event::Event;
+use crate::jobmanager::leader::event::Event;
 use crate::jobmanager::simulation::job::CommitLedger;
 use crate::jobmanager::simulation::world::Simulation;
 use crate::jobmanager::simulation::zookeeper::ZooKeeper;

@@ -1,4 +1,4 @@
-//! The shell of the slot supervisor, as in `slot_releases.rs` and `table_sources.rs`.
+//! The shell of the slot supervisor, as in `slot_releases.rs` and `tables/sources.rs`.
 
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::Versioned;
@@ -8,8 +8,8 @@ use streamkeeper_queryable::TableName;
 
 use super::session::{Session, compare_and_set};
 use super::versions::slots_of;
-use crate::jobmanager::slot_releases::ReleaseCondition;
-use crate::jobmanager::slot_releases::steps::{
+use crate::jobmanager::changes::slot_releases::ReleaseCondition;
+use crate::jobmanager::changes::slot_releases::steps::{
     RetirementFacts, SlotRelease, Step, check_condition, check_readers,
 };
 use crate::planner::ReplicationSlot;

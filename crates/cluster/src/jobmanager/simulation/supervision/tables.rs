@@ -1,4 +1,5 @@
-//! The shell of the table supervisor, as in `table_supervisor.rs`, `backfill/tables.rs` and `tables.rs`.
+//! The shell of the table supervisor, as in `tables/supervisor.rs`, `tables/catalog_changes.rs` and
+//! `backfill/tables.rs`.
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
@@ -10,13 +11,15 @@ use streamkeeper_queryable::TableName;
 use super::backfills::upgrade_request;
 use super::oracle::{details_of, is_caught_up};
 use super::session::{Session, compare_and_set};
-use crate::jobmanager::backfill::phases::{Shadow, Target};
-use crate::jobmanager::backfill::promotion::{abandoned_details, observe_promotion, promoted_details};
-use crate::jobmanager::backfill::record::BackfillRecord;
+use crate::jobmanager::changes::backfill::phases::{Shadow, Target};
+use crate::jobmanager::changes::backfill::promotion::{
+    abandoned_details, observe_promotion, promoted_details,
+};
+use crate::jobmanager::changes::backfill::record::BackfillRecord;
 use crate::jobmanager::documents::desired::cancel_request;
 use crate::jobmanager::documents::retained_spec::for_rerun;
 use crate::jobmanager::documents::{current_spec, restore_point};
-use crate::jobmanager::table_supervisor::steps::{
+use crate::jobmanager::tables::supervisor::steps::{
     Step, TableEntry, frozen_details, next_step, orphaned_jobs, references, replaced_jobs, table_change,
 };
 use crate::tables::{Replacement, TableDetails, table_path};
