@@ -11,7 +11,7 @@ select = CHANGED["select"]
 def test_connector_selects_its_own_tests():
     selection = select(["crates/connectors/src/kafka/mod.rs"])
     assert selection.steps == {"fmt", "clippy", "test", "system"}
-    assert selection.packages == {"streamkeeper-connectors"}
+    assert selection.packages == {"streamkeeper-connectors", "streamkeeper-test-imports"}
     assert "tests/connectors/test_kafka.py" in selection.tests
     assert not any("iceberg" in path for path in selection.tests)
 
