@@ -108,6 +108,13 @@ def test_the_standard_sqllogictest_runner(host):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_a_table_that_mentions_a_connector_stores_rows(db):
+    db.execute("CREATE TABLE cables (id int, kind text DEFAULT 'connector')")
+    db.execute("INSERT INTO cables (id) VALUES (1)")
+    assert db.execute("SELECT * FROM cables").fetchall() == [(1, "connector")]
+    db.execute("DROP TABLE cables")
+
+
 def test_transactions_are_honoured_or_rejected_by_name(host, db):
     db.execute("CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int)")
     with connect(host.url("jm1"), autocommit=False) as first, connect(host.url("jm0"), autocommit=False) as second:

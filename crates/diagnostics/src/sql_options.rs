@@ -77,6 +77,11 @@ struct OptionLiteral {
     range: Range<usize>,
 }
 
+/// Whether a text has `'name' = '…'` outside of its comments and string literals.
+pub fn sets_option(sql: &str, name: &str) -> bool {
+    option_lists(sql).iter().flat_map(|(_, list)| list).any(|option| option.name == name)
+}
+
 /// Replaces each secret with the result of `change`, unless that is `None`. Secrets are the values that
 /// `is_secret` selects, and the [secret parts](with_secret_parts) of other values.
 pub fn map_secrets(sql: &str, is_secret: SecretRule<'_>, change: &dyn Fn(&str) -> Option<String>) -> String {
@@ -234,6 +239,16 @@ mod tests {
         let is_secret = |list: &OptionList, name: &str| name == "a" && list.values.contains_key("b");
         let sql = "WITH ('a' /* c */ = 'it''s', -- d\n 'b' = '1') /*+ OPTIONS('a' = '2') */ WHERE 'a' = '3' OR 'b' = ''";
         assert_eq!(redacted(sql, &is_secret), sql.replace("it''s", HIDDEN));
+    }
+
+    #[test]
+    fn mention_of_an_option_does_not_set_it() {
+        assert!(sets_option("CREATE TABLE t (a INT) WITH ('b' = '1', 'a'='2')", "a"));
+        for mention in
+            ["DEFAULT 'a'", "COMMENT '''a'' = ''1'''", "-- 'a' = '1'", "`'a' = '1'`", "WITH ('b' = 'a')"]
+        {
+            assert!(!sets_option(&format!("CREATE TABLE t {mention}"), "a"), "{mention}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use streamkeeper_coordination::jobs::{Job, JobDetails, JobKind, JobRole, JobSpec
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_diagnostics::CodedError;
+use streamkeeper_diagnostics::sql_options::sets_option;
 use streamkeeper_queryable::writes::TableHost;
 use streamkeeper_queryable::{Directory, TableName};
 
@@ -38,8 +39,8 @@ const SETTINGS: [(&str, &str); 10] = [
 
 /// Whether an object is a plain table: a non-materialized table that has a job or no `connector` option.
 pub fn is_plain(object: &CatalogObject) -> bool {
-    let may_store_rows = job_of(object).is_some() || !object.statement.contains("'connector'");
-    object.kind == ObjectKind::Table && !is_materialized(object) && may_store_rows
+    let may_store_rows = || job_of(object).is_some() || !sets_option(&object.statement, "connector");
+    object.kind == ObjectKind::Table && !is_materialized(object) && may_store_rows()
 }
 
 /// Builds the spec of a plain table's job, which restores from `restore_path` if one is given.

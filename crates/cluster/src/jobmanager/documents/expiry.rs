@@ -7,6 +7,7 @@
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobResult, JobSpec};
 use streamkeeper_dataflow::config::{RETENTION, RETENTION_AFTER_CANCEL};
+use streamkeeper_diagnostics::sql_options::sets_option;
 
 use crate::spec_details::duration_setting;
 
@@ -17,7 +18,7 @@ const EXPIRY_KEY: &str = "checkpoints_expire_ms";
 pub(crate) fn grace_period_ms(spec: &JobSpec) -> u64 {
     // A spec from a REST client can have SET statements.
     let has_policy = spec.configuration.contains_key(RETENTION)
-        || spec.statements.iter().any(|text| text.contains(RETENTION));
+        || spec.statements.iter().any(|text| sets_option(text, RETENTION));
     if has_policy {
         return 0;
     }

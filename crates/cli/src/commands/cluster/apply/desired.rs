@@ -10,6 +10,7 @@ use streamkeeper_cluster::job_files::set_files;
 use streamkeeper_coordination::catalog::{Change, ObjectName};
 use streamkeeper_coordination::jobs::{JobFile, JobSpec};
 use streamkeeper_diagnostics::secret::hidden;
+use streamkeeper_diagnostics::sql_options::sets_option;
 use streamkeeper_node::sql::catalog::LoadedCatalog;
 use streamkeeper_node::sql::job_files::{collect, set_script_directory, uses_files};
 use streamkeeper_node::sql::job_spec;
@@ -264,10 +265,10 @@ impl ObjectPlanner<'_> {
         let catalog = self.session.catalog();
         let stored = catalog.definition(path);
         let was_materialized = catalog.is_materialized(path);
-        // The text rules out most definitions without parsing them.
+        // The options rule out most definitions without parsing them.
         let may_be_plain = stored
             .as_ref()
-            .is_some_and(|stored| !stored.is_view && !stored.statement.contains("'connector' = '"));
+            .is_some_and(|stored| !stored.is_view && !sets_option(&stored.statement, "connector"));
         let plain_table = match (!was_materialized && may_be_plain).then(|| catalog.object(path)).flatten() {
             Some(CatalogObject::Table(table)) if table.is_plain() => Some(table),
             _ => None,
