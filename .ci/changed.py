@@ -52,6 +52,7 @@ SYSTEM_TESTS = {
     "postgres/": "interop/test_postgres_* interop/test_dbt_postgres.py interop/test_sqlalchemy.py cluster/test_plain_* cluster/test_prepared_reads.py "
                  "cluster/test_subscriptions.py",
     "sql": "sql",
+    "start/": "cluster sql",
     "bench/": "",
     "datastream/": "",
     "derive/": "",
