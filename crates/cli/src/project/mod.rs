@@ -134,7 +134,7 @@ pub(crate) struct Object {
 
 /// The definition of an object.
 pub(crate) enum Content {
-    Sql(SqlObject),
+    Sql(Box<SqlObject>),
     Mirror(Box<Pipeline>),
     Document(Document),
 }

@@ -106,8 +106,14 @@ pub(super) fn parse(
                     }
 
                     let (script, context) = (script.clone(), context.clone());
-                    let content =
-                        Content::Sql(SqlObject { script, position, variant, context, name_position, path });
+                    let content = Content::Sql(Box::new(SqlObject {
+                        script,
+                        position,
+                        variant,
+                        context,
+                        name_position,
+                        path,
+                    }));
                     let file = file.name.clone();
                     objects.push(Object { kind, name, file, line: *line, inputs: Vec::new(), content });
                 }

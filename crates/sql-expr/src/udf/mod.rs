@@ -1,7 +1,7 @@
 //! User-defined functions, registered through the API or with CREATE FUNCTION.
 //!
 //! - [`UserFunctions`]: a session's UDFs, by name; [`UserFunction`]: one UDF
-//! - [`closure`]: Rust closures as UDFs; `built_in`: PostgreSQL's aggregates that are planned as UDFs
+//! - [`closure`]: Rust closures as UDFs
 //! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
 //! - `task`: the life cycle of their instances within a task
 //! - `registry`: CREATE FUNCTION and ADD JAR; `legacy`: name resolution in older jobs

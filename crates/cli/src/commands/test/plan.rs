@@ -75,7 +75,7 @@ pub(super) fn plan(
 
 fn sql_objects(project: &Project) -> impl Iterator<Item = (&Object, &SqlObject)> {
     project.objects.iter().filter_map(|object| match &object.content {
-        Content::Sql(sql) => Some((object, sql)),
+        Content::Sql(sql) => Some((object, &**sql)),
         _ => None,
     })
 }
@@ -128,7 +128,7 @@ impl Planner<'_> {
             };
             if is_expected || is_needed[position] {
                 object.inputs.iter().for_each(|input| is_needed[*input] = true);
-                needed.push((object, sql));
+                needed.push((object, &**sql));
             }
         }
         needed.reverse();

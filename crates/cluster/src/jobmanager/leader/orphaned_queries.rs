@@ -28,7 +28,7 @@ impl OrphanedQueries {
         });
         let fetched_elsewhere = Vec::from_iter(wanted.filter_map(|(id, job)| {
             let client = job.spec.as_ref()?.value.details.fetched_by.as_deref()?;
-            Some((id.parse::<JobId>().ok()?, client)).filter(|_| client != handle.id())
+            (client != handle.id()).then_some((id.parse::<JobId>().ok()?, client))
         }));
         if fetched_elsewhere.is_empty() {
             return Ok(());

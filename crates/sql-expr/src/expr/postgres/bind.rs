@@ -223,7 +223,7 @@ impl Expressions<'_> {
             }
             Ast::Extract { field, expr, .. } => {
                 let unit = field.to_string().replace(['\'', '"'], "");
-                Unit::named(&unit).map_err(|error| invalid(error))?;
+                Unit::named(&unit).map_err(invalid)?;
                 call("extract", vec![literal_string(&unit), self.bind(expr)?], ctx)?
             }
             Ast::Floor { expr, field } if has_no_unit(field) => self.bind_call("floor", [&**expr])?,
@@ -337,9 +337,9 @@ impl Expressions<'_> {
             unit => input::interval(text, unit),
         };
 
-        let unit = Unit::named(&name).map_err(|error| invalid(error))?;
+        let unit = Unit::named(&name).map_err(invalid)?;
         let value = parse(unit).and_then(|value| Output::finish(vec![Some(value)], &data_type));
-        let value = literal(value.map_err(|error| invalid(error))?, data_type.clone());
+        let value = literal(value.map_err(invalid)?, data_type.clone());
 
         if matches!(unit, Unit::Second | Unit::Week) {
             return Ok(value);

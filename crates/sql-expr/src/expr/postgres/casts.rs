@@ -53,7 +53,7 @@ pub(super) fn convert_argument(args: &Args<'_>) -> Result<ArrayRef> {
 /// Evaluates a constant expression to an array of length 1.
 pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<ArrayRef, SqlError> {
     let row = unnamed_batch(Vec::new(), 1).map_err(|error| invalid(error.to_string()))?;
-    let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(|error| invalid(error))?;
+    let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(invalid)?;
     Ok(Arc::clone(value.array()))
 }
 
@@ -177,7 +177,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         return cast_to(flink_call(clock, vec![])?, target, ctx);
     }
 
-    let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error))?;
+    let kind = result_kind(&expr, target, ctx.time_zone).map_err(invalid)?;
     let to = DataType { kind, nullable: expr.data_type().nullable };
     if cast_uses_zone(kind_of(&expr), &to.kind) {
         ctx.record_zone_use();
@@ -210,7 +210,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         // Build an empty array directly, because a ROW element type has no cast from text.
         _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
-            Ok(literal(empty_list(&to).map_err(|error| invalid(error))?, to))
+            Ok(literal(empty_list(&to).map_err(invalid)?, to))
         }
         _ if is_record_to_text(kind_of(&expr), &to.kind) && has_corrections(ctx) => {
             Ok(typed_call(CAST, vec![expr], to))

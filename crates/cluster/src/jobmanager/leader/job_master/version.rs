@@ -140,7 +140,7 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
     }
     let Some(manifest) = latest_manifest(context, recovered) else { return };
 
-    let record = plan_version::infer_unversioned_plan(&*context.planner, spec, &manifest);
+    let record = plan_version::infer_unversioned_plan(&context.planner, spec, &manifest);
     if record != plan_record(spec) {
         plan_version::store(spec, &record);
     }
@@ -333,7 +333,7 @@ fn prepare_checkpoint(
         Ok(context.planner.take_plan(&current)?.graph)
     };
     if shadow.is_some() {
-        let version = BackfillVersion { planner: &*context.planner, spec, graph };
+        let version = BackfillVersion { planner: &context.planner, spec, graph };
         plan_current()
             .and_then(|current| version.check_takeover(&current, &storage, checkpoint))
             .map_err(SwitchError::Rejected)?;
