@@ -157,8 +157,9 @@ def test_undeclared_options_of_hints_and_catalogs_are_secrets(cluster):
     catalog = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'lake', 's3.vendor.pin' = '{MARKER}');"
     shown = cluster.sql(f"{catalog} SHOW CREATE CATALOG lake; DESCRIBE CATALOG EXTENDED lake; CREATE DATABASE lake.d; CREATE TABLE lake.d.t (n INT)")
     assert shown.count("hadoop") == 2
-    for query in [hinted, "SELECT n FROM v"]:
-        job = json.loads(cluster.sql(f"{catalog} INSERT INTO lake.d.t {query}", "--detached", "--json").splitlines()[0])["jobid"]
+    for name, query in ("direct", hinted), ("through the view", "SELECT n FROM v"):
+        script = f"{catalog} SET 'pipeline.name' = '{name}'; INSERT INTO lake.d.t {query}"
+        job = json.loads(cluster.sql(script, "--detached", "--json").splitlines()[0])["jobid"]
         cluster.run("info", job, "-m", cluster.rest)
         cluster.get(f"/jobs/{job}/plan")
         cluster.get(f"/v1/streamkeeper/jobs/{job}")
