@@ -35,6 +35,7 @@ fn datastream_build_excludes_sql_connectors_and_the_keeper() {
             "kerberos",
             "net",
             "node",
+            "start",
             "text"
         ]
     );
