@@ -29,7 +29,7 @@ fn older_cluster_is_upgraded_only_after_its_processes_have_left() {
             old.zookeeper().create(&member, Vec::new(), CreateMode::Ephemeral).await.unwrap();
             let opened = Cluster::open(connect(address).await, Layout::default()).await;
             assert!(matches!(opened, Err(Error::OlderProcessesRunning { count: 1 })), "{opened:?}");
-            assert_eq!(stored_metadata(&old).await["v"], 1);
+            assert_eq!(stored_metadata(&old).await["v"], 2);
 
             old.zookeeper().delete(&member, None).await.unwrap();
             tokio::join!(cluster(address), cluster(address));
