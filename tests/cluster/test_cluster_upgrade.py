@@ -262,5 +262,5 @@ def test_processes_of_different_releases_never_share_a_cluster(binary, directory
     cluster.start_with(binary, "jm0", "tm0")
     cluster.wait_for_processes()
 
-    start_outsiders(PREVIOUS, "its format has version 2; this build reads version 1")
+    start_outsiders(PREVIOUS, "a later release has upgraded the cluster to layout version 3")
     cluster.check_exact_results(binary)

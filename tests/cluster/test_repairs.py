@@ -686,7 +686,7 @@ def test_remedy_of_expired_iceberg_snapshots_works(new_job, binary, directory):
 
     oldest = re.search(r"and snapshot (\d+)", error)[1]
     job.edit("'streaming'", f"'start-snapshot-id' = '{oldest}', 'streaming'")
-    job.run()
+    job.run("--start-over")
     execute("INSERT INTO lake.db.t VALUES (4, 'd')")
     job.await_rows({1: "a", 4: "d"})
 
