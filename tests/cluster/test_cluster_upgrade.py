@@ -251,7 +251,8 @@ def test_processes_of_different_releases_never_share_a_cluster(binary, directory
             cluster.stop(name)
             cluster.start_with(release, name)
             cluster.wait_for_log(name, reason)
-        check_progress(binary, cluster.addresses[0], cluster.workload)
+        client = PREVIOUS if release == binary else binary
+        check_progress(client, cluster.addresses[0], cluster.workload)
         assert get(cluster.addresses[0], "/overview")["taskmanagers"] == 1
         assert reason in get(cluster.addresses[1], "/v1/streamkeeper/leader")["problem"]
 

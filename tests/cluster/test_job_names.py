@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import shutil
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -149,6 +150,19 @@ def test_ended_job_is_continued_as_the_refusal_says(host, ending, remedy, is_nam
     successor = submit(host, script)
     assert successor["already"]
     command(host, "stop", successor["jobid"], "--drain", "-p", f"{host.directory}/savepoints")
+    command(host, "cancel", submit(host, script)["jobid"])
+
+
+def test_job_whose_checkpoints_are_deleted_has_no_claim(host):
+    host.add_file("deleted", "1", [{"n": 1}])
+    checkpoints = f"{host.directory}/deleted-checkpoints"
+    script = f"SET 'execution.checkpointing.dir' = '{checkpoints}';" + unnamed_script(host, "deleted")
+    job = submit(host, script)["jobid"]
+    feed(host, "deleted", 2)
+    command(host, "cancel", job)
+    assert "--start-over" in refusal(host, "run", "--detached", "-e", script)
+
+    shutil.rmtree(checkpoints)
     command(host, "cancel", submit(host, script)["jobid"])
 
 

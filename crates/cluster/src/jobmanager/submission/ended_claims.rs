@@ -41,19 +41,22 @@ impl EndedJob {
         let is_stopped = savepoint.is_some();
         let state = match savepoint {
             Some(savepoint) => {
-                let is_deleted =
-                    disk::try_is_file(&savepoint.path.join(MANIFEST_FILE)).is_ok_and(|exists| !exists);
-                (!savepoint.is_drained && !is_deleted).then_some(savepoint.path)
+                (!savepoint.is_drained && !is_deleted(&savepoint.path)).then_some(savepoint.path)
             }
             None if result.state == JobState::Finished => return None,
             None if result.checkpoint.latest().is_some() || expiry::load(result).is_some() => {
-                restore_point(documents, now_ms()).map(|point| point.path())
+                restore_point(documents, now_ms()).map(|point| point.path()).filter(|path| !is_deleted(path))
             }
             // A job without a checkpoint of its own resumes from the state that it has restored.
             None => Some(spec.as_ref()?.configuration.get(RECOVERY_PATH)?.into()),
         };
         Some(Self { id, ended_ms: result.ended_ms, state, is_stopped, spec })
     }
+}
+
+/// Whether a checkpoint or savepoint is known to be gone. Storage that does not respond may still have it.
+fn is_deleted(path: &Path) -> bool {
+    disk::try_is_file(&path.join(MANIFEST_FILE)).is_ok_and(|exists| !exists)
 }
 
 /// Whether the state at `path` shows that its job has written none of the `sinks`. This needs no plan, which may be
