@@ -21,6 +21,7 @@ use streamkeeper_connectors::resolution::{assume_legacy_capabilities, resolve};
 use streamkeeper_connectors::table::create_source;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -179,6 +180,7 @@ impl Fixture {
         let config = JobConfig {
             name: job.name,
             chain_id,
+            writer: Writer::default(),
             config: Arc::default(),
             allow_non_restored_state: false,
             checkpointing: CoordinatorConfig {

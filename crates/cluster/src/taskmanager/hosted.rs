@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::ids::{Subtask, TaskId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::time::SystemClock;
@@ -106,6 +107,7 @@ impl HostedJob {
             job: job.0,
             chain_id: open.chain_id.clone(),
             worker,
+            lease: Lease::permanent(),
             storage: Arc::new(storage),
             network,
             channel_capacity_bytes: config.channel_capacity_bytes,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::bad_rows::BadRows;
 use super::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::fencing::{FencingToken, Lease};
 use crate::base::ids::CheckpointId;
 use crate::base::time::{Clock, ManualClock, Timestamp};
 use crate::data::key_group::{DEFAULT_MAX_PARALLELISM, KeptKeyGroups, range_of};
@@ -85,6 +86,10 @@ pub struct OperatorContext {
     /// The id of the checkpoint chain, which a run shares with all its restores. It is generated when a job
     /// starts without a checkpoint, and is stored in each checkpoint.
     pub lineage: String,
+    /// The token by which an external system can reject this attempt once it has been replaced.
+    pub token: FencingToken,
+    /// The lease of this process.
+    pub lease: Lease,
     /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,
     /// The processing-time clock.
@@ -117,6 +122,8 @@ impl OperatorContext {
             kept: 0..0,
             attempt: 0,
             lineage: "0".repeat(32),
+            token: FencingToken { writer: "0".repeat(32), ..FencingToken::default() },
+            lease: Lease::permanent(),
             config: Arc::default(),
             clock: Arc::new(ManualClock::new(0)),
             memory: StateMemory::of_process(),

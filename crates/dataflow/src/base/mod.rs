@@ -2,6 +2,7 @@
 //!
 //! - [`ids`], [`job_id`], [`random`]: identifiers
 //! - [`error`], [`refusal`]: failures; [`notice`]: non-fatal warnings from a job to its user; [`fault`]: fault injection
+//! - [`fencing`]: the tokens and leases that stop a replaced task
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
@@ -9,6 +10,7 @@
 
 pub mod error;
 pub mod fault;
+pub mod fencing;
 pub mod ids;
 pub mod job_id;
 pub mod monotonic;

@@ -235,6 +235,8 @@ impl ExecutorLoop {
                 parallelism: vertex.parallelism,
                 max_parallelism: graph.max_parallelism,
                 chain_id: self.setup.chain_id.clone(),
+                token: deployment.writer.token(id.attempt, deployment.oldest_attempt),
+                lease: self.setup.lease.clone(),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),

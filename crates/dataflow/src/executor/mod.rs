@@ -57,6 +57,7 @@ use self::snapshots::Snapshots;
 use self::stall_reports::StallReports;
 use self::standby::Standby;
 use crate::base::error::{Error, OperatorError};
+use crate::base::fencing::Lease;
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
 use crate::base::notice::{Notice, Notices};
 use crate::base::time::Clock;
@@ -93,6 +94,8 @@ pub struct ExecutorSetup {
     pub chain_id: String,
     /// The worker that this process runs as.
     pub worker: Worker,
+    /// The lease of this process.
+    pub lease: Lease,
     /// The checkpoint storage, which all processes of the job share.
     pub storage: Arc<CheckpointStorage>,
     /// Channels to other processes; `None` in a job of one process.

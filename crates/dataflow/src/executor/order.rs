@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::source::Assignment;
 use crate::base::error::OperatorError;
+use crate::base::fencing::Writer;
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId, WorkerId};
 use crate::base::notice::Notice;
 use crate::base::time::Timestamp;
@@ -36,6 +37,10 @@ pub struct Worker {
 pub struct Deployment {
     /// The regions' vertices, each with its attempt.
     pub vertices: BTreeMap<VertexId, u32>,
+    /// The source of the tasks' fencing tokens.
+    pub writer: Writer,
+    /// The lowest attempt of any vertex of the job, including those of other regions.
+    pub oldest_attempt: u32,
     /// The worker of each slot: subtask `s` of every vertex runs on `slots[s]`. The length is the highest
     /// parallelism.
     pub slots: Vec<Worker>,

@@ -9,6 +9,7 @@ use super::master::MasterEvent;
 use super::workers::{LeadershipLost, Workers};
 use super::{JobConfig, JobHandle, MasterSetup, StartMode, running, start_on_thread};
 use crate::base::error::Error;
+use crate::base::fencing::Lease;
 use crate::base::ids::{CheckpointId, VertexId, WorkerId};
 use crate::base::time::SystemClock;
 use crate::checkpoint::resume::{ResumeOutcome, ResumePoint};
@@ -103,6 +104,7 @@ pub fn start(
         job: [0; 16],
         chain_id: config.chain_id.clone(),
         worker: local_worker(),
+        lease: Lease::permanent(),
         storage: storage.clone(),
         network: None,
         channel_capacity_bytes: config.channel_capacity_bytes,

@@ -39,6 +39,7 @@ pub use self::version::{
 };
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;
+use crate::base::fencing::Writer;
 use crate::base::ids::{CheckpointId, WorkerId};
 use crate::base::time::SystemClock;
 use crate::checkpoint::coordinator::CoordinatorConfig;
@@ -73,6 +74,8 @@ pub struct JobConfig {
     /// The id that a run shares with all runs restored from its checkpoints, as 32 hex digits. A restored job
     /// takes it from the checkpoint.
     pub chain_id: String,
+    /// The source of the job's fencing tokens.
+    pub writer: Writer,
     /// When to take checkpoints.
     pub checkpointing: CoordinatorConfig,
     /// The number of completed checkpoints to retain.
@@ -103,6 +106,7 @@ pub fn job_config(
     let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     JobConfig {
         name: name.to_owned(),
+        writer: Writer::starting_now(chain_id.clone()),
         chain_id,
         checkpointing: CoordinatorConfig {
             interval_ms: settings.checkpoint_interval.map(ms),

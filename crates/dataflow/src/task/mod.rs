@@ -40,6 +40,7 @@ use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::fencing::{FencingToken, Lease};
 use crate::base::ids::{CheckpointId, TaskId, VertexId};
 use crate::base::shared_file::Uploader;
 use crate::base::time::{Clock, Timestamp};
@@ -115,6 +116,8 @@ pub(crate) struct TaskSetup {
     pub(crate) parallelism: usize,
     pub(crate) max_parallelism: u16,
     pub(crate) chain_id: String,
+    pub(crate) token: FencingToken,
+    pub(crate) lease: Lease,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) memory: Arc<StateMemory>,
     pub(crate) metrics: Arc<TaskMetrics>,
@@ -243,6 +246,8 @@ impl TaskSetup {
             kept: if self.kept.1.contains(uid) { self.kept.0.clone() } else { 0..0 },
             attempt: self.id.attempt,
             lineage: self.chain_id.clone(),
+            token: self.token.clone(),
+            lease: self.lease.clone(),
             config: self.config.clone(),
             clock: self.clock.clone(),
             memory: self.memory.clone(),

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter, node};
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::Timestamp;
@@ -329,6 +330,7 @@ pub(crate) fn config(chain_id: &str, restart: RestartStrategy) -> JobConfig {
     JobConfig {
         name: "numbers".into(),
         chain_id: chain_id.into(),
+        writer: Writer::default(),
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {

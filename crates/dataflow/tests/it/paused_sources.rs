@@ -6,6 +6,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::Records;
 use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
@@ -90,6 +91,8 @@ fn paused_source_finishes_its_transaction_for_a_barrier() {
     let (executor, inbox, worker) = start_single_worker(&Arc::new(graph));
     executor.order(Order::Deploy(Deployment {
         vertices: [(0, 0)].into(),
+        writer: Writer::default(),
+        oldest_attempt: 0,
         slots: vec![worker],
         restore: None,
         config: Arc::default(),

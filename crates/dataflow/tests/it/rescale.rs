@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::data::element::{Barrier, BarrierKind};
 use streamkeeper_dataflow::executor::TaskExecutor;
 use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report};
@@ -243,6 +244,8 @@ fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
     let (executor, inbox, worker) = start_single_worker(&graph);
     executor.order(Order::Deploy(Deployment {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
+        writer: Writer::default(),
+        oldest_attempt: 0,
         slots: vec![worker.clone(), worker],
         restore: None,
         config: Arc::default(),

@@ -10,6 +10,7 @@ use arrow::buffer::Buffer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::source::Source;
 use streamkeeper_dataflow::base::error::PointerError;
+use streamkeeper_dataflow::base::fencing::{Lease, Writer};
 use streamkeeper_dataflow::base::ids::{TaskId, WorkerId};
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::base::time::SystemClock;
@@ -235,6 +236,7 @@ impl Cluster {
             job: [7; 16],
             chain_id: self.chain_id.clone(),
             worker: worker.clone(),
+            lease: Lease::permanent(),
             storage: self.storage.clone(),
             network: Some(Arc::new(self.network.clone())),
             channel_capacity_bytes: 4096,
@@ -429,6 +431,7 @@ pub(crate) fn start_single_worker(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc:
     let executor = TaskExecutor::start(ExecutorSetup {
         graph: graph.clone(),
         job: [7; 16],
+        lease: Lease::permanent(),
         storage: Arc::new(CheckpointStorage::in_memory(&chain_id).expect("in-memory storage")),
         chain_id,
         worker: worker.clone(),
@@ -462,6 +465,8 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
         .expect("the enumerator is created");
     executor.order(Order::Deploy(Deployment {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
+        writer: Writer::default(),
+        oldest_attempt: 0,
         slots: vec![worker],
         restore: None,
         config: Arc::default(),

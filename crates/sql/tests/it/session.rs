@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::path::Path;
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -41,6 +42,7 @@ pub(crate) fn start_job_on(job: PlannedJob, storage: CheckpointStorage, chain_id
     let config = JobConfig {
         name: job.name,
         chain_id,
+        writer: Writer::default(),
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {

@@ -10,6 +10,7 @@ use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connectors::registry::register;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::sink;
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -134,6 +135,7 @@ pub(super) fn run(case: &Case, destination: Destination, parallelism: usize) -> 
     let config = JobConfig {
         name: case.name.clone(),
         chain_id,
+        writer: Writer::default(),
         config: Arc::default(),
         allow_non_restored_state: false,
         checkpointing: CoordinatorConfig {

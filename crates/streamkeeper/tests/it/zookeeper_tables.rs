@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -105,6 +106,7 @@ impl Fixture {
         let config = JobConfig {
             name: job.name,
             chain_id,
+            writer: Writer::default(),
             config: Arc::default(),
             allow_non_restored_state: false,
             checkpointing: CoordinatorConfig {

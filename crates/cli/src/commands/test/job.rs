@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::ids::{VertexId, WorkerId};
 use streamkeeper_dataflow::base::time::ManualClock;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
@@ -82,6 +83,7 @@ impl SteppedJob {
             job: [0; 16],
             chain_id,
             worker: worker(),
+            lease: Lease::permanent(),
             storage: storage.clone(),
             network: None,
             channel_capacity_bytes: config.channel_capacity_bytes,

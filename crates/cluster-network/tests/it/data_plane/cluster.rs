@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
 use streamkeeper_cluster_network::in_process::{Endpoint, IoLoop, connect, disconnect};
+use streamkeeper_dataflow::base::fencing::{Lease, Writer};
 use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::time::ManualClock;
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
@@ -135,6 +136,7 @@ impl Cluster {
         let config = JobConfig {
             name: "simulated".into(),
             chain_id: CHAIN_ID.into(),
+            writer: Writer::default(),
             checkpointing: CoordinatorConfig {
                 interval_ms,
                 early_interval_ms: None,
@@ -180,6 +182,7 @@ impl Cluster {
             job: [1; 16],
             chain_id: CHAIN_ID.into(),
             worker: worker(index),
+            lease: Lease::permanent(),
             storage: self.storage.clone(),
             network: Some(endpoint.clone()),
             channel_capacity_bytes: self.config.channel_capacity_bytes,

@@ -92,6 +92,11 @@ impl Master {
         None
     }
 
+    /// The lowest attempt of any vertex. All earlier attempts have been replaced.
+    pub(super) fn oldest_attempt(&self) -> u32 {
+        self.attempts.values().copied().min().unwrap_or(0)
+    }
+
     /// Whether the restart strategy applies to an unreadable checkpoint. Without a cluster, nothing else
     /// retries during an object store outage.
     fn retries_reads(&self) -> bool {
@@ -157,6 +162,8 @@ impl Master {
         let snapshot = latest.as_ref().map(|latest| MasterSnapshot::from_checkpoint(&self.graph, latest));
         let deployment = Deployment {
             vertices: starting.clone(),
+            writer: self.config.writer.clone(),
+            oldest_attempt: self.oldest_attempt(),
             slots: slots.clone(),
             restore: self.latest,
             config,

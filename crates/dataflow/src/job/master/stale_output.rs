@@ -21,7 +21,7 @@ impl Master {
             return Ok(());
         }
 
-        let attempt = self.attempts.values().copied().min().unwrap_or(0);
+        let attempt = self.oldest_attempt();
         // A job that starts from a checkpoint restarts its attempt numbers, so all pending output is stale.
         let is_new_run = self.latest.is_some() && attempt == 0 && vertices.len() == self.graph.vertices.len();
         if attempt == 0 && !is_new_run {
