@@ -16,6 +16,10 @@ use serde::{Deserialize, Serialize};
 use super::monotonic;
 use super::time::{Clock, SystemClock};
 
+/// How far a successor's numbers start above those of the earlier job: more than that job can have had attempts. It
+/// equals one second, so that the numbers stay close to the time.
+const SUCCESSOR_GAP: u64 = 1_000_000;
+
 /// A job's place in the sequence of jobs that succeed each other, by reruns and restores. Its tokens derive from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
@@ -31,6 +35,13 @@ impl Writer {
     pub fn starting_now(id: String) -> Self {
         let now_ms = u64::try_from(SystemClock.now_ms()).unwrap_or(0);
         Self { id, first_number: now_ms * 1000 }
+    }
+
+    /// Takes the id of `earlier`, and numbers above its own, even if the clock is behind.
+    #[must_use]
+    pub fn succeeding(self, earlier: &Self) -> Self {
+        let first_number = self.first_number.max(earlier.first_number.saturating_add(SUCCESSOR_GAP));
+        Self { id: earlier.id.clone(), first_number }
     }
 
     /// The token of `attempt`, while no region of the job runs an attempt below `oldest_attempt`.

@@ -234,6 +234,7 @@ pub fn next_manifest(old: &JobGraph) -> Manifest {
         max_parallelism: old.max_parallelism,
         config: Default::default(),
         origin: None,
+        writer: None,
         operators: old.vertices.iter().flat_map(|vertex| vertex.operators.clone()).collect(),
         names: manifest_entry(old).into_iter().collect(),
         meanings: old.meanings.clone(),

@@ -74,6 +74,7 @@ impl FlinkRestore {
             max_parallelism: graph.max_parallelism,
             config: (*job.config).clone(),
             origin: Some(StateOrigin { path: self.directory.clone(), claimed: false }),
+            writer: None,
             operators: names.keys().cloned().collect(),
             meanings: meanings.map(|(uid, meaning)| (uid.clone(), meaning.clone())).collect(),
             finished: Vec::new(),

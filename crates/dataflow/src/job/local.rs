@@ -82,6 +82,9 @@ pub fn start(
     graph.validate()?;
     if let Some(restored) = &restore {
         claim_chain(&storage, restored.manifest.checkpoint)?;
+        if let Some(earlier) = &restored.manifest.writer {
+            config.writer = config.writer.succeeding(earlier);
+        }
     }
     if config.checkpointing.interval_ms.is_some() {
         storage.probe_conditional_writes()?;

@@ -17,6 +17,7 @@ use super::sink_results::SinkResult;
 use super::table_identity::KnownSinks;
 use super::table_names::TableNames;
 use crate::base::error::DecodeError;
+use crate::base::fencing::Writer;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::BarrierKind;
@@ -52,6 +53,9 @@ pub struct Manifest {
     /// The source of the job's initial state. Set only in the imported checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<StateOrigin>,
+    /// The writer of the job that took the checkpoint, which a restored job succeeds. Absent before 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<Writer>,
     /// Uids of all operators of the job.
     pub operators: Vec<String>,
     /// The name of each operator's task, by operator uid. The key `$plan` holds the plan of a SQL job.
@@ -208,6 +212,7 @@ pub(crate) mod tests {
             max_parallelism: 128,
             config: ConfigSnapshot::default(),
             origin: None,
+            writer: None,
             operators: vec!["a".into()],
             names: BTreeMap::new(),
             meanings: BTreeMap::new(),

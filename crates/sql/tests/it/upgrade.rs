@@ -68,6 +68,7 @@ fn checkpoint(graph: &JobGraph) -> Manifest {
         max_parallelism: 128,
         config: ConfigSnapshot::default(),
         origin: None,
+        writer: None,
         operators: graph.vertices.iter().flat_map(|vertex| vertex.operators.clone()).collect(),
         names: BTreeMap::new(),
         meanings: graph.meanings.clone(),

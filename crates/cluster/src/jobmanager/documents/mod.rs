@@ -7,6 +7,7 @@
 //! - `final_takeover`: whether a job that was stopped during a backfill's takeover had completed it
 //! - `shadow_checkpoint`: the state that a new version takes over from its backfill
 //! - `successors`: the job that continues an ended one; `stop_savepoint`: the state of a stopped one
+//! - `writers`: where a job's fencing tokens start
 //!
 //! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
 //! its state.
@@ -20,6 +21,7 @@ pub(crate) mod shadow_spec;
 pub(crate) mod start_positions;
 pub(crate) mod stop_savepoint;
 pub(crate) mod successors;
+pub(crate) mod writers;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,12 +33,11 @@ use streamkeeper_coordination::jobs::{
     Assignment, CheckpointPointer, Job, JobResult, JobSpec, JobState, JobStatus, RegionAssignment,
 };
 use streamkeeper_coordination::layout::JobPart;
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::ids::{CheckpointId, VertexId, WorkerId};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::graph::JobGraph;
-
-use crate::planner::JobCheckpointLocation;
 
 /// A job's `status` document as stored in ZooKeeper. The job master writes it, and the dispatcher reads it.
 pub(crate) type SharedStatus = Arc<Mutex<JobStatus>>;
@@ -55,6 +56,9 @@ pub(crate) struct AssignmentDetails {
     /// The job's subdirectory of `directory`.
     #[serde(rename = "lineage")]
     pub(crate) chain_id: String,
+    /// The source of the job's fencing tokens. Absent before 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) writer: Option<Writer>,
     /// The checkpoint that the job was first started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) restored: Option<CheckpointId>,
@@ -214,17 +218,9 @@ impl RecoveredJob {
     }
 }
 
-/// Builds a job's `assignment` document from its graph and the TaskManager of each slot.
-pub(crate) fn assignment(
-    graph: &JobGraph,
-    slots: &[Worker],
-    attempts: &BTreeMap<VertexId, u32>,
-    location: &JobCheckpointLocation,
-    restored: Option<CheckpointId>,
-    parallelism: u32,
-    before: Option<&PreviousVersion>,
-) -> Assignment {
-    let attempt = |vertex: &VertexId| attempts.get(vertex).copied().unwrap_or(0);
+/// Builds a job's `assignment` document.
+pub(crate) fn assignment(graph: &JobGraph, details: &AssignmentDetails) -> Assignment {
+    let attempt = |vertex: &VertexId| details.attempts.get(vertex).copied().unwrap_or(0);
     let mut regions: BTreeMap<VertexId, RegionAssignment> = BTreeMap::new();
     for (vertex, region) in graph.regions().into_iter().enumerate() {
         let region_assignment = regions.entry(region).or_insert_with(|| RegionAssignment {
@@ -233,20 +229,10 @@ pub(crate) fn assignment(
         });
         region_assignment.attempt = region_assignment.attempt.max(attempt(&vertex));
         region_assignment.generation = u64::from(region_assignment.attempt) + 1;
-        let workers = slots.iter().take(graph.vertices[vertex].parallelism).map(|worker| worker.id.clone());
+        let workers = details.slots.iter().take(graph.vertices[vertex].parallelism).cloned();
         region_assignment.subtasks.insert(vertex.to_string(), workers.collect());
     }
 
-    let details = AssignmentDetails {
-        slots: slots.iter().map(|worker| worker.id.clone()).collect(),
-        exchange: slots.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect(),
-        attempts: attempts.clone(),
-        directory: location.directory.clone(),
-        chain_id: location.chain_id.clone(),
-        restored,
-        parallelism,
-        before: before.cloned(),
-    };
     let details = serde_json::to_value(details).unwrap_or_default();
     Assignment { regions: regions.into_values().collect(), details }
 }
@@ -335,8 +321,14 @@ mod tests {
         let worker = |id: &str| Worker { id: id.into(), exchange_address: format!("{id}:1") };
         let slots = [worker("a"), worker("b"), worker("a")];
         let attempts = BTreeMap::from([(0, 2), (1, 2)]);
-        let mut written =
-            assignment(&JobGraph::new(8), &slots, &attempts, &checkpoint_location(), Some(7), 3, None);
+        let mut stored = AssignmentDetails {
+            attempts: attempts.clone(),
+            restored: Some(7),
+            parallelism: 3,
+            ..AssignmentDetails::default()
+        };
+        stored.move_to(&slots);
+        let mut written = assignment(&JobGraph::new(8), &stored);
         assert_eq!(AssignmentDetails::from_assignment(&written), Ok(None), "no regions: never placed");
         written.regions.push(RegionAssignment::default());
         let details = AssignmentDetails::from_assignment(&written).expect("readable").expect("placed");
@@ -355,8 +347,7 @@ mod tests {
         }
 
         let status = JobStatus { started_ms: 5, ..JobStatus::default() };
-        let placed =
-            assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &checkpoint_location(), None, 0, None);
+        let placed = assignment(&JobGraph::new(8), &AssignmentDetails::default());
         let placed = Assignment { regions: vec![RegionAssignment::default()], ..placed };
         let job = Job {
             spec: versioned(JobSpec::default()),
@@ -405,9 +396,5 @@ mod tests {
             document_problems(&job),
             ["the job's `desired` in ZooKeeper is not valid: unknown variant `cancelled`"]
         );
-    }
-
-    fn checkpoint_location() -> JobCheckpointLocation {
-        JobCheckpointLocation { directory: "/c".into(), chain_id: "l".into() }
     }
 }

@@ -224,6 +224,7 @@ impl Master {
             max_parallelism: self.graph.max_parallelism,
             config: (*pending.barrier.config).clone(),
             origin: None,
+            writer: Some(self.config.writer.clone()),
             operators: self.graph.vertices.iter().flat_map(|v| v.operators.clone()).collect(),
             names: task_names_by_uid(&self.graph),
             meanings: self.graph.meanings.clone(),

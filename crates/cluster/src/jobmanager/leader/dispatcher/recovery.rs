@@ -180,6 +180,7 @@ impl Dispatcher {
             job: id,
             master: job.master,
             recovered,
+            jobs: self.documents.clone(),
             inventories,
             parallelism: match job.rescale.step {
                 RescaleStep::Planned(wanted) => Some(wanted),

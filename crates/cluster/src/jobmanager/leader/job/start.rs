@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::config::JobSettings;
@@ -25,6 +26,8 @@ pub(crate) struct StartRequest {
     pub(crate) job: JobId,
     pub(crate) master: MasterId,
     pub(crate) recovered: RecoveredJob,
+    /// The documents of all jobs, among which a new job finds the one that it succeeds.
+    pub(crate) jobs: Arc<JobsView>,
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
     /// The new parallelism, for a rescale.
     pub(crate) parallelism: Option<u32>,

@@ -34,7 +34,7 @@ use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
 use crate::jobmanager::documents::{
     AssignmentDetails, QUERY_KEY, RecoveredJob, SHADOW_KEY, SharedStatus, desired, expiry, restore_point,
-    retained_spec, start_positions, successors,
+    retained_spec, start_positions, successors, writers,
 };
 use crate::jobmanager::leader::dispatcher::Event;
 use crate::jobmanager::leader::job::backoff::StartError;
@@ -120,6 +120,7 @@ fn write_result(
         settings.as_ref().is_none_or(|settings| retains_checkpoints(settings.retention, *state));
     let mut retained = !is_discarded && (is_configured || is_pointer_outdated || is_export_missing);
 
+    let writer = writers::load(&documents);
     let mut spec = final_spec(documents);
     if remaining.pointer.latest().is_none() {
         start_positions::inherit(&mut spec, &start_positions::of_status(&status.lock()));
@@ -154,6 +155,9 @@ fn write_result(
         true => details[QUERY_KEY] = true.into(),
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
+    }
+    if let Some(writer) = &writer {
+        writers::store(&mut details, writer);
     }
     let has_own_checkpoint = remaining.pointer.latest().is_some() && remaining.restored.is_none();
     if *state == JobState::Finished || has_own_checkpoint {

@@ -11,10 +11,15 @@ use std::sync::atomic::AtomicU32;
 
 use parking_lot::Mutex;
 use streamkeeper_cluster_common::journal::JobJournal;
+use streamkeeper_coordination::jobs::JobsView;
+use streamkeeper_dataflow::base::fencing::Writer;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::random::new_chain_id;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::graph::pacing::aligned_timeout;
-use streamkeeper_dataflow::job::{MasterSetup, job_config};
+use streamkeeper_dataflow::job::{JobConfig, MasterSetup, job_config};
 use streamkeeper_diagnostics::{relay_warning, warn};
 
 use super::LeaderContext;
@@ -23,7 +28,7 @@ use super::checkpoints::{self, ExistingTasks, JobCheckpoints};
 use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use super::{elasticity, roll_forward};
-use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended};
+use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended, writers};
 use crate::jobmanager::leader::dispatcher;
 use crate::jobmanager::leader::event::Event;
 use crate::jobmanager::leader::fence::Fence;
@@ -75,6 +80,24 @@ fn resolve_restore_checkpoint(
     Ok(is_pointer_outdated)
 }
 
+/// The stored writer of a job, or else a new one. `restored` is the checkpoint that a new job has imported.
+fn writer_of(
+    recovered: &RecoveredJob,
+    jobs: &JobsView,
+    storage: &CheckpointStorage,
+    restored: Option<CheckpointId>,
+) -> Result<Writer, StartError> {
+    if let Some(stored) = recovered.details.as_ref().and_then(|details| details.writer.clone()) {
+        return Ok(stored);
+    }
+    let restored_writer = match recovered.completed_checkpoint().or(restored) {
+        Some(checkpoint) => storage.manifest(checkpoint)?.writer,
+        None => None,
+    };
+    // The id is random, because a client can choose the job's id.
+    Ok(writers::choose(jobs, &recovered.spec, restored_writer, Writer::starting_now(new_chain_id())))
+}
+
 fn try_start(
     context: &LeaderContext,
     request: StartRequest,
@@ -84,6 +107,7 @@ fn try_start(
         job,
         master: id,
         mut recovered,
+        jobs,
         inventories,
         parallelism,
         version,
@@ -167,6 +191,7 @@ fn try_start(
         }
         (opened, _) => opened?,
     };
+    let writer = writer_of(&recovered, &jobs, &storage, restored)?;
     for worker in &hosts_to_stop {
         // Send `Close` only while the fence is open. Otherwise it could drop an inventory that a later master
         // is waiting for.
@@ -206,6 +231,7 @@ fn try_start(
         open,
         spec: active_spec.spec.clone(),
         location: location.clone(),
+        writer: writer.clone(),
         restored,
         parallelism: scaled,
         previous,
@@ -237,7 +263,7 @@ fn try_start(
     let aligned_timeout = aligned_timeout(&graph);
     let status_context = context.clone();
     let setup = MasterSetup {
-        config: job_config(&name, location.chain_id, &settings, config),
+        config: JobConfig { writer, ..job_config(&name, location.chain_id, &settings, config) },
         storage,
         pointer: Arc::new(pointer),
         begin,

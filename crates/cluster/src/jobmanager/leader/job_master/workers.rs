@@ -12,6 +12,7 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::error::PointerError;
+use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::ids::{CheckpointId, TaskId, VertexId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::notice::{self, NoticeListener};
@@ -27,7 +28,7 @@ use streamkeeper_diagnostics::{Limit, WarningKind};
 use super::marker::CompletionMarker;
 use super::{LeaderContext, predecessor};
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
-use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus, start_positions};
+use crate::jobmanager::documents::{self, AssignmentDetails, PreviousVersion, SharedStatus, start_positions};
 use crate::jobmanager::leader::dispatcher::Event;
 use crate::jobmanager::leader::fence::Fence;
 use crate::jobmanager::leader::job::journal_entries;
@@ -45,6 +46,7 @@ pub(super) struct JobWorkers {
     pub(super) open: OpenJob,
     pub(super) spec: Arc<JobSpec>,
     pub(super) location: JobCheckpointLocation,
+    pub(super) writer: Writer,
     /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
     /// Overrides the spec's parallelism, unless it is 0.
@@ -167,15 +169,18 @@ impl JobWorkers {
             return Ok(None);
         };
 
-        let assignment = documents::assignment(
-            &self.graph,
-            &slots,
-            attempts,
-            &self.location,
-            self.restored,
-            self.parallelism,
-            self.previous.as_ref(),
-        );
+        let mut details = AssignmentDetails {
+            attempts: attempts.clone(),
+            directory: self.location.directory.clone(),
+            chain_id: self.location.chain_id.clone(),
+            writer: Some(self.writer.clone()),
+            restored: self.restored,
+            parallelism: self.parallelism,
+            before: self.previous.clone(),
+            ..AssignmentDetails::default()
+        };
+        details.move_to(&slots);
+        let assignment = documents::assignment(&self.graph, &details);
 
         let mut status =
             documents::with_suspended(documents::status_after_placement(&old_status, now), false);
