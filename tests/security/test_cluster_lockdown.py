@@ -328,3 +328,17 @@ def test_users_lock_down_znodes_ports_and_files(binary, directory, cleanup):
     check_standalone(cluster)
     check_files(cluster)
     check_passwords(cluster)
+
+
+def test_users_need_a_choice_about_the_znodes_of_an_external_zookeeper(binary, tmp_path):
+    (tmp_path / "users").touch(0o600)
+    keys = [f"high-availability.zookeeper.quorum=127.0.0.1:{free_port()}", "execution.checkpointing.dir=checkpoints", "rest.port=0",
+            "security.rest.users=users"]
+    subprocess.run([binary, "user", "add", "ann", "--role", "see", "--file", "users"], input="open sesame\n", text=True, check=True, cwd=tmp_path)
+
+    started = subprocess.run([binary, "jobmanager", *(f"--set={key}" for key in keys)], capture_output=True, text=True, timeout=60,
+                             check=False, cwd=tmp_path, env={**os.environ, "STREAMKEEPER_CONF": "/dev/null"})
+
+    # `SecuredCluster` follows this remedy.
+    assert started.returncode != 0
+    assert "set high-availability.zookeeper.client.acl to open" in started.stderr

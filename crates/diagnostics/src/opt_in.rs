@@ -36,6 +36,7 @@ opt_ins! {
     StateTtl = "table.exec.state.ttl", default "0 ms";
     TrustedNetwork = "security.trusted-network", default "false";
     UpsertMaterialize = "table.exec.sink.upsert-materialize", default "AUTO";
+    ZnodeAcl = "high-availability.zookeeper.client.acl", default "none";
 
     Cascades = "scan.cascades.enabled", default "true";
     CommitInParts = "sink.resnapshot.commit-in-parts", default "false";

@@ -74,8 +74,6 @@ pub enum KnownFault {
     MissingConfigKey,
     /// `auto.offset.reset`, which a new consumer group needs, also permits lost records later.
     OffsetReset,
-    /// A cluster's znodes are open, unless it has a shared secret or ZooKeeper credentials.
-    OpenZnodes,
     /// A job that has moved to another ZooKeeper ignores lower revisions of its configuration.
     StaleConfigRevision,
     /// Ports beyond loopback require credentials, but no TLS.

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET, TRUSTED_NETWORK, zookeeper};
-use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private;
 
@@ -68,6 +68,19 @@ pub(crate) fn require(config: &Config, ports: &[Port]) -> Result<(), Error> {
     let key = port.bind_key();
     let host = config.get(key).unwrap_or_default();
     Err(missing_secret_error(&format!("cannot listen on {host} ({key}) without credentials")))
+}
+
+/// Fails unless the user has chosen that the znodes of a cluster with users are open. A client of ZooKeeper could
+/// otherwise submit jobs without a login.
+pub(crate) fn require_choice_of_open_znodes(config: &Config, quorum: &str) -> Result<(), Error> {
+    if config.entries().contains_key(ZOOKEEPER_ACL) {
+        return Ok(());
+    }
+    Err(Error::Configuration(format!(
+        "cannot start with users, because anyone who can reach ZooKeeper at {quorum} could submit jobs without a \
+         login: set {ZOOKEEPER_ACL} to creator, and {ZOOKEEPER_DIGEST} to file:FILE with any user:password. If only \
+         trusted clients can reach ZooKeeper, set {ZOOKEEPER_ACL} to open instead"
+    )))
 }
 
 fn missing_secret_error(problem: &str) -> Error {

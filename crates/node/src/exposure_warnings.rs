@@ -74,7 +74,7 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
 pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<ProcessWarning> {
     is_open.then(|| {
         ProcessRisk::Exposure.warning(
-            WarningKind::Fault(KnownFault::OpenZnodes),
+            WarningKind::Chosen(OptIn::ZnodeAcl),
             format!(
                 "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
              change the cluster's znodes, including its jobs, without authentication. Set \

@@ -439,13 +439,16 @@ fn start_job_manager(
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
 
-    // Warn about open znodes only for an external ZooKeeper. With an embedded keeper, the cluster sets the
-    // ACLs itself.
+    // With an embedded keeper, the cluster sets the ACLs itself.
     let is_open = keeper.is_none() && matches!(zookeeper.access, streamkeeper_zookeeper::Access::Open);
+    let bypasses_login = is_open && cluster.has_rest_login();
+    if bypasses_login {
+        credentials::require_choice_of_open_znodes(config, &zookeeper.quorum)?;
+    }
     let own_warnings = [
         exposure_warnings::for_rest_api(rest.address(), tls.is_some(), cluster.has_rest_login()),
         exposure_warnings::for_internal_port(InternalPort::Rpc, rpc_host, internal_tls.is_some()),
-        exposure_warnings::for_open_znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
+        exposure_warnings::for_open_znodes(&zookeeper.quorum, bypasses_login),
     ];
     let warnings = exposure_warnings::log_all(own_warnings.into_iter().flatten().chain(warnings));
 

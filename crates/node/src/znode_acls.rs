@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use streamkeeper_cluster::config::{ClusterConfig, HOSTS_SECRET};
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
-use streamkeeper_diagnostics::{KnownFault, warn};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
@@ -147,8 +147,7 @@ impl ZnodeOwner {
         match self.update_acls() {
             Ok(0) => true,
             Ok(changed) if *self.acl == **OPEN_ACL_UNSAFE => {
-                warn!(
-                    Fault(KnownFault::OpenZnodes),
+                tracing::info!(
                     "{changed} znodes below {} are open to everyone again, because the cluster no \
                      longer has users or a shared secret",
                     self.base

@@ -31,7 +31,8 @@ class SecuredCluster(Cluster):
     def __init__(self, binary, directory, more=(), cheap_hashes=True, **sizes):
         self.users = f"{directory}/users"
         sizes = {"job_managers": 2, "task_managers": 0, **sizes}
-        super().__init__(binary, f"keeper:{binary}", directory, keys=[f"security.rest.users={self.users}"], **sizes)
+        keys = [f"security.rest.users={self.users}", "high-availability.zookeeper.client.acl=open"]
+        super().__init__(binary, f"keeper:{binary}", directory, keys=keys, **sizes)
         if cheap_hashes:
             with open(os.open(self.users, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
                 file.writelines(f"{role}:{role}:{cheap_password_hash()}\n" for role in ROLES)

@@ -365,10 +365,11 @@ pub const ZOOKEEPER: &[Setting] = &[
     setting(
         ZOOKEEPER_ACL,
         Kind::OneOf(&["open", "creator"]),
-        "open",
+        "",
         "`creator`: only processes with the same credentials can read and modify the cluster's \
          znodes ([cluster.md](../operations/cluster.md#security)). It is the default if the cluster has [generated \
-         credentials](../operations/cluster.md#enabling-authentication) or all hosts share a secret",
+         credentials](../operations/cluster.md#enabling-authentication) or all hosts share a secret. Otherwise, a \
+         cluster with users must set it",
     ),
     setting(
         ZOOKEEPER_DIGEST,
