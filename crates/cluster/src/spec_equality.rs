@@ -11,6 +11,7 @@ use streamkeeper_dataflow::config::{
     CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL, is_of_zookeeper_client,
 };
 use streamkeeper_dataflow::job::max_parallelism;
+use streamkeeper_diagnostics::sql_options::options;
 
 use crate::plan_version;
 use crate::sealed::open_job;
@@ -99,10 +100,8 @@ fn without_directory(statement: &str) -> Cow<'_, str> {
 
 /// Whether a statement has an option for a path or a file, with a value that is neither absolute nor a URL.
 fn has_relative_path(statement: &str) -> bool {
-    statement.match_indices("' = '").any(|(at, separator)| {
-        let is_path =
-            ["path", "file", "warehouse", "location"].iter().any(|word| statement[..at].ends_with(word));
-        let value = statement[at + separator.len()..].split('\'').next().unwrap_or_default();
+    options(statement).any(|(name, value)| {
+        let is_path = ["path", "file", "warehouse", "location"].iter().any(|word| name.ends_with(word));
         is_path && !value.starts_with('/') && !value.contains(":/")
     })
 }

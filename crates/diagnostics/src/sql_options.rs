@@ -79,7 +79,12 @@ struct OptionLiteral {
 
 /// Whether a text has `'name' = '…'` outside of its comments and string literals.
 pub fn sets_option(sql: &str, name: &str) -> bool {
-    option_lists(sql).iter().flat_map(|(_, list)| list).any(|option| option.name == name)
+    options(sql).any(|(key, _)| key == name)
+}
+
+/// The name and the value of each `'name' = 'value'` outside of a text's comments and string literals.
+pub fn options(sql: &str) -> impl Iterator<Item = (String, String)> {
+    option_lists(sql).into_iter().flat_map(|(_, list)| list).map(|option| (option.name, option.value))
 }
 
 /// Replaces each secret with the result of `change`, unless that is `None`. Secrets are the values that

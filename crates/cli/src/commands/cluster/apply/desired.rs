@@ -16,6 +16,7 @@ use streamkeeper_node::sql::job_files::{collect, set_script_directory, uses_file
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql_parser::parser::{CreateView, Statement, parse_statement};
+use streamkeeper_sql_parser::planning::bounded;
 use streamkeeper_sql_planner::catalog::{
     CatalogObject, CatalogTable, DEFAULT_CATALOG, Database, DatabasePath, ExternalChanges, ObjectPath,
     permanent_path,
@@ -413,15 +414,15 @@ struct FileDigests {
 
 impl FileDigests {
     fn complete(&self, spec: &mut JobSpec, session: &Session) -> Result<(), Failure> {
-        remove_unused_functions(&mut spec.statements);
+        bounded(|| remove_unused_functions(&mut spec.statements)).map_err(Failure::usage)?;
         set_script_directory(spec, session.script_directory());
         let Some(max_bytes) = self.max_bytes.filter(|_| uses_files(spec)) else { return Ok(()) };
 
-        let declarations =
-            spec.statements.iter().filter(|text| is_function(text) || text.starts_with("ADD JAR"));
+        let mut declarations = spec.statements.clone();
+        bounded(|| declarations.retain(|text| declares_code(text))).map_err(Failure::usage)?;
         let mut settings = spec.configuration.clone();
         settings.retain(|key, _| key.starts_with("python.") || key == "pipeline.jars");
-        let key = (declarations.cloned().collect(), settings);
+        let key = (declarations, settings);
 
         let mut known = self.known.borrow_mut();
         if !known.contains_key(&key) {
@@ -433,21 +434,24 @@ impl FileDigests {
     }
 }
 
-fn is_function(statement: &str) -> bool {
-    statement.starts_with("CREATE") && statement.split_whitespace().take(4).any(|word| word == "FUNCTION")
+/// Whether a statement adds a JAR or a function.
+fn declares_code(statement: &str) -> bool {
+    parse_statement(statement)
+        .is_ok_and(|parsed| matches!(parsed.node, Statement::AddJar(_) | Statement::CreateFunction(_)))
+}
+
+/// The unqualified name of the function that a statement creates, in lower case.
+fn created_function(statement: &str) -> Option<String> {
+    let Statement::CreateFunction(create) = parse_statement(statement).ok()?.node else { return None };
+    Some(create.name.0.last()?.as_ident()?.value.to_lowercase())
 }
 
 /// A session gives each job all functions that were called so far. A job must not change with those of others.
 fn remove_unused_functions(statements: &mut Vec<String>) {
-    if !statements.iter().any(|text| is_function(text)) {
-        return;
-    }
-    let others: String =
-        statements.iter().filter(|text| !is_function(text)).map(|text| text.to_lowercase()).collect();
-    statements.retain(|text| {
-        let parsed = is_function(text).then(|| parse_statement(text).ok()).flatten();
-        let Some(Statement::CreateFunction(create)) = parsed.map(|parsed| parsed.node) else { return true };
-        let name = create.name.0.last().and_then(|part| part.as_ident());
-        name.is_none_or(|name| others.contains(&name.value.to_lowercase()))
-    });
+    let functions = Vec::from_iter(statements.iter().map(|text| created_function(text)));
+    let other_statements = statements.iter().zip(&functions).filter(|(_, function)| function.is_none());
+    let other_text: String = other_statements.map(|(text, _)| text.to_lowercase()).collect();
+
+    let mut functions = functions.into_iter();
+    statements.retain(|_| functions.next().flatten().is_none_or(|name| other_text.contains(&name)));
 }
