@@ -10,6 +10,9 @@ use crate::{JdbcUrl, TargetServerType};
 /// The default `application_name` of a session.
 pub const APPLICATION_NAME: &str = "streamkeeper";
 
+/// The length to which the server truncates `application_name`.
+const MAX_APPLICATION_NAME_BYTES: usize = 63;
+
 /// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -104,7 +107,11 @@ pub struct Address {
     pub connect_timeout: Duration,
     /// The timeout for a statement's response. `None` waits indefinitely.
     pub answer_timeout: Option<Duration>,
-    /// The session's run-time parameters.
+    /// The start of the sessions' `application_name`.
+    application: String,
+    /// The end of the sessions' `application_name`, in ASCII.
+    pub session_label: Option<String>,
+    /// The session's other run-time parameters.
     pub settings: Vec<(&'static str, String)>,
     /// The URL parameters that have no effect. The caller warns about them.
     pub ignored: Vec<String>,
@@ -122,7 +129,9 @@ impl Address {
             tls: Tls::default(),
             connect_timeout: CONNECT_TIMEOUT,
             answer_timeout: None,
-            settings: vec![("application_name", APPLICATION_NAME.into())],
+            application: APPLICATION_NAME.into(),
+            session_label: None,
+            settings: Vec::new(),
             ignored: Vec::new(),
         }
     }
@@ -142,7 +151,7 @@ impl Address {
         let mut tls = Vec::new();
         for (name, value) in url.parameters {
             match name.as_str() {
-                "ApplicationName" | "application_name" => address.settings[0].1 = value,
+                "ApplicationName" | "application_name" => address.application = value,
                 "currentSchema" => address.settings.push(("search_path", value)),
                 "options" => address.settings.push(("options", value)),
                 "connectTimeout" | "loginTimeout" | "connect_timeout" | "socketTimeout" => {
@@ -173,6 +182,15 @@ impl Address {
             address.database.clone_from(&address.user);
         }
         Ok(address)
+    }
+
+    /// The sessions' `application_name`. A long name is shortened, so that the server does not truncate the label.
+    pub fn application_name(&self) -> String {
+        let Some(label) = &self.session_label else { return self.application.clone() };
+        // The server would escape other characters, which makes the name longer.
+        let printable = self.application.chars().map(|c| if matches!(c, ' '..='~') { c } else { '?' });
+        let max_length = MAX_APPLICATION_NAME_BYTES.saturating_sub(label.len() + 1);
+        format!("{} {label}", String::from_iter(printable.take(max_length)))
     }
 
     /// The hosts and the database, formatted for messages.

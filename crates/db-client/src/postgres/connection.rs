@@ -170,7 +170,9 @@ impl Connection {
         address: &Address,
         extra_parameters: &[(&str, &str)],
     ) -> Result<(), DatabaseError> {
+        let application_name = address.application_name();
         let fixed_parameters = [
+            ("application_name", application_name.as_str()),
             ("user", address.user.as_str()),
             ("database", address.database.as_str()),
             ("client_encoding", "UTF8"),
