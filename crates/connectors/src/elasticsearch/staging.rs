@@ -196,6 +196,10 @@ impl Committer for Staging {
         if attempt == Some(0) { Ok(()) } else { self.abort_stale_chunks(chain_id, attempt) }
     }
 
+    fn abort_stale_output(&self, chain_id: &str, attempt: Option<u32>) -> OperatorResult<()> {
+        self.abort_stale_chunks(chain_id, attempt)
+    }
+
     /// A user can delete the staging index.
     fn expires(&self) -> bool {
         true

@@ -89,6 +89,10 @@ impl Committer for TableCommitter {
         self.commit_and_clean_up(chain_id, attempt, committables, &[])
     }
 
+    fn abort_stale_output(&self, chain_id: &str, attempt: Option<u32>) -> OperatorResult<()> {
+        self.commit_and_clean_up(chain_id, attempt, &[], &[])
+    }
+
     fn conclude(
         &self,
         chain_id: &str,

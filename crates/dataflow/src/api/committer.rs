@@ -1,5 +1,6 @@
 //! The second phase of a sink's two-phase commit.
 
+use super::cleanup::Cleanup;
 use crate::base::error::OperatorResult;
 
 /// Pre-committed output that is not yet visible, in the sink's own encoding, which identifies its target.
@@ -63,9 +64,18 @@ pub trait Committer: Send + Sync {
 
     /// Aborts the pending output of earlier attempts in the whole [namespace](Self::output_namespace),
     /// including that of sinks which the job no longer has. Called once all sinks have
-    /// [recovered](Self::recover).
+    /// [recovered](Self::recover). Without a namespace, it concerns only this sink's output.
+    ///
+    /// Unless the sink has a [cleanup](Self::cleanup), it is also called repeatedly after a TaskManager was lost,
+    /// while the tasks of `attempt` run.
     fn abort_stale_output(&self, _chain_id: &str, _attempt: Option<u32>) -> OperatorResult<()> {
         Ok(())
+    }
+
+    /// Aborts pending output by fencing token, if that output blocks other clients of the target. It thereby covers
+    /// the job's predecessors, and can outlive the job.
+    fn cleanup(&self, _chain_id: &str) -> Option<Cleanup> {
+        None
     }
 
     /// Whether uncommitted output can expire, as a Kafka transaction does. If so, the previous checkpoint is

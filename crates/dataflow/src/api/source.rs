@@ -63,6 +63,11 @@ pub trait SplitEnumerator: Send {
     fn start_position_id(&self) -> Option<String> {
         None
     }
+
+    /// Terminates the sessions of replaced readers, if they hold a resource such as a replication slot.
+    fn cleanup(&self) -> Option<super::cleanup::Cleanup> {
+        None
+    }
 }
 
 /// The result of polling a source reader.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::StartMode;
+use super::cleaner::BackgroundCleaner;
 use super::master_snapshot::MasterSnapshot;
 use crate::api::committer::Committer;
 use crate::base::ids::CheckpointId;
@@ -34,6 +35,7 @@ struct SharedState {
     /// The initial states of the enumerators whose start position depends on time, by id.
     start_positions: BTreeMap<String, Vec<u8>>,
     committers: NamespaceCommitters,
+    cleaner: Arc<BackgroundCleaner>,
 }
 
 /// A committer for each output namespace in which this or an earlier version of the job may have pending
@@ -48,6 +50,11 @@ impl std::fmt::Debug for NamespaceCommitters {
 }
 
 impl Handover {
+    /// The cleaner that repeats the job's cleanups.
+    pub fn cleaner(&self) -> Arc<BackgroundCleaner> {
+        Arc::clone(&self.0.lock().cleaner)
+    }
+
     /// Clears the failure history, for a new version of the job.
     pub fn reset_restarts(&self) {
         self.0.lock().restarts = None;

@@ -8,6 +8,7 @@
 //! restore.
 
 mod alignment;
+pub mod cleaner;
 mod flink_import;
 pub mod handover;
 pub mod hooks;

@@ -1,7 +1,8 @@
 //! The state of a JobManager while it leads: the dispatcher, and the job masters, connections and threads
 //! that execute its effects.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
@@ -10,6 +11,7 @@ use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobHandle;
+use streamkeeper_dataflow::job::cleaner::BackgroundCleaner;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
@@ -32,6 +34,8 @@ pub(crate) struct Leader {
     context: LeaderContext,
     dispatcher: Dispatcher,
     masters: Masters,
+    /// The cleaner of each job. That of an ended job exists while it has work.
+    cleaners: BTreeMap<JobId, Weak<BackgroundCleaner>>,
     io: IoExecutor,
 }
 
@@ -44,6 +48,7 @@ impl Leader {
         Self {
             dispatcher: dispatcher.with_health_checks(context.store.epoch(), probed_directory),
             masters: Masters::default(),
+            cleaners: BTreeMap::new(),
             io: context.services.io_executor(),
             context,
         }
@@ -122,7 +127,12 @@ impl Leader {
         match effect {
             Effect::Record(entry) => self.context.record(entry),
             Effect::Send(worker, command) => self.context.connections.send(&worker, command),
-            Effect::Admit(worker) => self.context.connections.admit(&worker),
+            Effect::Admit(worker) => {
+                self.context.connections.admit(&worker);
+                for cleaner in self.cleaners.values().filter_map(Weak::upgrade) {
+                    cleaner.on_worker_registered();
+                }
+            }
             Effect::Probe(worker, address) => self.probe_liveness(worker, address),
             Effect::ProbeStorage(probe) => self.probe_storage(probe),
             Effect::SendToMaster(job, command) => {
@@ -141,6 +151,8 @@ impl Leader {
                 });
             }
             Effect::Start(order) => {
+                self.cleaners.retain(|_, cleaner| cleaner.strong_count() > 0);
+                self.cleaners.insert(order.job, Arc::downgrade(&order.handover.cleaner()));
                 let fence = self.masters.register_starting(order.job, order.master);
                 self.run_blocking(order.job, move |context| start::start(context, *order, fence));
             }

@@ -13,8 +13,9 @@ use crate::api::source::{Assignment, SplitEnumerator};
 use crate::base::error::Error;
 use crate::base::ids::{VertexId, WorkerId};
 use crate::checkpoint::coordinator::Event;
-use crate::executor::order::{Order, TaskInventory, TaskState};
+use crate::executor::order::{Order, TaskInventory, TaskState, Worker};
 use crate::job::JobStatus;
+use crate::job::cleaner::Schedule;
 use crate::job::master_snapshot::MasterSnapshot;
 use crate::job::workers::Adoption;
 
@@ -67,7 +68,7 @@ impl Master {
                 continue;
             }
             self.broadcast(&Order::Resume(vertices.iter().copied().collect()));
-            for v in vertices {
+            for &v in &vertices {
                 if let Err(error) = self.adopt_vertex(v, latest.as_deref(), &adoption) {
                     // Return no stop reason: the event that stops this master is already in its inbox.
                     if self.is_stopping() {
@@ -80,6 +81,7 @@ impl Master {
                 }
             }
             self.restarting.remove(&region);
+            self.schedule_cleanups(&vertices);
         }
 
         tracing::info!(
@@ -100,6 +102,10 @@ impl Master {
         self.deployed_vertices.extend(adoption.attempts.keys());
         for (slot, worker) in self.slots.iter_mut().zip(&adoption.slots) {
             *slot = worker.clone().filter(|worker| adoption.inventories.contains_key(&worker.id));
+        }
+        let is_lost = |worker: &Worker| !adoption.inventories.contains_key(&worker.id);
+        if !adoption.attempts.is_empty() && adoption.slots.iter().flatten().any(is_lost) {
+            self.update_cleanups(Schedule::on_tasks_lost);
         }
         for (worker, inventory) in &adoption.inventories {
             for reported in &inventory.tasks {

@@ -144,6 +144,7 @@ impl Master {
         }
         let splits = self.prepare_all(vertices, latest.as_ref())?;
         self.abort_stale_output(vertices)?;
+        self.schedule_cleanups(vertices);
         if self.replaces_sinks(latest.as_ref()) {
             // The replacement's duration grows with the table, so each retry would time out as well.
             self.coordinator.suspend_timeout();

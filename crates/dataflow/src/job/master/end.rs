@@ -19,6 +19,7 @@ use crate::base::notice;
 use crate::checkpoint::savepoint;
 use crate::executor::order::{Order, Report};
 use crate::job::JobStatus;
+use crate::job::cleaner::Schedule;
 use crate::snapshot::state::items;
 
 /// How long after the cancellation timeout a worker may take to report that it has abandoned tasks.
@@ -76,6 +77,10 @@ impl Master {
         if is_leader && needs_sink_cleanup && self.confirm_before_end() {
             self.clean_up_sinks();
         }
+        if is_leader {
+            self.schedule_source_cleanups_after_end();
+        }
+        self.release_cleaner();
 
         self.cleaner.wait(if is_replaced { HANDOVER_DELETION_TIMEOUT } else { FINAL_DELETION_TIMEOUT });
         self.respond_to_stop(&result);
@@ -151,6 +156,9 @@ impl Master {
                 Ok(MasterEvent::WorkerLost(worker)) => {
                     for task in self.tasks.values_mut().filter(|task| task.worker == worker) {
                         lost |= !std::mem::replace(&mut task.exited, true);
+                    }
+                    if lost {
+                        self.update_cleanups(Schedule::on_tasks_lost);
                     }
                 }
                 Ok(MasterEvent::Written(checkpoint, result)) => {

@@ -38,6 +38,7 @@ use self::quiet_readers::QuietReaders;
 use self::requests::PendingRequests;
 use self::rescue::Rescue;
 use super::alignment::{AlignmentGroups, WatermarkLimits};
+use super::cleaner::Schedule;
 use super::handover::Handover;
 use super::master_snapshot::MasterSnapshot;
 use super::trigger::{Reply, Trigger};
@@ -366,6 +367,7 @@ impl Master {
     }
 
     fn begin(&mut self, begin: StartMode) -> Option<StopReason> {
+        self.start_cleaner();
         // Checkpoints are suspended until the tasks are deployed.
         let newer = self.config.config.clone();
         self.warn_of_stale_revisions(&newer);
@@ -651,6 +653,9 @@ impl Master {
             }
         }
         lost.sort();
+        if !lost.is_empty() {
+            self.update_cleanups(Schedule::on_tasks_lost);
+        }
         for task in lost {
             // Counts one failure per region: after the first, the region's other tasks are no longer current.
             if self.is_current(task) {

@@ -4,17 +4,22 @@
 //! Invariants: the committables of the last completed checkpoint are committed before anything is aborted.
 //! Those of a later savepoint are left for the job that starts from it. Only attempts of this master and its
 //! predecessors are touched, since another master may be the leader by now. A stuck or unreachable system
-//! delays the end of the job by at most [`SINK_CLEANUP_TIMEOUT`].
+//! delays the end of the job by at most [`SINK_CLEANUP_TIMEOUT`]. Output that blocks other clients is then left to
+//! the job's [cleaner](crate::job::cleaner).
 
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::{Master, MasterEvent};
+use crate::api::cleanup::Cleanup;
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::{Error, OperatorError};
+use crate::base::fencing::FencingToken;
 use crate::base::notice::{self, Notices};
 use crate::checkpoint::savepoint;
 use crate::snapshot::state::{StateSegment, items};
@@ -27,20 +32,41 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The cleanup work of one sink.
 struct SinkCleanup {
-    committer: std::sync::Arc<dyn Committer>,
+    committer: Arc<dyn Committer>,
     chain_id: String,
     attempt: u32,
     /// The committables of the last completed checkpoint, which are committed.
     committables: Vec<Committable>,
     /// The committables of a later savepoint, which are neither committed nor aborted.
     held: Vec<Committable>,
+    /// Whether the sink has concluded. The lock is held during each try.
+    has_concluded: Mutex<bool>,
 }
 
 impl SinkCleanup {
+    fn conclude(&self) -> Result<(), OperatorError> {
+        let mut has_concluded = self.has_concluded.lock();
+        if !*has_concluded {
+            self.committer.conclude(&self.chain_id, self.attempt, &self.committables, &self.held)?;
+            *has_concluded = true;
+        }
+        Ok(())
+    }
+
+    /// The work that continues after the job's end, if the sink's output blocks other clients.
+    fn in_background(self: Arc<Self>) -> Option<Cleanup> {
+        let abort = self.committer.cleanup(&self.chain_id)?;
+        let resource = format!("{} after the job's end", abort.resource());
+        Some(Cleanup::new(resource, move |token| {
+            self.conclude()?;
+            // A token cannot exempt the held output.
+            if self.held.is_empty() { abort.run(token) } else { Ok(()) }
+        }))
+    }
+
     fn run(&self, deadline: Instant) -> Result<(), OperatorError> {
         loop {
-            let Self { committer, chain_id, attempt, committables, held } = self;
-            match committer.conclude(chain_id, *attempt, committables, held) {
+            match self.conclude() {
                 Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < deadline => {
                     std::thread::sleep(CLEANUP_RETRY_DELAY);
                 }
@@ -82,6 +108,9 @@ impl Master {
         let deadline = Instant::now() + SINK_CLEANUP_TIMEOUT;
         let mut waiting: Vec<String> = Vec::new();
         for (name, cleanup) in cleanups {
+            let cleanup = Arc::new(cleanup);
+            self.continue_after_end(Arc::clone(&cleanup));
+
             let result_sender = result_sender.clone();
             let notices = Notices::current();
             let sink_name = name.clone();
@@ -118,6 +147,14 @@ impl Master {
                         .for_each(|name| warn_cleanup_failed(name, &"its committer panicked"));
                 }
             }
+        }
+    }
+
+    fn continue_after_end(&self, sink: Arc<SinkCleanup>) {
+        // The token must not cover other sinks, which may not have committed yet.
+        let token = FencingToken { oldest_running: 0, ..self.config.writer.token(sink.attempt, 0) };
+        if let Some(cleanup) = sink.in_background() {
+            self.update_cleanups(|schedule, now| schedule.add(cleanup, token, now));
         }
     }
 
@@ -166,6 +203,7 @@ impl Master {
                     attempt: attempt + 1,
                     committables: items(last, uid, COMMITTABLES.0),
                     held: items(later_savepoint, uid, COMMITTABLES.0),
+                    has_concluded: Mutex::new(false),
                 };
                 cleanups.push((vertex.name.clone(), cleanup));
             }

@@ -1,23 +1,25 @@
-//! Aborts the pending output of sinks that an upgrade has replaced or removed, such as open Kafka
-//! transactions.
+//! Cleans up after replaced tasks: aborts their pending output, such as open Kafka transactions, and terminates their
+//! sessions. The job's [cleaner](crate::job::cleaner) repeats that in the background.
 //!
-//! Invariants: all sinks have committed the restored checkpoint first. Only output of attempts before the
-//! durable assignment is aborted, so no running task loses any.
+//! Invariants: a sink has committed the restored checkpoint before any of its output is aborted. Only output of
+//! attempts before the durable assignment is aborted, so no running task loses any.
 
 use std::sync::Arc;
-
-use streamkeeper_diagnostics::WarningKind;
+use std::time::Instant;
 
 use super::Master;
+use crate::api::cleanup::Cleanup;
 use crate::api::committer::Committer;
 use crate::base::error::Error;
+use crate::base::fencing::FencingToken;
 use crate::base::ids::VertexId;
-use crate::base::notice::{self, Notices};
+use crate::job::cleaner::Schedule;
 
 impl Master {
-    /// Runs after the sinks of the deployed `vertices` have recovered.
+    /// Runs after the sinks of the deployed `vertices` have recovered. Also covers the sinks that an upgrade has
+    /// replaced or removed.
     pub(super) fn abort_stale_output(&self, vertices: &[VertexId]) -> Result<(), Error> {
-        if self.restarting.keys().any(|region| !vertices.contains(region)) {
+        if !self.have_all_regions_recovered(vertices) {
             return Ok(());
         }
 
@@ -30,8 +32,13 @@ impl Master {
 
         let namespaces = self.graph.committers_by_namespace();
         if !is_new_run {
-            let removed = self.handover.take_committers(|namespace| !namespaces.contains_key(namespace));
-            self.abort_in_background(removed, attempt);
+            // The job must not wait for the target of a removed sink, whose outage may be the reason for the upgrade.
+            for committer in self.handover.take_committers(|namespace| !namespaces.contains_key(namespace)) {
+                let namespace = committer.output_namespace().unwrap_or_default();
+                let resource = format!("the output of a removed sink ({namespace})");
+                let cleanup = self.abort_before(resource, &committer, attempt);
+                self.update_cleanups(|schedule, now| schedule.add_for_master(cleanup, Some(now), now));
+            }
         }
 
         let before_attempt = if is_new_run { None } else { Some(attempt) };
@@ -45,32 +52,100 @@ impl Master {
         Ok(())
     }
 
-    /// The job must not wait for the target of a removed sink, whose outage may be the reason for the
-    /// upgrade.
-    fn abort_in_background(&self, committers: Vec<Arc<dyn Committer>>, attempt: u32) {
-        if committers.is_empty() {
-            return;
-        }
+    /// Whether no region besides those of `vertices` has yet to commit the restored checkpoint.
+    fn have_all_regions_recovered(&self, vertices: &[VertexId]) -> bool {
+        self.restarting.keys().all(|region| vertices.contains(region))
+    }
 
-        let chain_id = self.config.chain_id.clone();
-        let notices = Notices::current();
-        let abort = move || {
-            notices.enter();
-            for committer in committers {
-                if let Err(error) = committer.abort_stale_output(&chain_id, Some(attempt)) {
-                    warn_abort_failed(&error);
+    /// Schedules the background cleanups of `vertices`, whose sinks have recovered or were adopted.
+    pub(super) fn schedule_cleanups(&self, vertices: &[VertexId]) {
+        let oldest_attempt = self.have_all_regions_recovered(vertices).then(|| self.oldest_attempt());
+        self.update_cleanups(|schedule, now| {
+            for &v in vertices {
+                let attempt = self.attempts.get(&v).copied().unwrap_or(0);
+                if attempt > 0 {
+                    schedule.on_restart();
+                }
+
+                // The token covers other operators only once their regions have recovered.
+                let token = FencingToken { oldest_running: 0, ..self.config.writer.token(attempt, 0) };
+                for cleanup in self.cleanups_of(v) {
+                    schedule.add(cleanup, token.clone(), now);
+                }
+                for cleanup in self.repeated_aborts(v, attempt, oldest_attempt) {
+                    schedule.add_for_master(cleanup, None, now);
                 }
             }
-        };
-        if let Err(error) = std::thread::Builder::new().name("abort-output".into()).spawn(abort) {
-            warn_abort_failed(&error);
+            if let Some(oldest) = oldest_attempt {
+                schedule.raise_oldest_running(self.config.writer.token(oldest, oldest).oldest_running, now);
+            }
+        });
+    }
+
+    /// The cleanups of a vertex's source and sinks.
+    fn cleanups_of(&self, v: VertexId) -> Vec<Cleanup> {
+        let committers = self.graph.vertices[v].committers.iter();
+        let of_sinks = committers.filter_map(|(_, committer)| committer.cleanup(&self.config.chain_id));
+        of_sinks.chain(self.enumerators.get(&v).and_then(|enumerator| enumerator.cleanup())).collect()
+    }
+
+    /// Repeats the aborts of the deployment, for the sinks of a vertex that have no cleanup of their own.
+    fn repeated_aborts(&self, v: VertexId, attempt: u32, oldest_attempt: Option<u32>) -> Vec<Cleanup> {
+        let vertex = &self.graph.vertices[v];
+        let mut cleanups = Vec::new();
+        for (uid, committer) in &vertex.committers {
+            // Sinks of other regions can share a namespace.
+            let (resource, attempt) = match committer.output_namespace() {
+                Some(namespace) => (format!("the output of {namespace}"), oldest_attempt.unwrap_or(0)),
+                None => (format!("the output of {} ({uid})", vertex.name), attempt),
+            };
+            if attempt > 0 && committer.cleanup(&self.config.chain_id).is_none() {
+                cleanups.push(self.abort_before(resource, committer, attempt));
+            }
+        }
+        cleanups
+    }
+
+    fn abort_before(&self, resource: String, committer: &Arc<dyn Committer>, attempt: u32) -> Cleanup {
+        let committer = Arc::clone(committer);
+        let chain_id = self.config.chain_id.clone();
+        Cleanup::new(resource, move |_| committer.abort_stale_output(&chain_id, Some(attempt)))
+    }
+
+    /// Schedules the termination of the sessions that the ended job's sources have left on a lost worker.
+    pub(super) fn schedule_source_cleanups_after_end(&self) {
+        let next_attempt = self.attempts.values().max().map_or(0, |attempt| attempt + 1);
+        let token = self.config.writer.token(next_attempt, next_attempt);
+        self.update_cleanups(|schedule, now| {
+            if schedule.is_repeating() {
+                for cleanup in self.enumerators.values().filter_map(|enumerator| enumerator.cleanup()) {
+                    schedule.add(cleanup, token.clone(), now);
+                }
+            }
+        });
+    }
+
+    pub(super) fn start_cleaner(&self) {
+        self.handover.cleaner().report_to(Some(self.notices.clone()));
+        self.update_cleanups(|schedule, _| schedule.on_master_start());
+    }
+
+    /// Leaves the cleanups to the next master, or lets them outlive the job.
+    pub(super) fn release_cleaner(&self) {
+        self.handover.cleaner().report_to(None);
+        self.update_cleanups(|schedule, now| {
+            schedule.on_master_end(now);
+            // No task of a local run survives it.
+            if self.workers.is_in_process() {
+                schedule.clear();
+            }
+        });
+    }
+
+    /// A simulation runs no background cleanups.
+    pub(super) fn update_cleanups(&self, change: impl FnOnce(&mut Schedule, Instant)) {
+        if self.has_threads {
+            self.handover.cleaner().update(change);
         }
     }
-}
-
-fn warn_abort_failed(error: &dyn std::fmt::Display) {
-    notice::warn(
-        WarningKind::Growth,
-        format_args!("the transactions of a removed sink stay open until they time out: {error}"),
-    );
 }
