@@ -19,6 +19,9 @@ pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
 /// How long retries last before their cause is first reported, and the interval between later reports.
 const WAIT_REPORT_DELAYS: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 
+/// The internal topic in which the coordinators store their transactions.
+const TRANSACTION_LOG: &str = "__transaction_state";
+
 /// Placeholder for the earliest offset, resolved when the partition is read.
 pub const EARLIEST: i64 = -2;
 /// Placeholder for the end offset, resolved when the partition is read.
@@ -65,6 +68,15 @@ impl Partition {
             }
         }
     }
+}
+
+/// The transactions that have not ended, as far as their coordinators have listed them.
+#[derive(Debug)]
+pub struct OpenTransactions {
+    /// Each transactional id, and whether its transaction has records.
+    pub transactions: Vec<(String, bool)>,
+    /// Why the list is incomplete, if it is.
+    pub error: Option<Error>,
 }
 
 /// A callback that receives the reason for a long wait.
@@ -544,21 +556,28 @@ impl Client {
         })
     }
 
-    /// Lists the transactional ids of all brokers' open transactions, and whether each has records. Requires
-    /// Kafka 3.0.
+    /// Lists the open transactions of all brokers that respond. Requires Kafka 3.0.
     ///
     /// # Errors
-    /// If a broker does not respond.
-    pub fn open_transactions(&mut self) -> Result<Vec<(String, bool)>, Error> {
-        self.topic_metadata(Some(&[]))?;
-        let mut ids = Vec::new();
+    /// If the brokers cannot be looked up.
+    pub fn open_transactions(&mut self) -> Result<OpenTransactions, Error> {
+        // The brokers do not list one that is down, but its part of the transaction log then has no leader.
+        let log = self.topic_metadata(Some(&[TRANSACTION_LOG.to_owned()]))?;
+        let is_offline = log.iter().flat_map(|topic| &topic.partitions).any(|(_, leader)| leader.is_none());
+        let error = is_offline.then(|| Error::rejected("list transactions", Code::LEADER_NOT_AVAILABLE));
+
+        let mut open = OpenTransactions { transactions: Vec::new(), error };
         for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
-            let response = self.call(broker, messages::list_transactions())?;
-            let found = messages::decode_list_transactions(&response)?.into_iter();
-            ids.extend(found.map(|(id, state)| (id, state != "Empty")));
+            let response = self.call(broker, messages::list_transactions());
+            match response.and_then(|response| messages::decode_list_transactions(&response)) {
+                Ok(found) => {
+                    open.transactions.extend(found.into_iter().map(|(id, state)| (id, state != "Empty")));
+                }
+                Err(error) => open.error = Some(error),
+            }
         }
-        ids.sort_unstable();
-        ids.dedup();
-        Ok(ids)
+        open.transactions.sort_unstable();
+        open.transactions.dedup();
+        Ok(open)
     }
 }

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -144,6 +145,10 @@ impl Connection {
         let message = reader.optional_bytes()?.unwrap_or_default().to_vec();
         let lifetime_ms = if response.version >= 1 { reader.i64()? } else { 0 };
         Ok((message, Duration::from_millis(lifetime_ms.clamp(0, i64::from(i32::MAX)) as u64)))
+    }
+
+    pub(crate) fn socket(&self) -> &TcpStream {
+        self.stream.get_ref().socket()
     }
 
     /// Whether the broker and this client have a version of the API in common.

@@ -1,12 +1,14 @@
 //! An idempotent Kafka producer for one topic: retries do not duplicate records.
 //!
 //! This file tracks the leaders and the transaction. `batching` collects records into batches, `queue` decides
-//! which of a partition's batches may be in flight, and `sender` pipelines the requests.
+//! which of a partition's batches may be in flight, and `sender` pipelines the requests. `lease` stops a producer
+//! that may have been replaced.
 //!
 //! Invariants: a partition's records are appended in the order in which they were pushed. A partition that
 //! waits for a leader or a retry does not block the others until `buffer.memory` is full.
 
 mod batching;
+mod lease;
 mod queue;
 mod rejections;
 mod sender;
@@ -15,6 +17,7 @@ mod topic_limit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use self::lease::ProducerLease;
 use self::queue::BatchQueue;
 pub use self::rejections::RecordId;
 use self::rejections::RejectedRecord;
@@ -89,6 +92,7 @@ pub struct Producer {
     pipelines: BTreeMap<i32, Pipeline>,
     /// The skipped records. `None` if a rejected record is an error.
     rejected: Option<Vec<RejectedRecord>>,
+    lease: Option<ProducerLease>,
 }
 
 #[derive(Default)]
@@ -149,6 +153,7 @@ impl Producer {
             backoff: BACKOFF,
             pipelines: BTreeMap::new(),
             rejected: None,
+            lease: None,
         };
         let leaders = producer.client.with_retries(|client| fetch_leaders(client, topic))?;
         producer.update_leaders(leaders);
@@ -304,9 +309,16 @@ impl Producer {
             return Ok(producer);
         }
 
-        let producer = match self.is_idempotent() {
-            true => self.client.producer_id(self.transactional_id.as_deref())?,
-            false => ProducerId::NONE,
+        let producer = match self.transactional_id.clone() {
+            Some(id) => {
+                // The first check protects a successor that has the same id.
+                self.await_lease()?;
+                let producer = self.client.producer_id(Some(&id))?;
+                self.await_lease()?;
+                producer
+            }
+            None if self.is_idempotent() => self.client.producer_id(None)?,
+            None => ProducerId::NONE,
         };
         Ok(*self.producer.insert(producer))
     }

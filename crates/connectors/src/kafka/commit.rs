@@ -6,17 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::{WarningKind, warn};
+use streamkeeper_diagnostics::warn;
 use streamkeeper_kafka::Code;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::settings::Settings;
 
 use super::pending::PendingTransaction;
 use super::resend::EndedTransaction;
+use super::stale_transactions::StaleTransactions;
 use super::{ids, to_operator_error};
 
 /// A pool of transactional ids whose transactions have been committed, so that the broker need not track a
@@ -175,6 +176,13 @@ impl Committer for KafkaCommitter {
         })
     }
 
+    fn cleanup(&self, chain_id: &str) -> Option<Cleanup> {
+        let run_prefix = ids::run_prefix(&self.prefix, chain_id, &self.uid);
+        let resource = format!("topic '{}' (sink {})", self.topic, self.uid);
+        let stale = StaleTransactions::new(self.settings.clone(), self.prefix.clone(), run_prefix);
+        Some(Cleanup::new(resource, move |token| stale.fence(token)))
+    }
+
     /// The broker aborts a transaction after `transaction.timeout.ms`.
     fn expires(&self) -> bool {
         true
@@ -218,24 +226,11 @@ impl KafkaCommitter {
         })
     }
 
-    /// Aborts the open transactions that have records, and whose id `is_lingering` accepts.
+    /// Aborts the open transactions that have records, and whose id `is_lingering` accepts. The job does not wait
+    /// for a broker that cannot list its own: the sink's [cleanup](Committer::cleanup) reports that, and retries.
     fn abort_open_transactions(&self, is_lingering: impl Fn(&str) -> bool) -> OperatorResult<()> {
         let mut client = self.client.lock();
-        let open = match client.open_transactions() {
-            Ok(open) => open,
-            Err(error) => {
-                // Brokers before 3.0 cannot list transactions.
-                notice::warn(
-                    WarningKind::Speed,
-                    format_args!(
-                        "cannot list lingering transactions ({error}): read_committed consumers may \
-                     block until they time out"
-                    ),
-                );
-                return Ok(());
-            }
-        };
-
+        let open = client.open_transactions().map(|open| open.transactions).unwrap_or_default();
         for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
             // Initializing a new producer for an id aborts its open transaction.
             client.producer_id(Some(id)).map_err(to_operator_error)?;
@@ -284,12 +279,16 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
     let abort = move || {
         let _search = search;
         let aborted = client.open_transactions().and_then(|open| {
-            let orphaned = orphaned_transactions(&prefix, &open);
-            orphaned.into_iter().try_for_each(|id| {
+            // A missing transaction could be the one that shows another to be in a checkpoint.
+            if let Some(error) = open.error {
+                return Err(error);
+            }
+            let orphaned = orphaned_transactions(&prefix, &open.transactions);
+            for id in orphaned {
                 client.producer_id(Some(id))?;
                 tracing::info!("aborted transaction '{id}', which a killed process had left open");
-                Ok(())
-            })
+            }
+            Ok(())
         });
         if let Err(error) = aborted {
             tracing::info!("cannot abort the transactions that killed processes left open: {error}");
@@ -322,11 +321,13 @@ fn orphaned_transactions<'a>(prefix: &str, open: &'a [(String, bool)]) -> Vec<&'
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::base::fencing::FencingToken;
+
     use super::*;
 
     #[test]
     fn transaction_of_a_dead_process_is_aborted_unless_it_may_be_checkpointed() {
-        let alive = ids::writer_prefix("shop-l-u-a", 0, 0, 1);
+        let alive = ids::writer_prefix("shop-l-u-a", 0, 0, &FencingToken::default());
         let process = alive.split('-').nth(5).unwrap();
         // Simulates a dead process whose pid was reused.
         let dead = |subtask: usize| alive.replace(process, &format!("{process}{subtask}"));

@@ -1,11 +1,12 @@
 //! Generates and parses transactional ids.
 //!
-//! An id has the form `PREFIX-CHAIN-UID-aATTEMPT-SUBTASK-PROCESS-TIME-COUNT-NUMBER`. The part before the
-//! number is unique to its writer.
+//! An id has the form `PREFIX-CHAIN-UID-aATTEMPT-SUBTASK-PROCESS-TOKEN-COUNT-NUMBER`. The part before the
+//! number is unique to its writer. Up to 0.4.0, an id had a time in place of the fencing token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::base::fencing::FencingToken;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The id prefix of a sink in one run of a job and its restores. The attempt number follows it.
 pub(super) fn run_prefix(prefix: &str, chain_id: &str, uid: &str) -> String {
@@ -38,12 +39,30 @@ pub(super) fn parse_attempt(id: &str) -> Option<u32> {
 }
 
 /// A unique id prefix for a new writer.
-pub(super) fn writer_prefix(run: &str, attempt: u32, subtask: usize, now: Timestamp) -> String {
+pub(super) fn writer_prefix(run: &str, attempt: u32, subtask: usize, token: &FencingToken) -> String {
     static WRITER_COUNTER: AtomicU64 = AtomicU64::new(0);
     let pid = std::process::id();
     let process = process_identity(pid).unwrap_or_else(|| format!("{pid:x}"));
     let count = WRITER_COUNTER.fetch_add(1, Ordering::Relaxed);
-    format!("{run}{attempt}-{subtask}-{process}-{:x}-{count:x}", now.unsigned_abs())
+    format!("{run}{attempt}-{subtask}-{process}-{}.{:x}-{count:x}", writer_hash(&token.writer), token.number)
+}
+
+fn writer_hash(token_writer: &str) -> String {
+    format!("{:016x}", xxh3_64(token_writer.as_bytes()))
+}
+
+/// The token number in an id that has this prefix, and a token of `token_writer`. A [copy](copy_id) has none, because a
+/// later attempt writes it.
+pub(super) fn token_number(id: &str, prefix: &str, token_writer: &str) -> Option<u64> {
+    let mut fields = id.strip_prefix(prefix)?.strip_prefix('-')?.rsplit('-');
+    fields.next()?.parse::<u64>().ok()?;
+    let (hash, number) = fields.nth(1)?.split_once('.')?;
+    if hash == writer_hash(token_writer) { u64::from_str_radix(number, 16).ok() } else { None }
+}
+
+/// Whether an id belongs to the sink with this [`run_prefix`].
+pub(super) fn has_run_prefix(id: &str, run_prefix: &str) -> bool {
+    parse_attempt(id).is_some_and(|attempt| id.starts_with(&format!("{run_prefix}{attempt}-")))
 }
 
 /// The prefix of the writer that owns this id.
@@ -93,7 +112,12 @@ mod tests {
 
     #[test]
     fn writer_is_dead_only_if_its_local_process_has_exited() {
-        let prefix = writer_prefix(&run_prefix("shop-a", "0123456789abcdefgh", "my-sink"), 3, 1, 1_000);
+        let prefix = writer_prefix(
+            &run_prefix("shop-a", "0123456789abcdefgh", "my-sink"),
+            3,
+            1,
+            &FencingToken::default(),
+        );
         assert!(prefix.starts_with("shop-a-0123456789abcdef-my-sink-a3-1-"), "{prefix}");
         let id = format!("{prefix}-17");
         assert_eq!(parse_writer(&id), Some((prefix.as_str(), false)));

@@ -7,7 +7,7 @@
 //!   `dead_letters`: the dead letter topic; `unacknowledged`: the rows that a broker can still reject
 //! - `sink`: writes rows as records; `encoding`: their keys and values; `partitioner`: their partitions;
 //!   `upsert_buffer`: the last change of each key
-//! - `commit`: exactly-once transactions; `ids`: transactional ids;
+//! - `commit`: exactly-once transactions; `ids`: transactional ids; `stale_transactions`: fences replaced writers;
 //!   `pending`: the committable; `resend`: repeats a transaction that has timed out;
 //!   `withheld`: the records that wait for a resnapshot outside a transaction
 //! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
@@ -38,6 +38,7 @@ mod sink;
 mod sink_options;
 mod source_options;
 mod splits;
+mod stale_transactions;
 mod typed;
 mod unacknowledged;
 mod upsert_buffer;

@@ -82,6 +82,12 @@ impl KafkaSink {
         self.key_partitions.map_or(partition_count, |limit| limit.get().min(partition_count))
     }
 
+    /// Whether a replaced writer could do more harm than duplicate records: leave a transaction open, or write an old
+    /// record of a key after a newer one.
+    fn needs_lease(&self) -> bool {
+        self.transactional_id_prefix.is_some() || self.columns.key.is_some() || self.row_kind_column.is_some()
+    }
+
     /// What a new writer withholds until its first barrier, if anything.
     fn withheld_contents(&self, context: &OperatorContext) -> Option<Contents> {
         // A withheld record no longer has its row, so a broker's rejection could not make it a dead letter.
@@ -113,11 +119,15 @@ impl Sink<RecordBatch> for KafkaSink {
         let buffer = self.buffer.clone().filter(|buffer| buffer.is_requested() || !has_dead_letters);
 
         let client = Client::new(settings).on_wait(|reason| notice::warn(WarningKind::Retry, reason));
-        let producer = Producer::of(client, &self.topic).map_err(to_operator_error)?;
+        let mut producer = Producer::of(client, &self.topic).map_err(to_operator_error)?;
+        if self.needs_lease() {
+            let lease = context.lease.clone();
+            producer.require_lease(move || lease.is_held());
+        }
         let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
             abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);
             let run = ids::run_prefix(prefix, &context.lineage, &self.uid);
-            ids::writer_prefix(&run, context.attempt, context.subtask, context.clock.now_ms())
+            ids::writer_prefix(&run, context.attempt, context.subtask, &context.token)
         });
         let mut writer = Writer {
             key: self.columns.key.as_ref().map(PartEncoder::new),

@@ -84,9 +84,12 @@ impl BackgroundCleaner {
                 Err(_) => Outcome::FailedPermanently,
             };
             let was_failing = state.schedule.finish(cleanup.resource(), outcome, Instant::now());
-            if let (Err(error), false) = (result, was_failing) {
+            let (Err(error), false) = (result, was_failing) else { continue };
+            if state.schedule.has_replaced_tasks() {
                 let notices = state.notices.clone();
                 MutexGuard::unlocked(&mut state, || warn_of_failure(notices, cleanup.resource(), &error));
+            } else {
+                tracing::info!("cannot look for earlier attempts in {}: {error}", cleanup.resource());
             }
         }
         state.has_thread = false;

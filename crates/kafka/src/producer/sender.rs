@@ -130,11 +130,13 @@ impl Producer {
 
     /// Sends a leader the next batch of each of these partitions.
     fn send_request(&mut self, leader: i32, partitions: Vec<usize>) -> Result<(), Error> {
+        self.await_lease_to_produce()?;
         let mut pipeline = match self.take_pipeline(leader) {
             Ok(pipeline) => pipeline,
             Err(error) => {
                 partitions.iter().for_each(|number| self.partitions[*number].queue.on_sent(leader));
-                return self.on_lost_requests([SentRequest { partitions, sent_at: Instant::now() }], error);
+                let request = SentRequest { partitions, sent_at: Instant::now() };
+                return self.on_lost_requests(leader, [request], error);
             }
         };
 
@@ -142,7 +144,7 @@ impl Producer {
         partitions.iter().for_each(|number| self.partitions[*number].queue.on_sent(leader));
         pipeline.requests.push_back(SentRequest { partitions, sent_at: Instant::now() });
         if let Err(error) = written {
-            return self.on_lost_requests(pipeline.requests, error);
+            return self.on_lost_requests(leader, pipeline.requests, error);
         }
         self.pipelines.insert(leader, pipeline);
         Ok(())
@@ -174,6 +176,9 @@ impl Producer {
             return Err(Error::rejected(action, Code::LEADER_NOT_AVAILABLE));
         };
         let connection = Connection::open(address, &self.client.settings)?;
+        self.reset_without_lease(leader, connection.socket())?;
+        // Connecting can take longer than a lease lasts.
+        self.await_lease_to_produce()?;
         Ok(Pipeline { connection, requests: VecDeque::new() })
     }
 
@@ -196,7 +201,7 @@ impl Producer {
         let codes =
             match pipeline.connection.receive().and_then(|response| messages::decode_produce(&response)) {
                 Ok(codes) => codes,
-                Err(error) => return self.on_lost_requests(pipeline.requests, error),
+                Err(error) => return self.on_lost_requests(broker, pipeline.requests, error),
             };
         let request = pipeline.requests.pop_front();
         self.pipelines.insert(broker, pipeline);
@@ -220,9 +225,12 @@ impl Producer {
     /// Schedules the retry of the requests whose connection has failed with `error`.
     fn on_lost_requests(
         &mut self,
+        broker: i32,
         requests: impl IntoIterator<Item = SentRequest>,
         error: Error,
     ) -> Result<(), Error> {
+        self.release_socket(broker);
+
         let mut has_timed_out = false;
         for number in requests.into_iter().flat_map(|request| request.partitions) {
             has_timed_out |= self.on_batch_response(number, Code::NETWORK_EXCEPTION, -1)?;

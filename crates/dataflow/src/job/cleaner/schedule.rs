@@ -91,7 +91,11 @@ impl Schedule {
         }
     }
 
-    /// Records that the job has restarted, perhaps because an earlier leader has lost a TaskManager.
+    pub(super) fn has_replaced_tasks(&self) -> bool {
+        self.has_replaced_tasks
+    }
+
+    /// Records that the job has restarted or was restored, perhaps because an earlier leader has lost a TaskManager.
     pub(in crate::job) fn on_restart(&mut self) {
         self.has_replaced_tasks = true;
     }

@@ -63,7 +63,7 @@ impl Master {
         self.update_cleanups(|schedule, now| {
             for &v in vertices {
                 let attempt = self.attempts.get(&v).copied().unwrap_or(0);
-                if attempt > 0 {
+                if attempt > 0 || self.latest.is_some() {
                     schedule.on_restart();
                 }
 
