@@ -13,6 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::cleanup::Cleanup;
+use streamkeeper_dataflow::base::fencing::{FencingToken, Lease};
 use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::transport::channel::Signal;
@@ -120,6 +122,11 @@ pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Terminates the sessions of replaced readers of these tables, if they can hold anything that others need.
+    fn cleanup(_: &[&Self::Table]) -> Option<Cleanup> {
+        None
+    }
+
     /// Drops the replication slot of a table with these options, if it exists.
     fn drop_slot(_: &OptionMap) -> Result<(), String> {
         Ok(())
@@ -145,9 +152,20 @@ pub(crate) struct ReaderSignals {
     commit_time: AtomicI64,
     /// The tables that the thread has suspended before it ended, each with the cause.
     suspensions: Mutex<Vec<(usize, String)>>,
+    /// The task's lease. The default needs none.
+    lease: Option<Lease>,
 }
 
 impl ReaderSignals {
+    pub(super) fn new(lease: Lease) -> Self {
+        Self { lease: Some(lease), ..Self::default() }
+    }
+
+    /// Whether the task cannot have been replaced.
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease.as_ref().is_none_or(Lease::is_held)
+    }
+
     pub(super) fn suspensions(&self) -> MutexGuard<'_, Vec<(usize, String)>> {
         self.suspensions.lock()
     }
@@ -166,6 +184,7 @@ pub(crate) struct ChangeSender<P> {
     /// The task's state memory, which provides the spill directory.
     pub(crate) memory: Arc<StateMemory>,
     pub(crate) metrics: Arc<TaskMetrics>,
+    pub(crate) token: FencingToken,
     /// Whether this is the job's first attempt, so no earlier attempt can still be connected.
     pub(crate) is_first_attempt: bool,
     /// Whether a sink may hold rows from an attempt that left no checkpoint, and cannot revert them.

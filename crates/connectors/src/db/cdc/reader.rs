@@ -283,13 +283,14 @@ impl<L: ChangeLogReader> Reader<L> {
 
         if let Some(stage) = self.stored.next_stage(&self.spec.tables)? {
             let (send, events) = sync_channel(4);
-            let signals = Arc::new(ReaderSignals::default());
+            let signals = Arc::new(ReaderSignals::new(self.context.lease.clone()));
             let sender = ChangeSender {
                 events: send,
                 waker: Arc::clone(&self.context.waker),
                 signals: Arc::clone(&signals),
                 memory: Arc::clone(&self.context.memory),
                 metrics: Arc::clone(&self.context.metrics),
+                token: self.context.token.clone(),
                 is_first_attempt,
                 has_abandoned_rows,
                 parallelism: self.spec.snapshot_parallelism,

@@ -13,6 +13,7 @@ use streamkeeper_connector_api::sharing::ReaderRequest;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::shared_source::{FREQUENT_CUT_ROWS, SharedReader, SharedSource, TableBatch};
 use streamkeeper_dataflow::api::source::{Assignment, Split, SplitEnumerator};
@@ -127,10 +128,14 @@ pub(crate) fn shared_source<L: ChangeLogReader>(
 
 impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
     fn enumerator(&self, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
+        let settings = Vec::from_iter(self.spec.tables.iter().map(|table| &table.settings));
+        // The slot of a job that cannot resume is temporary, and no other job waits for it.
+        let cleanup = L::cleanup(&settings).filter(|_| self.spec.can_resume);
         if let Some(stored) = restored {
             return Ok(Box::new(LogEnumerator {
                 queue: SplitQueue::restore(stored)?,
                 start_position_id: None,
+                cleanup,
             }));
         }
 
@@ -139,7 +144,7 @@ impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
         let start_position_id =
             start.is_some().then(|| format!("{} {}", tables[0].name, L::describe(&tables[0].settings)));
         let split = log_split(encode_progress(&start.unwrap_or_default())?);
-        Ok(Box::new(LogEnumerator { queue: SplitQueue([split].into()), start_position_id }))
+        Ok(Box::new(LogEnumerator { queue: SplitQueue([split].into()), start_position_id, cleanup }))
     }
 
     fn reader(
@@ -175,6 +180,7 @@ impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
 struct LogEnumerator {
     queue: SplitQueue,
     start_position_id: Option<String>,
+    cleanup: Option<Cleanup>,
 }
 
 impl SplitEnumerator for LogEnumerator {
@@ -195,5 +201,9 @@ impl SplitEnumerator for LogEnumerator {
 
     fn start_position_id(&self) -> Option<String> {
         self.start_position_id.clone()
+    }
+
+    fn cleanup(&self) -> Option<Cleanup> {
+        self.cleanup.clone()
     }
 }

@@ -8,6 +8,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Settings;
 use super::catalog_query::{Catalogs, query_catalogs};
+use super::fence::session_fence;
 use super::job_slot::slot_name;
 use super::pgoutput::Lsn;
 use super::relations::WalCaptureSpec;
@@ -16,6 +17,7 @@ use super::stream::Stream;
 use super::temporary_slot::TemporarySlot;
 use crate::db::cdc::{ChangeSender, DivergenceMode};
 use crate::db::postgres::client::Connection;
+use crate::db::postgres::session_fence::SessionFence;
 
 /// Why an attempt ends early.
 #[derive(Debug)]
@@ -41,6 +43,8 @@ pub(super) struct Attempt<'a> {
     pub(super) sender: &'a ChangeSender<SharedProgress>,
     /// The temporary slot, while no stream is open.
     pub(super) temporary_slot: Cell<Option<TemporarySlot>>,
+    /// The fence of the sessions, if the slot is persistent.
+    pub(super) slot_fence: Option<SessionFence>,
 }
 
 impl<'a> Attempt<'a> {
@@ -56,8 +60,12 @@ impl<'a> Attempt<'a> {
             None => first.start.creates_slot() && (first.is_slot_temporary || !sender.can_resume),
         };
 
+        let configured_slot = first.configured_slot().filter(|_| !is_slot_temporary);
+        let fence = session_fence(&sender.token, configured_slot.as_deref());
+
         let mut members = members.to_vec();
         for settings in &mut members {
+            fence.label(&mut settings.address);
             settings.slot = slot_name(&first.slot, suffix);
             settings.slot_suffix.clone_from(suffix);
             settings.is_slot_temporary = is_slot_temporary;
@@ -67,7 +75,7 @@ impl<'a> Attempt<'a> {
                 settings.spec.divergence = DivergenceMode::Fail;
             }
         }
-        Self { members, sender, temporary_slot: Cell::new(None) }
+        Self { members, sender, temporary_slot: Cell::new(None), slot_fence: configured_slot.map(|_| fence) }
     }
 
     /// The settings of the connection, the slot and the publication, on which all members agree.
@@ -133,8 +141,9 @@ impl<'a> Attempt<'a> {
         query_catalogs(connection, &Vec::from_iter(members.into_iter().map(request)))
     }
 
-    pub(super) fn open_stream(&self, from: Lsn) -> OperatorResult<Stream<'_>> {
-        Stream::start(self.database(), self.temporary_slot.take(), from, &self.sender.signals)
+    pub(super) fn open_stream(&self, from: Lsn) -> AttemptResult<Stream<'_>> {
+        self.await_lease()?;
+        Ok(Stream::start(self.database(), self.temporary_slot.take(), from, &self.sender.signals)?)
     }
 
     /// Closes a stream so that another one can be opened later.

@@ -38,8 +38,9 @@ impl Attempt<'_> {
     pub(super) fn read(&self, emitted: &mut SharedProgress) -> AttemptResult<()> {
         let database = self.database();
         loop {
-            self.check_open()?;
+            self.await_lease()?;
             let mut connection = database.connect(&self.sender.signals)?;
+            self.take_over_slot(&mut connection)?;
             let server = database.check_server(&mut connection)?;
             self.sender.on_connected();
             if database.start == PostgresStartupMode::Snapshot {

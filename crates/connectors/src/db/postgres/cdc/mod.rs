@@ -17,6 +17,7 @@
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
 //!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`: builds
 //!   batches
+//! - `fence`: terminates the sessions of replaced readers
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
 //! [`cdc`] emits the batches, and reports the position of completed checkpoints so that it
@@ -32,6 +33,7 @@ mod changes;
 mod columns;
 mod deferred;
 mod drift;
+mod fence;
 mod follow;
 mod identity;
 pub(crate) mod inference;

@@ -2,6 +2,7 @@
 
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -10,7 +11,7 @@ use super::attempt::{Attempt, Interruption};
 use super::pgoutput::format_lsn;
 use super::progress::Progress;
 use super::shared_progress::SharedProgress;
-use super::{PostgresStartupMode, Settings, job_slot};
+use super::{PostgresStartupMode, Settings, fence, job_slot};
 use crate::db::cdc::{CdcProjection, ChangeLogReader, ChangeSender};
 
 const TEMPORARY_SLOT_LOST: &str =
@@ -134,6 +135,10 @@ impl ChangeLogReader for WalReader {
 
     fn slot_suffix(progress: &mut Progress) -> Option<&mut String> {
         progress.has_started().then_some(&mut progress.slot_suffix)
+    }
+
+    fn cleanup(tables: &[&Settings]) -> Option<Cleanup> {
+        fence::cleanup(tables)
     }
 
     fn drop_slot(options: &OptionMap) -> Result<(), String> {

@@ -120,7 +120,10 @@ impl<'a> Stream<'a> {
                 }
                 // The slot is in use. Wait, because its previous consumer may have failed without closing its
                 // connection.
-                Err(failure) if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT => {
+                // The consumer may also be this reader's successor, so waiting needs the lease.
+                Err(failure)
+                    if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT && signals.has_lease() =>
+                {
                     if !has_warned && started.elapsed() > Duration::from_secs(2) {
                         has_warned = true;
                         notice::warn(WarningKind::Retry, settings.in_use_message(None));
@@ -243,9 +246,15 @@ impl<'a> Stream<'a> {
 
     /// Sends a status update if one is due, or if there is a new LSN to confirm.
     pub(super) fn keep_alive(&mut self) -> OperatorResult<()> {
-        let is_due = self.status_sent_at.elapsed() > STATUS_INTERVAL
-            || self.signals.confirmed_position.load(Ordering::Relaxed) > self.confirmed;
+        let is_due =
+            self.status_sent_at.elapsed() > STATUS_INTERVAL || self.confirmable_position() > self.confirmed;
         if is_due { self.send_status(true) } else { Ok(()) }
+    }
+
+    /// A replaced reader confirms nothing new, because its successor may have restored an earlier position.
+    fn confirmable_position(&self) -> Lsn {
+        let position = self.signals.confirmed_position.load(Ordering::Relaxed);
+        if position > self.confirmed && !self.signals.has_lease() { self.confirmed } else { position }
     }
 
     /// Resets the idle timer after a message, or a period of backpressure.
@@ -255,7 +264,7 @@ impl<'a> Stream<'a> {
 
     /// Sends a status update with the read and confirmed LSNs. `requests_reply` asks the server to respond.
     pub(super) fn send_status(&mut self, requests_reply: bool) -> OperatorResult<()> {
-        self.confirmed = self.signals.confirmed_position.load(Ordering::Relaxed);
+        self.confirmed = self.confirmable_position();
         if self.settings.is_slot_temporary {
             // No checkpoint can be restored from this slot.
             self.confirmed = self.confirmed.max(self.read_lsn);
