@@ -90,7 +90,7 @@ def strike(database: Postgres, job: Job, rng: random.Random) -> str:
         time.sleep(rng.uniform(0, 0.5))
         database.start()
     else:
-        database.ask_anyway("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'streamkeeper'")
+        database.ask_anyway("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper')")
     return what
 
 

@@ -18,7 +18,7 @@ COLUMNS = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
 FROM_NOW = "SET 'execution.state-recovery.from-now' = 'true';"
 SUSPEND = {"scan.divergence.mode": "suspend"}
 CREDENTIALS = {"username": "postgres", "password": ""}
-SESSIONS = "pg_stat_activity WHERE application_name = 'streamkeeper'"
+SESSIONS = "pg_stat_activity WHERE starts_with(application_name, 'streamkeeper')"
 
 
 class Shop:

@@ -31,6 +31,8 @@ pub(crate) struct State {
     pub(crate) leaders: Vec<i32>,
     /// The scripted error codes for the next produce responses, by partition.
     pub(crate) codes: BTreeMap<i32, VecDeque<i16>>,
+    /// The scripted error codes for the next listings of transactions.
+    pub(crate) listing_codes: VecDeque<i16>,
     /// The maximum accepted batch size.
     pub(crate) max_bytes: usize,
     pub(crate) logs: BTreeMap<i32, PartitionLog>,
@@ -155,11 +157,10 @@ impl Mock {
                 let (host, port) = self.address.split_once(':').unwrap();
                 out.i32(0).i16(0).optional_text(None).i32(1).text(host).i32(port.parse().unwrap())
             }
-            18 => out
-                .i16(0)
-                .list([(0, 7), (3, 4), (10, 1), (22, 1), (24, 0)].into_iter(), |out, (key, newest)| {
-                    out.i16(key).i16(0).i16(newest)
-                }),
+            18 => out.i16(0).list(
+                [(0, 7), (3, 4), (10, 1), (22, 1), (24, 0), (66, 0)].into_iter(),
+                |out, (key, newest)| out.i16(key).i16(0).i16(newest),
+            ),
             22 => {
                 state.producer_id += 1;
                 state.in_transaction.clear();
@@ -174,6 +175,15 @@ impl Mock {
                 });
                 state.in_transaction.extend(topics.unwrap().concat());
                 out.i32(0).i32(0)
+            }
+            66 => {
+                let code = state.listing_codes.pop_front().unwrap_or(0);
+                // No tagged fields, no unknown states, and the transaction `open`. Lengths are compact.
+                let mut out = out.i8(0).i32(0).i16(code).i8(1).i8(2).i8(5);
+                out.0.extend(b"open");
+                let mut out = out.i64(1).i8(8);
+                out.0.extend(b"Ongoing");
+                out.i8(0).i8(0)
             }
             other => panic!("request {other}"),
         }

@@ -145,7 +145,7 @@ class Mirror:
 
     def close(self) -> None:
         self.stop()
-        is_connected = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'streamkeeper'"
+        is_connected = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper')"
         until("the job is disconnected", lambda: not self.execute(is_connected).fetchall())
         self.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
         self.execute("DROP PUBLICATION IF EXISTS p; DROP SCHEMA public, mirror CASCADE; CREATE SCHEMA public")

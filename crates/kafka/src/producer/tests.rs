@@ -1,7 +1,12 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
 use super::*;
 use crate::Remedy;
 use crate::mock::Mock;
-use crate::mock::log::OUT_OF_ORDER;
+use crate::mock::log::{NOT_LEADER, OUT_OF_ORDER};
+
+const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 
 fn push(producer: &mut Producer, partition: usize, value: &str) {
     producer.push(partition, 0, (None, Some(value.as_bytes())), &[]).unwrap();
@@ -260,4 +265,83 @@ fn largest_open_batches_are_sent_when_memory_is_full() {
 
     producer.flush().unwrap();
     assert!((1..10).all(|partition| mock.values(partition).len() == 100));
+}
+
+#[test]
+fn producer_without_a_lease_sends_nothing_until_it_is_renewed() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[]), "t").unwrap();
+    let checks = AtomicU32::new(0);
+    let broker = mock.clone();
+    producer.require_lease(move || {
+        let is_held = checks.fetch_add(1, Ordering::Relaxed) >= 3;
+        assert!(is_held || broker.values(0).is_empty());
+        is_held
+    });
+
+    push(&mut producer, 0, "a");
+    producer.flush().unwrap();
+    assert_eq!(mock.values(0), ["a"]);
+}
+
+#[test]
+fn replaced_producer_does_not_retry_a_request() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[]).with_cancellation(|| true), "t").unwrap();
+    // The lease ends when the broker rejects the first request.
+    mock.with_state(|state| state.codes.insert(0, [NOT_LEADER.0].into()));
+    let broker = mock.clone();
+    producer.require_lease(move || broker.with_state(|state| !state.codes[&0].is_empty()));
+
+    push(&mut producer, 0, "old");
+    let error = loop {
+        if let Err(error) = producer.send() {
+            break error;
+        }
+    };
+    assert!(error.to_string().contains("no lease"), "{error}");
+    assert!(mock.values(0).is_empty());
+}
+
+#[test]
+fn transactional_id_is_unusable_if_the_lease_ends_during_its_registration() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[]).with_cancellation(|| true), "t").unwrap();
+    let checks = AtomicU32::new(0);
+    producer.require_lease(move || checks.fetch_add(1, Ordering::Relaxed) == 0);
+
+    producer.begin("id".into());
+    assert!(producer.identify().is_err());
+    assert_eq!(producer.producer, None);
+}
+
+#[test]
+fn connection_with_a_request_in_flight_is_reset_when_the_lease_ends() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[]).with_cancellation(|| true), "t").unwrap();
+    let is_held = Arc::new(AtomicBool::new(true));
+    let lease = Arc::clone(&is_held);
+    producer.require_lease(move || lease.load(Ordering::Relaxed));
+    mock.with_state(|state| state.is_paused = true);
+    push(&mut producer, 0, "old");
+    producer.send().unwrap();
+
+    is_held.store(false, Ordering::Relaxed);
+    let started = Instant::now();
+    assert!(producer.flush().is_err());
+    assert!(started.elapsed() < producer.client.settings.request_timeout);
+    assert!(producer.pipelines.is_empty());
+    mock.with_state(|state| state.is_paused = false);
+}
+
+#[test]
+fn listing_continues_after_a_broker_that_cannot_list_its_transactions() {
+    let mock = Mock::start(&[1]);
+    let mut client = Client::new(mock.settings(&[]));
+    mock.with_state(|state| state.listing_codes = [COORDINATOR_LOAD_IN_PROGRESS].into());
+
+    let open = client.open_transactions().unwrap();
+    assert_eq!(open.transactions, [("open".to_owned(), true)]);
+    assert_eq!(open.error.map(|error| error.remedy()), Some(Remedy::Retry));
+    assert!(client.open_transactions().unwrap().error.is_none());
 }

@@ -80,7 +80,7 @@ impl Attempt<'_> {
                 database.slot
             ))),
             // The role may lack the privilege, and the slot may be free anyway. The job's cleanup reports the error.
-            Err(error) if !error.is_transient => {
+            Err(error) if !error.is_transient && error.code.is_some() => {
                 tracing::debug!("{}: {OPERATION}: {}", database.endpoint(), error.message);
                 connection.settle().map_err(database.operation_error(OPERATION))
             }
