@@ -115,6 +115,9 @@ pub struct ReplicationSlot {
     pub place: String,
     /// Whether the name was derived for one job, instead of being chosen by the user.
     pub is_exclusive: bool,
+    /// Whether the name was derived for an `INSERT` job, from a prefix or by a backfill. A later job may read it too.
+    #[serde(default)]
+    pub is_derived: bool,
     /// The options of the source, with which the planner connects to the database.
     pub options: BTreeMap<String, String>,
 }

@@ -53,6 +53,8 @@ pub struct SourceSlot {
     pub place: String,
     /// Whether the name was derived for one job, instead of being chosen by the user.
     pub is_exclusive: bool,
+    /// Whether the name was derived for an `INSERT` job, from a prefix or by a backfill.
+    pub is_derived: bool,
 }
 
 /// The replication slot of a source with these options, if it has one.
@@ -63,6 +65,7 @@ pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
         name: slot.name,
         place: slot.place,
         is_exclusive: postgres::cdc::job_slot::is_exclusive(options),
+        is_derived: postgres::cdc::job_slot::is_derived(options),
     });
     #[cfg(not(feature = "db"))]
     None

@@ -138,7 +138,8 @@ pub enum SlotOwner {
     MaterializedTable,
 }
 
-/// Replaces a table's [`SLOT_PREFIX`] with the slot of `owner`, unless the table names a slot.
+/// Replaces a table's [`SLOT_PREFIX`] with the slot of `owner`, unless the table names a slot. A job's table retains the
+/// prefix, which shows that the user has not named the slot.
 pub fn assign_slot(options: &mut OptionMap, owner: &SlotOwner) {
     if options.get("connector").is_none_or(|connector| connector != "postgres-cdc") {
         return;
@@ -157,6 +158,7 @@ pub fn assign_slot(options: &mut OptionMap, owner: &SlotOwner) {
             // Slot names are unique within a server, so a job needs another one for each database.
             let database = options.get("database-name").map_or("", String::as_str);
             let checksum = crc32fast::hash(format!("{database}/{name}").as_bytes());
+            options.insert(SLOT_PREFIX.to_owned(), slot.clone());
             slot = format!("{slot}_{checksum:08x}_{readable}");
         }
         SlotOwner::MaterializedTable => {}

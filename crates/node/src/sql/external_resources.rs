@@ -22,10 +22,16 @@ pub(super) fn of_job(job: &PlannedJob) -> Vec<ExternalResource> {
 pub(super) fn replication_slots(job: &PlannedJob) -> Vec<ReplicationSlot> {
     let mut slots: Vec<ReplicationSlot> = Vec::new();
     for table in job.sources() {
-        if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options)
+        if let Some(SourceSlot { name, place, is_exclusive, is_derived }) = source_slot(&table.options)
             && !slots.iter().any(|slot| slot.name == name && slot.place == place)
         {
-            slots.push(ReplicationSlot { name, place, is_exclusive, options: table.options.clone() });
+            slots.push(ReplicationSlot {
+                name,
+                place,
+                is_exclusive,
+                is_derived,
+                options: table.options.clone(),
+            });
         }
     }
     slots

@@ -1,8 +1,9 @@
-//! Drops the replication slots of replaced jobs and versions, which would otherwise retain WAL forever.
+//! Drops the replication slots of replaced or expired jobs and versions, which would otherwise retain WAL forever.
 //!
 //! Invariants: the intent to drop a slot is stored before the slot can become unused, and deleted only after the
 //! drop has succeeded. No slot that a live job reads is dropped.
 
+mod expiry;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::warn;
 use streamkeeper_queryable::TableName;
 
+use self::expiry::InsertJobSlots;
 pub(crate) use self::steps::{ReleaseCondition, replaced_slots};
 use self::steps::{SlotRelease, Step, check_condition, check_readers};
 use crate::jobmanager::handle::JobManagerHandle;
@@ -68,6 +70,7 @@ impl JobManagerHandle {
 pub(crate) struct SlotReleaser {
     /// The slots of each live job, with the version of its spec.
     live_slots: BTreeMap<String, (i32, Vec<ReplicationSlot>)>,
+    insert_job_slots: InsertJobSlots,
     failed_at: Option<Instant>,
     /// The slots whose failed drop has been logged.
     reported: BTreeSet<String>,
@@ -76,14 +79,30 @@ pub(crate) struct SlotReleaser {
 impl SlotReleaser {
     pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };
+        if self.insert_job_slots.update(handle, &jobs) {
+            handle.revisit_intents(IntentKind::SlotRelease);
+        }
         if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY)
             || !handle.are_intents_due(IntentKind::SlotRelease)?
         {
             return Ok(());
         }
 
+        // No intent of an earlier job may be executed while its successor has yet to take it over.
+        self.insert_job_slots.store_intents(handle).inspect_err(|_| self.failed_at = Some(Instant::now()))?;
+
         let mut result = Ok(());
-        for (name, Versioned { value, version }) in handle.intents::<SlotRelease>(IntentKind::SlotRelease)? {
+        for (name, stored) in handle.intents::<SlotRelease>(IntentKind::SlotRelease)? {
+            if let ReleaseCondition::Running { job } = stored.value.condition {
+                let documents = jobs.job(&job.to_string());
+                if !documents.is_some_and(|documents| documents.is_live()) {
+                    let job_result = documents.and_then(|documents| Some(&documents.result.as_ref()?.value));
+                    result = handle.record_job_end(&name, stored, job, job_result).and(result);
+                }
+                continue;
+            }
+
+            let Versioned { value, version } = stored;
             match self.release(handle, &jobs, &value) {
                 Ok(true) => {
                     self.reported.remove(&value.slot.to_string());
@@ -91,6 +110,8 @@ impl SlotReleaser {
                 }
                 // Retiring a refresh job triggers the next check.
                 Ok(false) if matches!(value.condition, ReleaseCondition::Retired { .. }) => {}
+                // The idle check is frequent enough for a retention of hours or days.
+                Ok(false) if matches!(value.condition, ReleaseCondition::Checkpointed { .. }) => {}
                 Ok(false) => handle.revisit_intents(IntentKind::SlotRelease),
                 Err(error) => result = Err(error),
             }
@@ -105,13 +126,16 @@ impl SlotReleaser {
     /// Drops the slot if that is due. Returns whether the intent is settled.
     fn release(&mut self, handle: &JobManagerHandle, jobs: &JobsView, release: &SlotRelease) -> Result<bool> {
         let SlotRelease { slot, condition } = release;
-        let is_retired = match condition {
+        let is_obsolete = match condition {
             ReleaseCondition::Retired { table, job, generation, submitted_ms } => {
                 handle.is_retired(table, *job, generation.as_deref(), *submitted_ms)?
             }
+            ReleaseCondition::Checkpointed { checkpoint, expires_ms } => {
+                expiry::is_gone(checkpoint, *expires_ms)
+            }
             _ => false,
         };
-        let mut step = check_condition(release, jobs, is_retired, |spec| handle.slots_of(spec), now_ms())?;
+        let mut step = check_condition(release, jobs, is_obsolete, |spec| handle.slots_of(spec), now_ms())?;
         if step == Step::Drop {
             self.update_live_slots(handle, jobs);
             step = check_readers(slot, self.live_slots.values().flat_map(|(_, slots)| slots));

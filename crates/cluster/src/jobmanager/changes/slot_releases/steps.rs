@@ -1,5 +1,7 @@
 //! Decides whether a replication slot may be dropped. Performs no I/O.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_common::error::Result;
 use streamkeeper_coordination::catalog::CatalogObject;
@@ -26,6 +28,10 @@ pub(crate) enum ReleaseCondition {
     Upgraded { job: JobId, upgrade: String, requested_ms: i64 },
     /// Once the table no longer needs this refresh job.
     Retired { table: TableName, job: JobId, generation: Option<String>, submitted_ms: u64 },
+    /// Not while this `INSERT` job runs. Its end determines the next condition.
+    Running { job: JobId },
+    /// Once the last checkpoint of an ended job has expired, or is deleted.
+    Checkpointed { checkpoint: PathBuf, expires_ms: Option<u64> },
 }
 
 /// The stored intent to drop a slot.
@@ -58,6 +64,15 @@ pub(crate) enum Step {
 }
 
 impl ReleaseCondition {
+    /// Whether the condition concerns an earlier job, so that the live job `reader` determines the slot's lifetime.
+    pub(super) fn passes_to(&self, reader: JobId) -> bool {
+        match self {
+            Self::Running { job } => *job != reader,
+            Self::Checkpointed { .. } => true,
+            Self::Unused | Self::Upgraded { .. } | Self::Retired { .. } => false,
+        }
+    }
+
     /// The condition for the slots of a table's refresh job.
     pub(crate) fn retired(table: &TableName, job: JobId, spec: &JobSpec) -> Self {
         let generation = generation::of(spec).map(str::to_owned);
@@ -67,17 +82,21 @@ impl ReleaseCondition {
 
 /// The step that a release's condition allows. A drop must also pass [`check_readers`].
 ///
-/// `is_retired` says whether the job of a [`ReleaseCondition::Retired`] has ended, and its table no longer needs it.
+/// `is_obsolete` says whether the job of a [`ReleaseCondition::Retired`] has ended, and its table no longer needs it, or
+/// whether the checkpoint of a [`ReleaseCondition::Checkpointed`] is gone.
 pub(crate) fn check_condition(
     release: &SlotRelease,
     jobs: &JobsView,
-    is_retired: bool,
+    is_obsolete: bool,
     slots_of: impl FnOnce(&JobSpec) -> Result<Vec<ReplicationSlot>>,
     now_ms: i64,
 ) -> Result<Step> {
     let (job, upgrade, requested_ms) = match &release.condition {
         ReleaseCondition::Unused => return Ok(Step::Drop),
-        ReleaseCondition::Retired { .. } => return Ok(if is_retired { Step::Drop } else { Step::Wait }),
+        ReleaseCondition::Running { .. } => return Ok(Step::Wait),
+        ReleaseCondition::Retired { .. } | ReleaseCondition::Checkpointed { .. } => {
+            return Ok(if is_obsolete { Step::Drop } else { Step::Wait });
+        }
         ReleaseCondition::Upgraded { job, upgrade, requested_ms } => (job, upgrade, requested_ms),
     };
 

@@ -43,8 +43,13 @@ pub(crate) fn start_failure(spec: &JobSpec) -> Option<OperatorError> {
 
 pub(super) fn slots_of(spec: &JobSpec) -> Vec<ReplicationSlot> {
     let names = spec.details.unknown.get("slots").and_then(|names| Vec::<String>::deserialize(names).ok());
-    let slot =
-        |name| ReplicationSlot { name, place: "db".into(), is_exclusive: true, options: BTreeMap::new() };
+    let slot = |name| ReplicationSlot {
+        name,
+        place: "db".into(),
+        is_exclusive: true,
+        is_derived: false,
+        options: BTreeMap::new(),
+    };
     names.into_iter().flatten().map(slot).collect()
 }
 

@@ -9,6 +9,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 
 use super::address_of;
 use super::orphaned_slots::{Slot, slot, slot_of};
+use crate::connections::SLOT_PREFIX;
 use crate::db::postgres::client::Connection;
 
 /// The option that holds the suffix of the slot name.
@@ -78,6 +79,15 @@ pub(crate) fn is_exclusive(options: &OptionMap) -> bool {
     may_use_own_slot(options) && options.get(SUFFIX_OPTION).is_some_and(|suffix| !suffix.is_empty())
 }
 
+/// Whether the slot's name was derived for an `INSERT` job, from a prefix or by a backfill.
+pub(crate) fn is_derived(options: &OptionMap) -> bool {
+    // An upgrade can keep a slot that the earlier version has named.
+    let checksum = || options.get("slot.name")?.strip_prefix(options.get(SLOT_PREFIX)?)?.split('_').nth(1);
+    let is_checksum = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let generation = options.get(SUFFIX_OPTION).and_then(|suffix| suffix.strip_prefix(BACKFILL_MARKER));
+    may_use_own_slot(options) && checksum().into_iter().chain(generation).any(is_checksum)
+}
+
 fn not_dropped_message(Slot { name, place, drop }: &Slot, reason: &str) -> String {
     format!(
         "replication slot '{name}' at {place} was not dropped, and retains WAL: {reason}. Unless another job \
@@ -117,6 +127,27 @@ pub(crate) fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slot_that_the_user_has_named_is_not_derived() {
+        let is_derived_with = |extra: &[(&str, &str)]| {
+            let base = [("connector", "postgres-cdc"), ("hostname", "db"), ("database-name", "shop")];
+            let options =
+                base.iter().chain(extra).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let mut options = options.collect();
+            crate::connections::assign_slot(
+                &mut options,
+                &crate::connections::SlotOwner::Job("totals".into()),
+            );
+            is_derived(&options)
+        };
+
+        assert!(is_derived_with(&[(SLOT_PREFIX, "my_cluster")]));
+        assert!(is_derived_with(&[("slot.name", "mine"), (SUFFIX_OPTION, "backfill0a1b2c3d")]));
+        assert!(!is_derived_with(&[(SLOT_PREFIX, "p"), ("slot.name", "p_0a1b2c3d_totals")]));
+        assert!(!is_derived_with(&[("slot.name", "mine"), (SUFFIX_OPTION, "blue")]));
+        assert!(!is_derived_with(&[(SLOT_PREFIX, "p"), ("scan.startup.mode", "committed-offset")]));
+    }
 
     #[test]
     fn long_slot_names_are_shortened_and_stay_distinct() {
