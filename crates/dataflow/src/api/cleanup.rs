@@ -9,8 +9,8 @@ type CleanupFn = dyn Fn(&FencingToken) -> OperatorResult<()> + Send + Sync;
 
 /// Ends what the attempts that a token [supersedes](FencingToken::supersedes) hold in one resource.
 ///
-/// The job master runs it in the background after each deployment, until it succeeds. It runs again while a lost
-/// TaskManager may still have tasks, even after the job has ended. So it must be idempotent, and must not touch
+/// The job master runs it in the background after a restart or a restore, until it succeeds. It runs again while a
+/// lost TaskManager may still have tasks, even after the job has ended. So it must be idempotent, and must not touch
 /// anything of another writer or of a newer token.
 #[derive(Clone)]
 pub struct Cleanup {

@@ -84,12 +84,9 @@ impl BackgroundCleaner {
                 Err(_) => Outcome::FailedPermanently,
             };
             let was_failing = state.schedule.finish(cleanup.resource(), outcome, Instant::now());
-            let (Err(error), false) = (result, was_failing) else { continue };
-            if state.schedule.has_replaced_tasks() {
+            if let (Err(error), false) = (result, was_failing) {
                 let notices = state.notices.clone();
                 MutexGuard::unlocked(&mut state, || warn_of_failure(notices, cleanup.resource(), &error));
-            } else {
-                tracing::info!("cannot look for earlier attempts in {}: {error}", cleanup.resource());
             }
         }
         state.has_thread = false;
@@ -124,6 +121,7 @@ mod tests {
         let token = FencingToken { number: 7, ..FencingToken::default() };
         let cleaner = Arc::new(BackgroundCleaner::default());
 
+        cleaner.update(|schedule, _| schedule.on_tasks_replaced());
         cleaner.update(|schedule, now| schedule.add(cleanup, token, now));
         assert_eq!(tokens.recv_timeout(Duration::from_secs(60)), Ok(7));
 

@@ -123,9 +123,7 @@ pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
     }
 
     /// Terminates the sessions of replaced readers of these tables, if they can hold anything that others need.
-    fn cleanup(_: &[&Self::Table]) -> Option<Cleanup> {
-        None
-    }
+    fn cleanup(tables: &[&Self::Table]) -> Option<Cleanup>;
 
     /// Drops the replication slot of a table with these options, if it exists.
     fn drop_slot(_: &OptionMap) -> Result<(), String> {

@@ -1,8 +1,8 @@
 //! Decides when a job's cleanups run. Performs no I/O.
 //!
-//! A cleanup runs when it is added, and is retried until it succeeds. After tasks were lost, all cleanups repeat at
-//! growing intervals, because an isolated host can reach a sink without ever returning to the cluster. A TaskManager's
-//! registration starts these rounds again.
+//! A cleanup runs after a restart or a restore, and is retried until it succeeds. After tasks were lost, all cleanups
+//! repeat at growing intervals, because an isolated host can reach a sink without ever returning to the cluster. A
+//! TaskManager's registration starts these rounds again.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -64,9 +64,10 @@ pub(super) enum Outcome {
 }
 
 impl Schedule {
-    /// Adds a cleanup that is due at once, in place of an earlier one of its resource.
+    /// Adds a cleanup, in place of an earlier one of its resource. It is due at once if tasks were replaced.
     pub(in crate::job) fn add(&mut self, cleanup: Cleanup, token: FencingToken, now: Instant) {
-        let entry = Entry { cleanup, token, due_at: Some(now), failing_since: None, ends_with_master: false };
+        let due_at = self.has_replaced_tasks.then_some(now);
+        let entry = Entry { cleanup, token, due_at, failing_since: None, ends_with_master: false };
         self.entries.insert(entry.cleanup.resource().to_owned(), entry);
     }
 
@@ -86,17 +87,15 @@ impl Schedule {
             if !entry.ends_with_master && entry.token.oldest_running < oldest_running {
                 entry.token.oldest_running = oldest_running;
                 entry.token.number = entry.token.number.max(oldest_running);
-                entry.run_by(now);
+                if self.has_replaced_tasks {
+                    entry.run_by(now);
+                }
             }
         }
     }
 
-    pub(super) fn has_replaced_tasks(&self) -> bool {
-        self.has_replaced_tasks
-    }
-
-    /// Records that the job has restarted or was restored, perhaps because an earlier leader has lost a TaskManager.
-    pub(in crate::job) fn on_restart(&mut self) {
+    /// Records that earlier tasks may have left something behind, as after a restart or a restore.
+    pub(in crate::job) fn on_tasks_replaced(&mut self) {
         self.has_replaced_tasks = true;
     }
 
@@ -192,6 +191,10 @@ mod tests {
         FencingToken { writer: "w".into(), number, oldest_running: number }
     }
 
+    fn after_restart() -> Schedule {
+        Schedule { has_replaced_tasks: true, ..Schedule::default() }
+    }
+
     /// Runs the schedule until it is done. Returns the seconds after `start` at which cleanups have run.
     fn run(schedule: &mut Schedule, start: Instant, outcome_at: impl Fn(u64) -> Outcome) -> Vec<u64> {
         let mut now = start;
@@ -212,7 +215,7 @@ mod tests {
     #[test]
     fn cleanup_is_retried_until_it_succeeds_however_long_the_outage_lasts() {
         let start = Instant::now();
-        let mut schedule = Schedule::default();
+        let mut schedule = after_restart();
         schedule.add(cleanup("a"), token(1), start);
 
         let outage_seconds = 200_000;
@@ -231,7 +234,7 @@ mod tests {
         let mut schedule = Schedule::default();
         schedule.add(cleanup("a"), token(1), start);
         schedule.on_worker_registered(start);
-        assert_eq!(run(&mut schedule, start, |_| Outcome::Succeeded), [0]);
+        assert!(!schedule.has_work());
 
         schedule.on_tasks_lost(start);
         let times = run(&mut schedule, start, |_| Outcome::Succeeded);
@@ -246,7 +249,7 @@ mod tests {
     #[test]
     fn only_cleanups_with_a_token_outlive_the_master_and_not_forever() {
         let start = Instant::now();
-        let mut schedule = Schedule::default();
+        let mut schedule = after_restart();
         schedule.add_for_master(cleanup("by attempt"), Some(start), start);
         schedule.on_master_end(start);
         assert!(!schedule.has_work());
@@ -259,7 +262,7 @@ mod tests {
     #[test]
     fn token_that_is_raised_during_a_run_causes_another_run() {
         let now = Instant::now();
-        let mut schedule = Schedule::default();
+        let mut schedule = after_restart();
         schedule.add(cleanup("a"), token(1), now);
         assert!(matches!(schedule.take_next(now), Next::Run(..)));
 

@@ -104,13 +104,17 @@ impl Master {
             }
         };
 
+        let cleanups = Vec::from_iter(cleanups.into_iter().map(|(name, cleanup)| (name, Arc::new(cleanup))));
+        Self::conclude_within_timeout(&cleanups);
+        cleanups.into_iter().for_each(|(_, cleanup)| self.continue_after_end(cleanup));
+    }
+
+    fn conclude_within_timeout(cleanups: &[(String, Arc<SinkCleanup>)]) {
         let (result_sender, results) = mpsc::channel();
         let deadline = Instant::now() + SINK_CLEANUP_TIMEOUT;
         let mut waiting: Vec<String> = Vec::new();
         for (name, cleanup) in cleanups {
-            let cleanup = Arc::new(cleanup);
-            self.continue_after_end(Arc::clone(&cleanup));
-
+            let cleanup = Arc::clone(cleanup);
             let result_sender = result_sender.clone();
             let notices = Notices::current();
             let sink_name = name.clone();
@@ -120,8 +124,8 @@ impl Master {
                 let _ = result_sender.send((sink_name, cleanup.run(deadline)));
             };
             match std::thread::Builder::new().name("conclude".into()).spawn(run) {
-                Ok(_) => waiting.push(name),
-                Err(error) => warn_cleanup_failed(&name, &error),
+                Ok(_) => waiting.push(name.clone()),
+                Err(error) => warn_cleanup_failed(name, &error),
             }
         }
         drop(result_sender);
@@ -151,10 +155,19 @@ impl Master {
     }
 
     fn continue_after_end(&self, sink: Arc<SinkCleanup>) {
+        // The process of a local run may start the next one, with the same attempt numbers.
+        if self.workers.is_in_process() {
+            return;
+        }
+
         // The token must not cover other sinks, which may not have committed yet.
         let token = FencingToken { oldest_running: 0, ..self.config.writer.token(sink.attempt, 0) };
         if let Some(cleanup) = sink.in_background() {
-            self.update_cleanups(|schedule, now| schedule.add(cleanup, token, now));
+            self.update_cleanups(|schedule, now| {
+                // A sink may conclude without a part of its target, such as a broker that is down.
+                schedule.on_tasks_replaced();
+                schedule.add(cleanup, token, now);
+            });
         }
     }
 

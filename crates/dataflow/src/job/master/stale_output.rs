@@ -64,7 +64,7 @@ impl Master {
             for &v in vertices {
                 let attempt = self.attempts.get(&v).copied().unwrap_or(0);
                 if attempt > 0 || self.latest.is_some() {
-                    schedule.on_restart();
+                    schedule.on_tasks_replaced();
                 }
 
                 // The token covers other operators only once their regions have recovered.

@@ -22,6 +22,7 @@ use super::cascade_graph::{NodeId, ScanPass, ScanProgress};
 use super::cascade_scan::ScanTarget;
 use super::chunk_reader::{Chunk, MAX_CHUNK_BYTES, TableScan, fetch_chunks};
 use super::failure::{ReadFailure, ReadResult};
+use super::fence;
 use super::follow::{Session, reader_closed_error};
 use super::progress::{Name, SnapshotProgress};
 use super::server::{Server, TableKey};
@@ -405,7 +406,8 @@ impl Session<'_> {
         };
 
         let mut result: OperatorResult<()> = Ok(());
-        server.select(projection, &projection.table_query(), &mut TextRows::default(), |row| {
+        let query = fence::labeled(&projection.table_query(), &sender.token);
+        server.select(projection, &query, &mut TextRows::default(), |row| {
             result = emit_row(row);
             result.is_ok()
         })?;

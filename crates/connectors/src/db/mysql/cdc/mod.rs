@@ -18,6 +18,7 @@
 //! - `cascades`: derives the changes of `foreign_keys`, from the tables in `cascade_graph` and their rows in
 //!   `cascade_index`, compared by `collations`; `cascade_events`, `cascade_scan` and `cascade_ddl` feed it, and
 //!   `cascade_session` drives it; `cascade_resync` replaces the rows of a table that was indexed again
+//! - `fence`: kills the snapshot queries of replaced readers
 //! - `offline`: decodes a binlog without a server
 
 mod added_columns;
@@ -41,6 +42,7 @@ mod compression;
 mod emitter;
 mod events;
 mod failure;
+mod fence;
 mod follow;
 mod foreign_keys;
 mod harmless;

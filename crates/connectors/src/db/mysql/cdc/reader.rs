@@ -2,6 +2,7 @@
 
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -12,7 +13,7 @@ use super::progress::{Progress, SnapshotProgress};
 use super::reader_progress::ReaderProgress;
 use super::server::{Server, endpoint};
 use super::setup::end_position;
-use super::{MySqlStartupMode, Settings, parse_settings};
+use super::{MySqlStartupMode, Settings, fence, parse_settings};
 use crate::db::cdc::{CdcProjection, ChangeLogReader, ChangeSender, DivergenceMode};
 
 /// All outputs have the same server, user and startup mode.
@@ -94,6 +95,10 @@ impl ChangeLogReader for BinlogReader {
     fn describe_position(progress: &ReaderProgress) -> String {
         let part = if progress.is_in_transaction { "the transaction after " } else { "" };
         format!("{part}{}", progress.at.offset)
+    }
+
+    fn cleanup(tables: &[&Settings]) -> Option<Cleanup> {
+        Some(fence::cleanup(&tables.first()?.address))
     }
 
     fn retries(&self) -> u32 {
