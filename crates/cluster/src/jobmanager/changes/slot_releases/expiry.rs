@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -29,6 +30,7 @@ use super::RETRY_DELAY;
 use super::steps::{ReleaseCondition, SlotRelease};
 use crate::jobmanager::documents::{expiry, retained_spec, stop_savepoint};
 use crate::jobmanager::handle::JobManagerHandle;
+use crate::plan_version::generations;
 use crate::planner::{PlanError, ReplicationSlot};
 
 /// The slots of the live `INSERT` jobs. It only avoids planning a job again.
@@ -97,9 +99,11 @@ impl InsertJobSlots {
     }
 }
 
-/// Spares most jobs the planning.
+/// Whether the job may read a slot that is its own. That of a shadow job belongs to its backfill. The search spares most
+/// jobs the planning.
 fn may_read_slots(spec: &JobSpec) -> bool {
     matches!(spec.role(), JobRole::Ordinary)
+        && !generations(spec).is_shadow()
         && spec.statements.iter().any(|statement| statement.contains("postgres-cdc"))
 }
 
@@ -185,8 +189,11 @@ pub(super) fn is_gone(path: &Path, expires_ms: Option<u64>) -> bool {
 
     // An empty or missing checkpoint directory may be a disk that is not mounted, or that was moved.
     let is_mounted = |directory: &Path| disk::list(directory).is_ok_and(|entries| !entries.is_empty());
-    disk::try_is_file(&path.join(MANIFEST_FILE)).is_ok_and(|exists| !exists)
-        && path.ancestors().nth(2).is_some_and(is_mounted)
+    let is_missing = match disk::list(path) {
+        Ok(entries) => entries.iter().all(|(name, _)| name != MANIFEST_FILE),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    is_missing && path.ancestors().nth(2).is_some_and(is_mounted)
 }
 
 #[cfg(test)]
