@@ -338,7 +338,9 @@ def test_savepoint_replaces_the_checkpoints_of_a_job_that_is_down(site):
     site.stop_all()
     shutil.rmtree(site.root / "checkpoints")
     site.restore()
-    site.replace_waiting_job("must resume from checkpoint", savepoint)
+    until("the job names the remedy", lambda: "accept-storage" in str(site.shown("problems")))
+    site.command("accept-storage")
+    site.replace_waiting_job("cancel the job and resubmit it", savepoint)
 
 
 def test_job_directory_is_restored_after_losing_zookeeper(site):
@@ -362,6 +364,7 @@ def test_running_job_survives_lost_files_and_a_replaced_disk_and_moves_to_anothe
 
     site.lose_checkpoint_disk()
     (site.root / "checkpoints").unlink()
+    site.command("accept-storage")
     site.advance()
     assert site.shown("restarts") == 0
 
@@ -383,6 +386,7 @@ def test_new_leader_adopts_the_tasks_while_the_checkpoint_disk_is_lost(site):
     assert (savepoint / "_metadata").exists()
 
     (site.root / "checkpoints").unlink()
+    site.command("accept-storage")
     site.advance()
     assert site.shown("restarts") == 0
 

@@ -8,6 +8,7 @@ import http.client
 import http.server
 import itertools
 import os
+import re
 import subprocess
 import threading
 import time
@@ -28,6 +29,7 @@ from harness.clusters.network_faults import (
     add_rules,
     client_ports,
 )
+from harness.servers.http_receiver import Receiver
 from harness.servers.mariadb import MariaDb
 from harness.servers.postgres import Postgres
 
@@ -37,6 +39,8 @@ RESUME_TIMEOUT_S = 30
 # Longer than any timeout that detects a fault.
 OBSERVATION_S = 25
 KEYS = 50
+# The address at which the hosts reach the servers that a test starts.
+HUB = "10.77.0.1"
 SOURCE = """SET 'execution.checkpointing.interval' = '1 s';
 CREATE TABLE numbers (n BIGINT, k BIGINT, t AS PROCTIME()) WITH ('connector' = 'filesystem', 'path' = '{directory}/in', 'format' = 'csv',
   'source.monitor-interval' = '300 ms');
@@ -60,12 +64,15 @@ class Counts:
     def read_files(self):
         return [line for path in glob.glob(f"{self.directory}/out/part-*") for line in Path(path).read_text().split()]
 
+    def write(self, numbers):
+        hidden = Path(f"{self.directory}/in/.next")
+        hidden.write_text("".join(f"{n},{n % KEYS}\n" for n in numbers))
+        hidden.rename(hidden.with_name(f"{numbers[0]}.csv"))
+
     def advance(self, seconds):
         """Adds a row for each key, waits for the output, and checks all of it. Returns how long that took."""
         start = time.monotonic()
-        hidden = Path(f"{self.directory}/in/.next")
-        hidden.write_text("".join(f"{n},{n % KEYS}\n" for n in range(self.written, self.written + KEYS)))
-        hidden.rename(hidden.with_name(f"{self.written}.csv"))
+        self.write(range(self.written, self.written + KEYS))
         self.written += KEYS
         until("the new rows are committed", lambda: len(self.read()) >= self.written or time.sleep(0.4), seconds)
         took = time.monotonic() - start
@@ -181,7 +188,7 @@ def test_leadership_stays_when_no_job_manager_is_reachable(binary, directory, cl
 def test_backpressure_and_pauses_break_no_connection(binary, directory, cleanup):
     """The sink's server stops reading in the middle of a large request, for longer than all timeouts."""
     cluster = start_cluster(binary, directory, cleanup, task_managers=2)
-    postgres = start_postgres(directory, cleanup, listen="10.77.0.1")
+    postgres = start_postgres(directory, cleanup, listen=HUB)
     postgres.ask("CREATE TABLE wide (n BIGINT, s TEXT)")
     postgres.ask("""CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(35); RETURN NEW; END';
         CREATE TRIGGER wait BEFORE INSERT ON wide FOR EACH ROW WHEN (NEW.n = 1) EXECUTE FUNCTION wait()""")
@@ -222,7 +229,7 @@ def start_postgres(directory, cleanup, listen=None):
     cleanup.callback(server.stop)
     if listen:
         Path(f"{server.directory}/data/pg_hba.conf").write_text("host all all all trust\n")
-        options = f"-p {server.port} -h 127.0.0.1,{listen} -k {server.directory}"
+        options = f"-p {server.port} -h 127.0.0.1,{listen} -k {server.directory} -c wal_level=logical"
         server.control("pg_ctl", "-w", "-l", f"{server.directory}/log", "-o", options, "start")
     else:
         server.start()
@@ -248,14 +255,19 @@ def mariadb_sink(directory, cleanup):
     return database_sink(server, directory)
 
 
-def kafka_sink(directory, cleanup):
+def start_kafka(directory, cleanup, host):
     from harness.servers.kafka import Broker
 
-    broker = Broker(directory)
+    broker = Broker(directory, host=host)
     cleanup.callback(broker.stop)
     broker.start()
     broker.wait()
     broker.create("counts", partitions=1)
+    return broker
+
+
+def kafka_sink(directory, cleanup, host="127.0.0.1"):
+    broker = start_kafka(directory, cleanup, host)
     counts = Counts(directory, lambda: [message.value().decode().strip() for message in broker.read("counts")])
     options = f"""'connector' = 'kafka', 'topic' = 'counts', 'properties.bootstrap.servers' = '{broker.address}', 'format' = 'csv',
         'sink.delivery-guarantee' = 'exactly-once', 'sink.transactional-id-prefix' = 'counts'"""
@@ -317,6 +329,108 @@ def test_output_resumes_after_dropped_flows_to_a_service(binary, directory, clea
     flows = ",".join(until("the job is connected", lambda: client_ports(f"127.0.0.1:{port}", pid=job.pid)))
     add_rules([f"tcp {end} {{ {flows} }} drop" for end in lost])
     counts.check_progress(0)
+
+
+def remote_postgres_sink(directory, cleanup):
+    server = start_postgres(directory, cleanup, listen=HUB)
+    server.url = server.url.replace("127.0.0.1", HUB)
+    return database_sink(server, directory)
+
+
+def remote_kafka_sink(directory, cleanup):
+    return kafka_sink(directory, cleanup, HUB)
+
+
+def remote_http_sink(directory, cleanup):
+    receiver = Receiver(host=HUB)
+    cleanup.callback(receiver.server.shutdown)
+    counts = Counts(directory, lambda: [f"{row['n']},{row['k']},{row['c']}" for row in receiver.rows])
+    return receiver.server.server_port, counts, counts.sql(f"'connector' = 'http', 'url' = '{receiver.url}'")
+
+
+def remote_source(directory, options, write):
+    """The job of `Counts`, with its input in an external system."""
+    counts = Counts(directory)
+    counts.write = write
+    script = re.sub(r"CREATE TABLE numbers .*?;", f"CREATE TEMPORARY TABLE numbers (n BIGINT, k BIGINT, t AS PROCTIME()) WITH ({options});",
+                    counts.sql(), flags=re.DOTALL)
+    return counts, script
+
+
+def remote_kafka_source(directory, cleanup):
+    broker = start_kafka(directory, cleanup, HUB)
+    producer = broker.producer()
+
+    def write(numbers):
+        for n in numbers:
+            producer.produce("counts", f"{n},{n % KEYS}")
+        producer.flush()
+
+    options = f"""'connector' = 'kafka', 'topic' = 'counts', 'properties.bootstrap.servers' = '{broker.address}', 'format' = 'csv',
+        'scan.startup.mode' = 'earliest-offset'"""
+    return broker.port, *remote_source(directory, options, write)
+
+
+def cut_off_from_service(cluster, port, names, fault):
+    for name in names:
+        action = "drop" if fault == "dropped" else "reject with tcp reset"
+        add_rules([f"ip saddr {cluster.host(name)} tcp dport {port} {action}"])
+
+
+def connected_workers(cluster, port):
+    return until("a task is connected", lambda: [name for name in cluster.workers if client_ports(f"{HUB}:{port}", cluster.net.within(name))])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["dropped", "rejected"])
+@pytest.mark.parametrize("service", [
+    pytest.param(remote_postgres_sink, marks=pytest.mark.needs("postgres")),
+    pytest.param(remote_kafka_sink, marks=pytest.mark.needs("kafka")),
+    pytest.param(remote_kafka_source, marks=pytest.mark.needs("kafka")),
+    remote_http_sink,
+])
+def test_job_leaves_the_only_host_that_cannot_reach_its_service(binary, directory, cleanup, service, fault):
+    cluster = start_cluster(binary, directory, cleanup, task_managers=2)
+    port, counts, script = service(directory, cleanup)
+    cluster.submit(script)
+    counts.advance(90)
+
+    cut_off_from_service(cluster, port, connected_workers(cluster, port), fault)
+    counts.check_progress(0)
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("postgres")
+@pytest.mark.parametrize("also", [[], ["jm0"]], ids=["alone", "with the leader"])
+def test_shared_reader_leaves_a_host_that_cannot_reach_its_database(binary, directory, cleanup, also):
+    cluster = start_cluster(binary, directory, cleanup, keys=["sql.postgres.port=5432"], task_managers=2)
+    server = start_postgres(directory, cleanup, listen=HUB)
+    server.ask("CREATE TABLE counts (n BIGINT PRIMARY KEY, k BIGINT, c BIGINT)")
+    query = [*cluster.within("jm1"), "psql", "-h", "127.0.0.1", "-AtF,", "-c", "SELECT n, k, c FROM counts"]
+    counts = Counts(directory, lambda: subprocess.run(query, capture_output=True, text=True, check=False).stdout.split())
+    counts.write = lambda numbers: server.ask("INSERT INTO counts VALUES " + ",".join(f"({n},{n % KEYS},{n // KEYS + 1})" for n in numbers))
+    script = f"""CREATE CONNECTION shop WITH ('type' = 'postgres-cdc', 'hostname' = '{HUB}', 'port' = '{server.port}',
+        'database-name' = 'postgres', 'username' = 'postgres', 'password' = '');
+        CREATE MATERIALIZED TABLE counts AS SELECT * FROM shop.public.counts;"""
+    subprocess.run([binary, "sql", "-m", f"{cluster.host('jm0')}:{cluster.rest['jm0']}", "-f", "-"], input=script, text=True, check=True)
+    counts.advance(90)
+
+    cut_off_from_service(cluster, server.port, [*connected_workers(cluster, server.port), *also], "dropped")
+    counts.check_progress(0)
+    assert cluster.leading() == (("jm1", 2) if also else ("jm0", 1))
+
+
+@pytest.mark.nightly
+def test_job_stays_while_no_host_reaches_its_service(binary, directory, cleanup):
+    cluster = start_cluster(binary, directory, cleanup, task_managers=2)
+    port, counts, script = remote_http_sink(directory, cleanup)
+    job = cluster.submit(script)
+    counts.advance(90)
+
+    cut_off_from_service(cluster, port, [*cluster.workers, *cluster.rest], "dropped")
+    threading.Timer(OBSERVATION_S, subprocess.run, [["nft", "delete", "table", "inet", "faults"]]).start()
+    assert counts.advance(OBSERVATION_S + 2 * RESUME_TIMEOUT_S) > OBSERVATION_S - 1
+    assert (cluster.job(job)["restarts"], cluster.leading()) == (0, ("jm0", 1))
 
 
 def test_task_manager_without_the_checkpoint_mount_is_blocked_until_repaired(binary, directory, cleanup):

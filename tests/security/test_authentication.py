@@ -220,7 +220,8 @@ class Access:
             # Some of the manual's methods are for another path of the same line.
             if found and found["administer"] not in (404, 405) and path not in OPEN:
                 expect_that(f"{method} {path} is allowed to who may see", found["see"] == 403)
-                needs_more = "/config/" in path or path in ("/jars/upload", "/cluster", "/v1/streamkeeper/backup", "/v1/streamkeeper/restore")
+                needs_more = "/config/" in path or path in ("/jars/upload", "/cluster", "/v1/streamkeeper/backup", "/v1/streamkeeper/restore",
+                                                            "/v1/streamkeeper/storage/accept")
                 expect_that(f"{method} {path} answers who operates {found['operate']}", (found["operate"] == 403) == needs_more)
         for who, login in [("a wrong password", self.basic("see", "planted-wrong")), ("an alien token", alien), ("nonsense", "Basic %%%")]:
             expect_that(f"{who} is let in", self.ask("/jobs/overview", login)[0] == 401)

@@ -39,7 +39,7 @@ ARGUMENTS = {
     "alerts test": [], "alerts acknowledge": [], "alerts silence": ["--for", "1 s"], "alerts resolve": [], "gc": [], "doctor": [],
     "config get": ["shared/rules"], "config set": ["shared/rules", '{"a": 1}'], "config rollback": ["shared/rules", "1"],
     "config diff": ["shared/rules"], "config history": ["shared/rules"], "config list": [],
-    "config delete": ["shared/none"], "drain": ["unknown"], "undrain": ["unknown"],
+    "config delete": ["shared/none"], "drain": ["unknown"], "undrain": ["unknown"], "accept-storage": [],
     "mirror": ["postgres://al@127.0.0.1/shop?sslmode=invalid", "lake"], "verify": [NO_JOB],
     "apply": [f"{ROOT}/examples/project", "--dry-run"], "backup": ["/dev/null/backup"], "restore": ["/nowhere"],
     "config seal": [], "config keys": ["checkpoint"], "bench cluster": ["--output", "bench"],

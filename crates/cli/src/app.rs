@@ -91,6 +91,8 @@ enum Command<X: Subcommand> {
     Drain(cluster::DrainArgs),
     /// Let a drained TaskManager run jobs again.
     Undrain(cluster::UndrainArgs),
+    /// Continue on a new checkpoint disk, after the old one is lost.
+    AcceptStorage(cluster::AcceptStorageArgs),
     /// Save the cluster's catalog, configuration, users, tables and job state.
     Backup(cluster::BackupArgs),
     /// Restore a backup on an empty cluster.
@@ -199,6 +201,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Command::Alerts(args) => cluster::alerts(&args),
         Command::Drain(args) => cluster::drain(&args),
         Command::Undrain(args) => cluster::undrain(&args),
+        Command::AcceptStorage(args) => cluster::accept_storage(&args),
         Command::Backup(args) => cluster::backup(&args),
         Command::Restore(args) => cluster::restore(&args),
         Command::Gc(args) => cluster::gc(&args),

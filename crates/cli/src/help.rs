@@ -23,7 +23,10 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
             "verify",
         ],
     ),
-    ("Manage a cluster", &["config", "user", "backup", "restore", "drain", "undrain", "gc"]),
+    (
+        "Manage a cluster",
+        &["config", "user", "backup", "restore", "drain", "undrain", "accept-storage", "gc"],
+    ),
     ("Diagnose", &["doctor", "events", "logs", "alerts"]),
     ("ZooKeeper", &["keeper", "zk"]),
     ("Benchmarks", &["bench", "model"]),

@@ -180,6 +180,18 @@ pub const CHECKPOINT_FILES_LOST: Rule = Rule {
     follows: &[],
 };
 
+/// A checkpoint directory is not on the disk that holds the checkpoints.
+pub const CHECKPOINT_STORAGE_LOST: Rule = Rule {
+    name: "checkpoint-storage-lost",
+    severity: Severity::Error,
+    when: "a checkpoint directory is an empty mount point, is on another disk, or cannot be read",
+    threshold: None,
+    time: RuleTiming::For(2 * SECOND),
+    means: "no checkpoint completes there: sinks commit nothing, plain tables accept no writes, and no job starts",
+    change: "mount the disk again. If it is lost, mount a new one on all hosts, and run `streamkeeper accept-storage`",
+    follows: &[],
+};
+
 /// Event time is not advancing.
 pub const EVENT_TIME: Rule = Rule {
     name: "event-time",
@@ -551,6 +563,7 @@ pub const ALL_RULES: &[Rule] = &[
     NO_CHECKPOINT,
     SLOW_CHECKPOINT,
     CHECKPOINT_FILES_LOST,
+    CHECKPOINT_STORAGE_LOST,
     EVENT_TIME,
     TASK_HANGS,
     DEADLOCK,

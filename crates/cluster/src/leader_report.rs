@@ -13,6 +13,10 @@ pub(crate) const REACHABILITY_KEY: &str = "reachability";
 /// the epoch of the leader that probed the directory.
 pub(crate) const UNSHARED_STORAGE_KEY: &str = "unshared_storage_epoch";
 
+/// The key under which a TaskManager's document names the epoch of a leader that cannot reach a job's service,
+/// although this TaskManager can.
+pub(crate) const HANDOVER_KEY: &str = "handover";
+
 /// The JobManagers whose RPC ports responded to a TaskManager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reachability {

@@ -11,6 +11,7 @@
 //! - [`config`]: the cluster's configuration keys
 //! - [`gc`]: garbage collection of orphaned checkpoints; `chain_owner`: which job owns a checkpoint
 //!   directory
+//! - `checkpoint_directories`: which disk each checkpoint directory must be on
 //! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
 //! - [`console`]: server-side SQL planning; [`lineage`]: what reads and writes a table; `trends`: recent metric history
@@ -31,6 +32,7 @@
 
 pub mod alerts;
 mod chain_owner;
+mod checkpoint_directories;
 mod cluster_key;
 pub mod config;
 pub mod console;

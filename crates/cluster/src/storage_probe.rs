@@ -1,8 +1,12 @@
 //! The probe file that shows whether a TaskManager shares a checkpoint directory with the leader.
 //!
 //! The leader creates an empty file with a new name, the TaskManagers look for it, and the leader deletes it.
-//! Invariant: a result counts only if the leader still had the file at the end, so lost or unavailable storage
-//! blocks no TaskManager.
+//! An [identity](streamkeeper_files::identity) alone would not do, because a copy of a directory has the same one. If
+//! the leader's directory lacks the identity, it writes nothing: the TaskManagers that have it do not share the
+//! leader's directory.
+//!
+//! Invariant: a result counts only if the leader's directory was the same at the end, so storage that is lost or
+//! unavailable for everyone blocks no TaskManager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,8 +17,9 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::monitoring::process::incarnation;
-use streamkeeper_files::path::is_remote;
-use streamkeeper_files::{disk, private};
+use streamkeeper_files::disk;
+use streamkeeper_files::identity::{self, ExpectedIdentity, IDENTITY_FILE};
+use streamkeeper_files::path::{absolute, is_remote};
 
 /// How long the leader waits for the TaskManagers' responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,27 +37,41 @@ pub(crate) struct ProbeResponse {
 /// One check of which TaskManagers share a checkpoint directory with the leader.
 pub(crate) struct StorageProbe {
     pub(crate) directory: PathBuf,
-    /// Whether to create the directory if it is missing.
-    pub(crate) creates_directory: bool,
     pub(crate) workers: BTreeSet<WorkerId>,
     pub(crate) responses: Receiver<ProbeResponse>,
 }
 
 impl StorageProbe {
-    /// Runs the probe on the leader, and blocks until the TaskManagers respond or time out. `send_probe`
-    /// sends the probe file's path to a TaskManager, and returns whether the path was sent.
-    pub(crate) fn run(&self, send_probe: impl Fn(&WorkerId, &Path) -> bool) -> io::Result<ProbeResults> {
+    /// Runs the probe on the leader, and blocks until the TaskManagers respond or time out. `id` is the directory's
+    /// expected id. `send_probe` sends the probe file's path to a TaskManager, and returns whether the path was sent.
+    pub(crate) fn run(
+        &self,
+        id: Option<&str>,
+        send_probe: impl Fn(&WorkerId, &Path) -> bool,
+    ) -> io::Result<ProbeResults> {
+        if !has_id(&self.directory, id) {
+            let mut results = self.collect(&self.directory.join(IDENTITY_FILE), send_probe);
+            if has_id(&self.directory, id) {
+                results.clear();
+            }
+            return Ok(results.into_iter().map(|(worker, has_identity)| (worker, !has_identity)).collect());
+        }
+
         let file = self.directory.join(format!(".probe-{}", incarnation()));
         if is_remote(&file) {
             disk::write_object(&file, Vec::new(), true)?;
         } else {
-            if self.creates_directory {
-                private::create_dir_all(&self.directory)?;
-            }
             File::create_new(&file)?;
         }
+        let results = self.collect(&file, send_probe);
+        disk::about(&file)?;
+        disk::remove_file(&file)?;
+        Ok(results)
+    }
 
-        let probed_count = self.workers.iter().filter(|worker| send_probe(worker, &file)).count();
+    /// Asks the TaskManagers whether they see `file`.
+    fn collect(&self, file: &Path, send_probe: impl Fn(&WorkerId, &Path) -> bool) -> ProbeResults {
+        let probed_count = self.workers.iter().filter(|worker| send_probe(worker, file)).count();
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut results = ProbeResults::new();
         while results.len() < probed_count {
@@ -62,17 +81,25 @@ impl StorageProbe {
                 results.insert(response.worker, response.is_shared);
             }
         }
-
-        disk::about(&file)?;
-        disk::remove_file(&file)?;
-        Ok(results)
+        results
     }
+}
+
+/// Whether a directory has the expected id. Without one, or after an error that may be transient, it has.
+fn has_id(directory: &Path, id: Option<&str>) -> bool {
+    id.is_none_or(|id| identity::read(directory).ok().is_none_or(|found| found.as_deref() == Some(id)))
+}
+
+/// Makes this TaskManager's jobs in the directory of a probe file require the id that came with it.
+pub(crate) fn expect(file: &Path, id: Option<&str>) -> Option<ExpectedIdentity> {
+    Some(ExpectedIdentity::new(&absolute(file.parent()?).ok()?, id?))
 }
 
 /// Checks whether this TaskManager sees the probe file. Blocks. Only `NotFound` means that the directory is
 /// not shared. Other errors may be transient, and the blocklist handles them if they fail tasks.
-pub(crate) fn is_shared(file: &Path) -> bool {
-    !disk::about(file).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+pub(crate) fn is_shared(file: &Path, id: Option<&str>) -> bool {
+    file.parent().is_some_and(|directory| has_id(directory, id))
+        && !disk::about(file).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 #[cfg(test)]
@@ -84,25 +111,36 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (sender, responses) = std::sync::mpsc::channel();
         let workers = ["mounted", "unmounted"].map(String::from).into();
-        let probe = StorageProbe {
-            directory: directory.path().join("chk"),
-            creates_directory: true,
-            workers,
-            responses,
-        };
+        let probe = StorageProbe { directory: directory.path().into(), workers, responses };
         let respond = |worker: &WorkerId, file: &Path| {
-            let is_shared = worker == "mounted" && is_shared(file);
+            let is_shared = worker == "mounted" && is_shared(file, None);
             sender.send(ProbeResponse { worker: worker.clone(), file: file.into(), is_shared }).is_ok()
         };
 
         let expected = ProbeResults::from([("mounted".into(), true), ("unmounted".into(), false)]);
-        assert_eq!(probe.run(respond).unwrap(), expected);
+        assert_eq!(probe.run(None, respond).unwrap(), expected);
         assert!(disk::list(&probe.directory).unwrap().is_empty());
 
         let lose_storage = |worker: &WorkerId, file: &Path| {
             let _ = std::fs::remove_file(file);
             respond(worker, file)
         };
-        assert!(probe.run(lose_storage).is_err());
+        assert!(probe.run(None, lose_storage).is_err());
+    }
+
+    #[test]
+    fn leader_without_the_identity_writes_nothing_and_differs_from_the_hosts_that_have_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (sender, responses) = std::sync::mpsc::channel();
+        let workers = ["mounted", "unmounted"].map(String::from).into();
+        let probe = StorageProbe { directory: directory.path().into(), workers, responses };
+        let respond = |worker: &WorkerId, file: &Path| {
+            assert!(disk::list(directory.path()).unwrap().is_empty());
+            let is_shared = worker == "mounted" || is_shared(file, Some("id"));
+            sender.send(ProbeResponse { worker: worker.clone(), file: file.into(), is_shared }).is_ok()
+        };
+
+        let expected = ProbeResults::from([("mounted".into(), false), ("unmounted".into(), true)]);
+        assert_eq!(probe.run(Some("id"), respond).unwrap(), expected);
     }
 }

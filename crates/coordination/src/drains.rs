@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Stat, WatchMode};
@@ -63,20 +64,28 @@ impl Cluster {
     /// [`Error::ZooKeeper`], [`Error::Contended`]; [`Error::InvalidDocument`] when the document gets too
     /// large.
     pub async fn update_drains(&self, change: impl Fn(&mut Drains)) -> Result<bool> {
+        Ok(self.update_document(self.layout().drains(), change).await?.0)
+    }
+
+    /// Applies `change` to the document at `path`, which is empty if it is missing or corrupt. Returns whether it
+    /// was written, and its content.
+    pub(crate) async fn update_document<T>(&self, path: String, change: impl Fn(&mut T)) -> Result<(bool, T)>
+    where
+        T: Clone + Default + PartialEq + Serialize + DeserializeOwned,
+    {
         let zookeeper = self.zookeeper();
-        let path = self.layout().drains();
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             self.sync().await?;
             let (before, version) = match zookeeper.get(&path).await {
-                Ok((text, stat)) => (decode::<Drains>(&text).ok(), Some(stat.version)),
-                Err(ZkError::NoNode { .. }) => (Some(Drains::default()), None),
+                Ok((text, stat)) => (decode::<T>(&text).ok(), Some(stat.version)),
+                Err(ZkError::NoNode { .. }) => (Some(T::default()), None),
                 Err(error) => return Err(error.into()),
             };
 
             let mut after = before.clone().unwrap_or_default();
             change(&mut after);
             if before.as_ref() == Some(&after) {
-                return Ok(false);
+                return Ok((false, after));
             }
 
             let text = encode(&path, &after)?;
@@ -85,7 +94,7 @@ impl Cluster {
                 None => zookeeper.create(&path, text, CreateMode::Persistent).await.map(drop),
             };
             match written {
-                Ok(()) => return Ok(true),
+                Ok(()) => return Ok((true, after)),
                 Err(ZkError::BadVersion { .. } | ZkError::NodeExists { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -90,6 +90,11 @@ impl Layout {
         format!("{}/drains", self.base)
     }
 
+    /// The znode with the ids of the checkpoint directories.
+    pub(crate) fn storage(&self) -> String {
+        format!("{}/storage", self.base)
+    }
+
     /// The parent of the intents of one kind.
     pub(crate) fn intents(&self, kind: IntentKind) -> String {
         match kind {

@@ -11,6 +11,7 @@
 //! - `intents`: backfills, and replication slots to drop
 //! - [`catalog`]: tables and views; `persistent_map`: the map that its versions share
 //! - [`projects`]: the objects that each applied project owns
+//! - [`storage`]: the ids of the checkpoint directories
 //! - [`alerts`]: active alerts and their pending notifications
 //! - [`config`]: configuration documents, which running jobs read
 //! - [`tree`]: read-only browsing of the cluster's znodes
@@ -39,6 +40,7 @@ mod name;
 mod packed;
 pub mod persistent_map;
 pub mod projects;
+pub mod storage;
 pub mod tree;
 
 pub use cluster::Cluster;

@@ -17,7 +17,7 @@ use streamkeeper_tls::client_settings::TlsClientSettings;
 
 /// Connects with `timeout` as the connect, read and write timeout.
 pub(crate) fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
-    let socket = stream::connect((host, port), timeout)
+    let socket = stream::connect(&format!("{host}:{port}"), timeout)
         .map_err(|e| io::Error::new(e.kind(), format!("cannot connect to {host}:{port}: {e}")))?;
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))?;

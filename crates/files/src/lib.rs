@@ -14,6 +14,7 @@
 //! - `upload`: multipart uploads, which any process can complete
 //! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
 //!   directory as an object store
+//! - [`identity`]: the id that distinguishes a checkpoint disk from its empty mount point
 //! - `simulated`: an object store with faults, for tests
 //!
 //! All object stores need the `s3` feature, and HDFS also needs `hdfs`. Both are on by default. Without them,
@@ -35,6 +36,7 @@ mod gcs;
 #[cfg(feature = "s3")]
 #[cfg_attr(not(feature = "hdfs"), path = "hdfs_disabled.rs")]
 mod hdfs;
+pub mod identity;
 pub mod logins;
 pub mod metadata;
 #[cfg(all(test, feature = "s3"))]

@@ -1,4 +1,7 @@
 //! An object store backed by a local directory, which creates directories with owner-only permissions.
+//!
+//! Invariant: while the directory lacks its [identity](crate::identity), nothing is written or deleted, and no file
+//! is reported as absent. A write checks before and after, because the disk can go in between.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -15,7 +18,7 @@ use object_store::{
     PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result,
 };
 
-use crate::private;
+use crate::{identity, private};
 
 /// A local object store that creates directories with owner-only permissions.
 #[derive(Debug)]
@@ -61,11 +64,23 @@ impl OwnDirectory {
         self.open().map_err(directory_error)
     }
 
+    /// The store, for a request that must not reach another disk.
+    fn verified_store(&self) -> Result<&LocalFileSystem> {
+        identity::check(&self.path).map_err(directory_error)?;
+        self.store()
+    }
+
+    /// Passes on the result of a request, unless it may come from another disk.
+    fn verified<T>(&self, result: Result<T>) -> Result<T> {
+        identity::check(&self.path).map_err(directory_error)?;
+        result
+    }
+
     /// Creates the parent directories, which the store itself would create world-readable.
     fn create_parents(&self, location: &Path) -> Result<()> {
-        let path = self.store()?.path_to_filesystem(location)?;
+        let path = self.verified_store()?.path_to_filesystem(location)?;
         let directory = path.parent().filter(|directory| !directory.is_dir());
-        let created = directory.map_or(Ok(()), private::create_dir_all);
+        let created = directory.map_or(Ok(()), private::create_dir_all_unchecked);
         created.map_err(directory_error)
     }
 }
@@ -80,7 +95,7 @@ impl fmt::Display for OwnDirectory {
 impl ObjectStore for OwnDirectory {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.create_parents(to)?;
-        self.store()?.put_opts(to, content, options).await
+        self.verified(self.store()?.put_opts(to, content, options).await)
     }
 
     async fn put_multipart_opts(
@@ -89,21 +104,21 @@ impl ObjectStore for OwnDirectory {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         self.create_parents(to)?;
-        self.store()?.put_multipart_opts(to, options).await
+        self.verified(self.store()?.put_multipart_opts(to, options).await)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.create_parents(to)?;
-        self.store()?.copy_opts(from, to, options).await
+        self.verified(self.store()?.copy_opts(from, to, options).await)
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         self.create_parents(to)?;
-        self.store()?.rename_opts(from, to, options).await
+        self.verified(self.store()?.rename_opts(from, to, options).await)
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.store()?.get_opts(location, options).await
+        self.store()?.get_opts(location, options).await.or_else(|error| self.verified(Err(error)))
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
@@ -111,20 +126,23 @@ impl ObjectStore for OwnDirectory {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        match self.store() {
+        match self.verified_store() {
             Ok(store) => store.delete_stream(locations),
             Err(error) => Box::pin(stream::iter([Err(error)])),
         }
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        match self.store() {
-            Ok(store) => store.list(prefix),
+        let path = self.path.clone();
+        let final_check = std::iter::once_with(move || identity::check(&path).err()).flatten();
+        let final_check = stream::iter(final_check.map(|error| Err(directory_error(error))));
+        match self.verified_store() {
+            Ok(store) => Box::pin(store.list(prefix).chain(final_check)),
             Err(error) => Box::pin(stream::iter([Err(error)])),
         }
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.store()?.list_with_delimiter(prefix).await
+        self.verified(self.verified_store()?.list_with_delimiter(prefix).await)
     }
 }

@@ -10,12 +10,17 @@ use std::path::Path;
 /// unchanged.
 ///
 /// # Errors
-/// When a file system operation fails.
+/// When a file system operation fails, or the path is in a directory that lacks its [identity](crate::identity).
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
+    crate::identity::check(path)?;
+    create_dir_all_unchecked(path)
+}
+
+pub(crate) fn create_dir_all_unchecked(path: &Path) -> io::Result<()> {
     let created = match create_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => {
-                create_dir_all(parent)?;
+                create_dir_all_unchecked(parent)?;
                 create_dir(path)
             }
             _ => Err(error),

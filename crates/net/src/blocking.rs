@@ -19,6 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use crate::client::{self, ClientSettings, RequestError};
+use crate::endpoints::{JOB_OF_TASK, current_job};
 use crate::failure::ServiceId;
 use crate::response::BufferedResponse;
 use crate::transfer::Reader;
@@ -59,7 +60,7 @@ pub fn spawn<T: Send + 'static>(
 ) -> io::Result<JoinHandle<T>> {
     // Tokio instantiates its whole task machinery for each type of future.
     let request: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(request);
-    Ok(runtime()?.spawn(request))
+    Ok(runtime()?.spawn(JOB_OF_TASK.scope(current_job(), request)))
 }
 
 /// A blocking HTTP client. Clones share their connection pool.

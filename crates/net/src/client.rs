@@ -19,7 +19,8 @@ use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
 
 use crate::certificates::trusted;
-use crate::connector::{Connector, connector};
+use crate::connector::{Connector, connector, endpoint_of};
+use crate::endpoints;
 use crate::proxy::Proxy;
 use crate::response::BufferedResponse;
 
@@ -182,6 +183,10 @@ where
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let url = format!("{server}{path}").parse();
         *request.uri_mut() = url.map_err(|error| RequestError::wrong(format!("{server}: {error}")))?;
+
+        if let Some(job) = endpoints::current_job() {
+            endpoints::record_use(endpoint_of(request.uri()), job);
+        }
 
         let user_agent = HeaderValue::from_static(concat!("streamkeeper/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(user_agent);

@@ -8,11 +8,13 @@ use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt, service_fn};
 
 use crate::client::{ClientSettings, to_io_error};
+use crate::endpoints::{self, SLOW_CONNECT_TIMEOUT};
 use crate::http::IdleTimeoutStream;
 
 /// A plaintext or TLS connection.
@@ -49,7 +51,7 @@ async fn connect(settings: &ClientSettings, server: Uri) -> io::Result<Box<dyn T
     tcp.set_nodelay(true);
     let stream = match settings.proxy.as_ref().filter(|proxy| proxy.applies_to(&host)) {
         Some(proxy) => proxy.tunnel(tcp, &server).await?,
-        None => tcp.oneshot(server).await.map_err(|error| to_io_error(&error))?.into_inner(),
+        None => connect_directly(tcp, server).await?,
     };
     crate::liveness::monitor(&stream)?;
     let stream = IdleTimeoutStream::new(stream, Some(settings.idleness));
@@ -59,4 +61,29 @@ async fn connect(settings: &ClientSettings, server: Uri) -> io::Result<Box<dyn T
     }
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
     Ok(Box::new(TlsConnector::from((settings.tls)()?).connect(name, stream).await?))
+}
+
+/// The `HOST:PORT` of an absolute URL.
+pub(crate) fn endpoint_of(url: &Uri) -> String {
+    let default_port = if url.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+    format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(default_port))
+}
+
+/// Connects without a proxy, and records whether the endpoint responds.
+async fn connect_directly(tcp: HttpConnector, server: Uri) -> io::Result<TcpStream> {
+    let endpoint = endpoint_of(&server);
+    let mut connecting = std::pin::pin!(tcp.oneshot(server));
+    let connected = loop {
+        match tokio::time::timeout(SLOW_CONNECT_TIMEOUT, &mut connecting).await {
+            Ok(connected) => break connected.inspect_err(|_| endpoints::record_failure(&endpoint)),
+            Err(_) => endpoints::record_failure(&endpoint),
+        }
+        if endpoints::current_job().is_some_and(|job| endpoints::is_abandoned(&job)) {
+            return Err(ErrorKind::TimedOut.into());
+        }
+    };
+
+    let stream = connected.map_err(|error| to_io_error(&error))?.into_inner();
+    endpoints::record_connected(&endpoint, stream.peer_addr()?);
+    Ok(stream)
 }

@@ -10,6 +10,7 @@
 //! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: the proxy variables of the environment
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
+//! - [`endpoints`]: the services that each job connects to, and those that seem unreachable
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation; [`crypto`]: the algorithms of TLS
 //! - `reserved_port`: keeps a port free for a child process
@@ -24,6 +25,7 @@ mod connector;
 pub mod cross_origin;
 pub mod crypto;
 pub mod delivery;
+pub mod endpoints;
 pub mod failure;
 pub mod form;
 pub mod http;

@@ -1,12 +1,14 @@
 //! Blocking client connections, plaintext or TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+
+use crate::endpoints::{self, SLOW_CONNECT_TIMEOUT};
 
 /// A blocking plaintext or TLS connection.
 #[allow(missing_docs)]
@@ -15,16 +17,26 @@ pub enum Stream {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-/// Connects to the first reachable address, with `timeout` for each attempt. Enables keepalive probes to
-/// detect a dead peer.
+/// Connects to the first reachable address of `endpoint`, which is a `HOST:PORT`, with `timeout` for each attempt.
+/// Enables keepalive probes to detect a dead peer.
 ///
 /// # Errors
 /// If no address is reachable.
-pub fn connect(target: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+pub fn connect(endpoint: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let job = endpoints::current_job();
+    if let Some(job) = &job {
+        endpoints::record_use(endpoint.to_owned(), job.clone());
+    }
+
     let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name resolves to no address");
-    for address in target.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, timeout) {
+    for address in endpoint.to_socket_addrs().inspect_err(|_| endpoints::record_failure(endpoint))? {
+        let connected = match &job {
+            Some(job) => connect_for_job(endpoint, address, timeout, job),
+            None => TcpStream::connect_timeout(&address, timeout),
+        };
+        match connected {
             Ok(stream) => {
+                endpoints::record_connected(endpoint, address);
                 stream.set_nodelay(true)?;
                 crate::liveness::monitor(&stream)?;
                 return Ok(stream);
@@ -33,6 +45,27 @@ pub fn connect(target: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpS
         }
     }
     Err(last_error)
+}
+
+/// Connects in short attempts, so that a silent endpoint is noticed early, and a job that moves need not wait for it.
+fn connect_for_job(
+    endpoint: &str,
+    address: SocketAddr,
+    timeout: Duration,
+    job: &str,
+) -> io::Result<TcpStream> {
+    let mut remaining = timeout;
+    loop {
+        let error = match TcpStream::connect_timeout(&address, remaining.min(SLOW_CONNECT_TIMEOUT)) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => error,
+        };
+        endpoints::record_failure(endpoint);
+        remaining = remaining.saturating_sub(SLOW_CONNECT_TIMEOUT);
+        if error.kind() != ErrorKind::TimedOut || remaining.is_zero() || endpoints::is_abandoned(job) {
+            return Err(error);
+        }
+    }
 }
 
 impl Stream {

@@ -47,12 +47,12 @@ BY_TOKEN = {
 
 
 class Broker:
-    def __init__(self, directory, settings=()):
+    def __init__(self, directory, settings=(), host="127.0.0.1"):
         """It listens at `secure` as well, by TLS and where the user `al` has the password `pw`; who trusts `certificate` trusts it. At `by_token` it
         takes tokens."""
         self.port, controller = free_port(), free_port()
         self.secure, self.by_token = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self.address = f"127.0.0.1:{self.port}"
+        self.address = f"{host}:{self.port}"
         self.directory = os.path.join(directory, "kafka")
         os.makedirs(self.directory, exist_ok=True)
         self.config, self.certificate = f"{self.directory}/server.properties", f"{self.directory}/certificate.pem"

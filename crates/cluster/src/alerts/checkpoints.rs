@@ -1,8 +1,13 @@
 //! Alert conditions for missing and slow checkpoints, including the phase that takes the longest. Performs no
 //! I/O.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
 use streamkeeper_cluster_alerts::core::AlertCondition;
-use streamkeeper_cluster_alerts::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
+use streamkeeper_cluster_alerts::rules::{
+    CHECKPOINT_FILES_LOST, CHECKPOINT_STORAGE_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT,
+};
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::notice::Kind;
@@ -83,6 +88,12 @@ fn idle_end_ms(job: &JobView, now: i64) -> Option<i64> {
     let latest = job.history.latest_completed()?.id;
     let later = job.history.checkpoints.iter().filter(|checkpoint| checkpoint.id > latest);
     Some(later.map(|checkpoint| checkpoint.triggered_ms).min().unwrap_or(now))
+}
+
+/// Reports the checkpoint directories whose storage is missing, from their errors.
+pub(super) fn detect_lost_storage(errors: BTreeMap<PathBuf, String>) -> Option<AlertCondition> {
+    let text = errors.into_values().collect::<Vec<_>>().join("; ");
+    (!text.is_empty()).then(|| AlertCondition::new(&CHECKPOINT_STORAGE_LOST, "", Some(text)))
 }
 
 /// Detects a recent notice that files of the job's checkpoints are missing.

@@ -35,6 +35,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_zookeeper::{State as Session, block_on};
 
 use super::certificates::first_to_expire;
+use super::checkpoints::detect_lost_storage;
 use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected_peers};
 use super::observe::{JobObservations, detect_blocked_backfills, detect_paused_mirrors, detect_stale_tables};
 use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
@@ -407,6 +408,7 @@ impl AlertingThread {
         conditions.extend(leading.task_manager_tracker.evaluate(view, settings, now));
         conditions.extend(detect_blocked_backfills(&view.jobs, self.handle.blocked_backfills().as_ref()));
         conditions.extend(detect_paused_mirrors(&view.jobs, &self.handle.problems_of_pipelines()));
+        conditions.extend(detect_lost_storage(self.handle.lost_storage()));
         conditions.extend(detect_full_disks(&self.disks, settings));
         conditions.extend(rejected_peers(&self.handle.rejected_peers()));
 

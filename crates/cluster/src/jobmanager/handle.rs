@@ -34,6 +34,7 @@ use super::pipelines::registry::PipelineRegistry;
 use super::view::placement::PlacementView;
 use super::view::scaling::ScalingView;
 use super::view::{ClusterView, JobView};
+use crate::checkpoint_directories::CheckpointDirectories;
 use crate::job_files::ChunkStore;
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::message::{LogReply, LogRequest};
@@ -67,6 +68,7 @@ pub(super) struct SharedServices {
     pub(super) files: Arc<ChunkStore>,
     pub(super) rejected: Arc<RejectedPeers>,
     pub(super) checkpoint_directory: Arc<Path>,
+    pub(super) checkpoint_directories: Arc<CheckpointDirectories>,
 }
 
 impl JobManagerHandle {
@@ -113,6 +115,15 @@ impl JobManagerHandle {
     /// The checkpoint directory of the jobs that configure none.
     pub(super) fn checkpoint_directory(&self) -> &Path {
         &self.services.checkpoint_directory
+    }
+
+    pub(super) fn checkpoint_directories(&self) -> &CheckpointDirectories {
+        &self.services.checkpoint_directories
+    }
+
+    /// Notifies the dispatcher that a checkpoint directory can be used again.
+    pub(super) fn announce_storage(&self, directory: std::path::PathBuf) {
+        let _ = self.events.send(Event::Request(dispatcher::Event::StorageAvailable(directory)));
     }
 
     /// Notifies the dispatcher of a stored job, so that a leader need not wait for the ZooKeeper watch.

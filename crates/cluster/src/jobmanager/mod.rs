@@ -22,6 +22,7 @@ mod periodic_task;
 pub mod pipelines;
 #[cfg(test)]
 mod simulation;
+mod storage;
 mod submission;
 mod tables;
 pub mod view;
@@ -56,6 +57,7 @@ pub use self::submission::claims::name_conflict_reason;
 pub use self::submission::submit::Submitted;
 pub use self::tables::status::{TableReport, TableStatus};
 use self::tables::supervisor::TableSupervisor;
+use crate::checkpoint_directories::CheckpointDirectories;
 use crate::cluster_key::ClusterKey;
 use crate::gc;
 use crate::job_files::ChunkStore;
@@ -216,6 +218,8 @@ impl JobManager {
         };
         let directory = TableDirectory::open(cluster.clone(), credentials);
         let files = ChunkStore::new(cluster.clone(), &options.checkpoint_directory, planner.max_file_bytes());
+        let directories =
+            Arc::new(CheckpointDirectories::new(cluster.clone(), &options.checkpoint_directory));
         let handle = JobManagerHandle::new(
             id.clone(),
             cluster,
@@ -228,6 +232,7 @@ impl JobManager {
                 files: Arc::new(files),
                 rejected: server.as_ref().map(Server::rejected).unwrap_or_default(),
                 checkpoint_directory: options.checkpoint_directory.as_path().into(),
+                checkpoint_directories: directories.clone(),
             },
         );
 
@@ -262,6 +267,12 @@ impl JobManager {
         periodic_tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
             readers.check(handle)
         })?;
+        let mut storage_monitor = storage::StorageMonitor::default();
+        periodic_tasks.start(
+            "cannot use the checkpoint storage",
+            storage::CHECK_INTERVAL,
+            move |handle| storage_monitor.check(handle),
+        )?;
         let mut outages = tables::outages::OutageMonitor::default();
         periodic_tasks.start(
             "cannot mark a table as stale",
@@ -288,6 +299,7 @@ impl JobManager {
             heartbeat: options.heartbeat,
             tls,
             checkpoint_directory: options.checkpoint_directory,
+            directories: Some(directories),
             stabilization: options.stabilization,
             placement,
             services: Arc::new(leader::services::SystemServices),

@@ -1,4 +1,4 @@
-//! REST handlers that list the placement state of the TaskManagers, and drain or undrain them.
+//! REST handlers for maintenance: they list, drain and undrain TaskManagers, and accept new checkpoint storage.
 //!
 //! A request names a TaskManager by its id, which covers one process, or by its `taskmanager.resource-id`,
 //! which also covers later processes.
@@ -10,7 +10,7 @@ use streamkeeper_coordination::drains::{DrainRequest, Drains};
 use streamkeeper_zookeeper::block_on;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::bodies::cluster::{DrainOptions, DrainResponse};
+use super::bodies::cluster::{AcceptStorageRequest, AcceptedStorage, DrainOptions, DrainResponse};
 use crate::jobmanager::view::placement::{PlacementView, TaskManagerPlacement};
 
 /// A drain request for a process that no longer exists is removed by the next update once it is this old.
@@ -62,6 +62,15 @@ pub(super) fn undrain(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         return Err(not_found(&view, name));
     }
     Ok(Reply::ok(&drain_response(&matching)))
+}
+
+/// `POST /v1/streamkeeper/storage/accept`.
+pub(super) fn accept_storage(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let AcceptStorageRequest { directory } = request.parse_body("accepting storage")?;
+    // Only the leader knows the directories in use.
+    placement_view(api)?;
+    let accepted = api.handle.accept_storage(directory.as_deref(), &request.author(None))?;
+    Ok(Reply::ok(&AcceptedStorage { accepted }))
 }
 
 fn placement_view(api: &ApiState) -> Result<PlacementView, RestError> {

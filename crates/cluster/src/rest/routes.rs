@@ -174,6 +174,7 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, "/v1/streamkeeper/taskmanagers", drain::list),
     (POST, ADMINISTER, "/v1/streamkeeper/taskmanagers/{taskmanagerid}/drain", drain::drain),
     (POST, ADMINISTER, "/v1/streamkeeper/taskmanagers/{taskmanagerid}/undrain", drain::undrain),
+    (POST, ADMINISTER, "/v1/streamkeeper/storage/accept", drain::accept_storage),
     (POST, ADMINISTER, "/v1/streamkeeper/backup", backup::back_up),
     (POST, ADMINISTER, "/v1/streamkeeper/restore", backup::restore),
     (GET, SEE, "/v1/streamkeeper/config", documents::list),

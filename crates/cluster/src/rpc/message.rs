@@ -16,6 +16,7 @@ use streamkeeper_dataflow::monitoring::hot_key::HotKey;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
+use streamkeeper_net::endpoints::Suspects;
 
 /// The first frame of a connection, sent by the connecting process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,8 +98,8 @@ pub(crate) enum Command {
     FetchResults(u64, JobId, results::Request),
     /// The TaskManager is drained, and may exit: the response to [`FromTaskManager::Leaving`].
     Release,
-    /// Look for the leader's probe file in a checkpoint directory.
-    ProbeStorage(PathBuf),
+    /// Look for the leader's probe file in a checkpoint directory, which must have this id from now on.
+    ProbeStorage(PathBuf, Option<String>),
     /// Publish, for the standbys, whether the TaskManager shares the default checkpoint directory.
     StorageShared(bool),
     /// Publish which standbys are reachable, because another TaskManager cannot reach the leader.
@@ -107,6 +108,12 @@ pub(crate) enum Command {
     ProbePeer(String),
     /// Keep the job master's part of the latest checkpoint for the next leader.
     KeepMasterSnapshot(JobId, Box<MasterSnapshot>),
+    /// Connect to each `HOST:PORT`. The response carries the probe id.
+    ProbeEndpoints(u64, BTreeSet<String>),
+    /// Stop waiting for the job's connection attempts, because the job moves.
+    AbandonConnections(JobId),
+    /// Publish, for the standbys, that the leader cannot reach a job's service that this TaskManager reaches.
+    RequestHandover,
 }
 
 /// The information that a TaskManager needs to plan and run a job.
@@ -118,6 +125,8 @@ pub(crate) struct OpenJob {
     pub(crate) spec: String,
     /// The job's checkpoint directory.
     pub(crate) checkpoint_directory: PathBuf,
+    /// The id that the checkpoint directory must have. `None` in an object store.
+    pub(crate) storage_id: Option<String>,
     /// The job's subdirectory of the checkpoint directory.
     #[serde(rename = "lineage")]
     pub(crate) chain_id: String,
@@ -159,6 +168,10 @@ pub(crate) enum FromTaskManager {
     Unreachable(BTreeSet<String>),
     /// The snapshot of the latest [`Command::KeepMasterSnapshot`]. It precedes each inventory.
     MasterSnapshot(JobId, Box<MasterSnapshot>),
+    /// The services that seem unreachable, each with the jobs that use it. Repeated while there are any.
+    SuspectEndpoints(Suspects),
+    /// Whether all endpoints were reachable: the response to [`Command::ProbeEndpoints`].
+    EndpointsProbed(u64, bool),
 }
 
 /// A request to list or read a TaskManager's log files.

@@ -55,7 +55,10 @@ impl Message for FromLeader {
             | Command::ReadLog(..)
             | Command::FetchResults(..)
             | Command::Release
-            | Command::ProbeStorage(_)
+            | Command::ProbeStorage(..)
+            | Command::ProbeEndpoints(..)
+            | Command::AbandonConnections(_)
+            | Command::RequestHandover
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_)
@@ -84,6 +87,8 @@ impl Message for FromTaskManager {
             | Self::Idle(..)
             | Self::Leaving
             | Self::StorageProbed(..)
+            | Self::SuspectEndpoints(_)
+            | Self::EndpointsProbed(..)
             | Self::Unreachable(_)
             | Self::MasterSnapshot(..) => 13,
         }

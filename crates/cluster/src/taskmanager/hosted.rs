@@ -25,6 +25,7 @@ use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::identity::ExpectedIdentity;
 
 use super::local_state::{self, LocalState};
 use crate::planner::JobPlan;
@@ -74,6 +75,7 @@ pub(super) struct HostedJob {
     pub(super) idle_metrics_sent: Option<bool>,
     /// The directory with the local copies of the job's state.
     local_copies: Option<PathBuf>,
+    expected_storage: Option<ExpectedIdentity>,
 }
 
 impl HostedJob {
@@ -87,6 +89,7 @@ impl HostedJob {
         events: Sender<impl From<JobEvent> + Send + 'static>,
     ) -> OperatorResult<Self> {
         let JobHost { worker, network, local_state } = host;
+        let expected_storage = expect_storage(&open);
         let planned = plan(&open, &worker, planner)?;
         let graph = Arc::new(planned.graph);
 
@@ -138,7 +141,16 @@ impl HostedJob {
             reported_progress: Vec::new(),
             idle_metrics_sent: None,
             local_copies,
+            expected_storage,
         })
+    }
+
+    /// Applies the storage id of a later command for this job. The leader may have accepted new storage.
+    pub(super) fn update_storage_id(&mut self, open: &OpenJob) {
+        if open.checkpoint_directory == self.open.checkpoint_directory {
+            self.expected_storage = expect_storage(open);
+            self.open.storage_id.clone_from(&open.storage_id);
+        }
     }
 
     /// Whether `open` is for the same run and version of the job, ignoring parallelism.
@@ -256,9 +268,10 @@ impl HostedJob {
     /// Stops the tasks on a background thread, which sends [`JobEvent::Closed`]. Returns `false` if no thread
     /// could be spawned: the tasks were then stopped synchronously.
     pub(super) fn close(self, events: Sender<impl From<JobEvent> + Send + 'static>) -> bool {
-        let Self { executor, open, local_copies, .. } = self;
+        let Self { executor, open, local_copies, expected_storage, .. } = self;
         let close = move || {
             executor.close();
+            drop(expected_storage);
             if let Some(directory) = local_copies {
                 local_state::discard(&directory);
             }
@@ -270,9 +283,16 @@ impl HostedJob {
 
     /// Stops the tasks in the background with a short timeout, for process shutdown.
     pub(super) fn stop_for_shutdown(self) -> Option<JoinHandle<()>> {
-        let Self { executor, .. } = self;
-        std::thread::Builder::new().name("job-leave".into()).spawn(move || drop(executor)).ok()
+        let Self { executor, expected_storage, .. } = self;
+        std::thread::Builder::new()
+            .name("job-leave".into())
+            .spawn(move || drop((executor, expected_storage)))
+            .ok()
     }
+}
+
+fn expect_storage(open: &OpenJob) -> Option<ExpectedIdentity> {
+    Some(ExpectedIdentity::new(&open.checkpoint_directory, open.storage_id.as_deref()?))
 }
 
 /// Plans a job, and checks that its fingerprint matches the leader's.

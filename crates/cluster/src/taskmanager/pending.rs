@@ -63,6 +63,7 @@ mod tests {
             job: JOB,
             spec: String::new(),
             checkpoint_directory: "/c".into(),
+            storage_id: None,
             chain_id: String::new(),
             fingerprint: 1,
         }))

@@ -190,6 +190,11 @@ impl Notices {
         CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| LOG_ONLY_NOTICES.clone())
     }
 
+    /// The id of the current thread's job, if it runs on a cluster.
+    pub fn current_job() -> Option<String> {
+        CURRENT.try_with(|current| current.borrow().as_ref()?.0.job.clone()).ok().flatten()
+    }
+
     /// Attributes the current thread's further notices to this job.
     pub fn enter(&self) {
         CURRENT.set(Some(self.clone()));

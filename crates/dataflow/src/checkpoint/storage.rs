@@ -212,6 +212,11 @@ impl CheckpointStorage {
         self.durable
     }
 
+    /// Whether the storage is in an object store.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.is_remote
+    }
+
     /// Whether an in-memory checkpoint has failed for lack of memory. It would fail again after a restart.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.is_exhausted.load(Ordering::Relaxed)

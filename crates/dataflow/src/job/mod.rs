@@ -271,6 +271,16 @@ impl JobHandle {
         self.send(MasterEvent::ResourcesChanged);
     }
 
+    /// Restarts all tasks, so that they are placed again. This does not count as a failure.
+    pub fn relocate(&self, reason: String) {
+        self.send(MasterEvent::Relocate(reason));
+    }
+
+    /// Has the master check that its latest checkpoint exists, and replace it otherwise.
+    pub fn verify_checkpoint(&self) {
+        self.send(MasterEvent::VerifyCheckpoint);
+    }
+
     /// Stops the master but not the tasks, so that another master can adopt them.
     pub fn abandon(&self) {
         self.observed.lock().is_stopping = true;

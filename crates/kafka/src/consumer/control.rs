@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamkeeper_diagnostics::warn;
+use streamkeeper_net::endpoints::inherit_job;
 
 use super::fetch::run_fetcher;
 use super::truncation::validate_positions;
@@ -369,7 +370,7 @@ fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPa
         if active_fetchers.insert(leader) {
             let thread_state = shared.clone();
             let thread = std::thread::Builder::new().name(format!("kafka-{leader}"));
-            if let Err(error) = thread.spawn(move || run_fetcher(&thread_state, leader)) {
+            if let Err(error) = thread.spawn(inherit_job(move || run_fetcher(&thread_state, leader))) {
                 active_fetchers.remove(&leader);
                 position.invalidate_leader();
                 warn!(Retry, "cannot start a thread to read Kafka: {error}");

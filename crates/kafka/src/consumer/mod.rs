@@ -23,6 +23,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use streamkeeper_net::endpoints::inherit_job;
 
 pub use self::buffers::ResponseSlice;
 use crate::client::Client;
@@ -245,7 +246,7 @@ impl Consumer {
         let thread_state = shared.clone();
         std::thread::Builder::new()
             .name("kafka".into())
-            .spawn(move || control::run_control_loop(&thread_state, discover.as_ref()))?;
+            .spawn(inherit_job(move || control::run_control_loop(&thread_state, discover.as_ref())))?;
         Ok(Self { shared, events: received, received_events: RefCell::default() })
     }
 

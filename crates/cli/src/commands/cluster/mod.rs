@@ -11,6 +11,7 @@
 //! - `documents`: configuration documents
 //! - `alerts`: alerts, rules and receivers
 //! - `backup`: `backup`, `restore`; `gc`: orphaned checkpoints; `drain`: `drain`, `undrain`
+//! - `storage`: accepts a new checkpoint disk
 //! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: a savepoint's contents;
 //!   `state_rows`: the rows of its state
 //! - `apply`: deploys a project
@@ -49,6 +50,7 @@ mod savepoint;
 mod script_args;
 mod settings;
 mod state_rows;
+mod storage;
 mod submit;
 mod tables;
 mod time_argument;
@@ -80,6 +82,7 @@ pub(crate) use self::rerun::{RerunArgs, rerun};
 pub(crate) use self::rescale::{RescaleArgs, rescale};
 pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
 pub(crate) use self::savepoint::{CheckpointArgs, SavepointArgs, StopArgs, checkpoint, savepoint, stop};
+pub(crate) use self::storage::{AcceptStorageArgs, accept_storage};
 pub(crate) use self::submit::describe_submission;
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
 pub(crate) use self::verify::{VerifyArgs, verify};

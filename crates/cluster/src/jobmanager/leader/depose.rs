@@ -2,11 +2,12 @@
 //! no I/O.
 //!
 //! Invariant: leadership settles under any lasting fault. Deposing a leader for reachability strictly increases the slots
-//! that reach the leader, and each JobManager becomes the leader at most once for unshared storage.
+//! that reach the leader, and each JobManager becomes the leader at most once for unshared storage. A leader that is
+//! cut off from a job's service asks to be replaced, which the cooldown limits.
 
 use streamkeeper_coordination::membership::TaskManagers;
 
-use crate::leader_report::{Reachability, UNSHARED_STORAGE_KEY};
+use crate::leader_report::{HANDOVER_KEY, Reachability, UNSHARED_STORAGE_KEY};
 
 /// The minimum time between a JobManager's depositions of leaders that some TaskManagers still reach. It limits
 /// the leader changes that an intermittent fault causes.
@@ -71,12 +72,19 @@ impl DeposePolicy {
         } else if !self.has_tried_storage && majority_lacks_storage(epoch, members) {
             self.has_tried_storage = true;
             "most TaskManagers do not share its checkpoint directory".to_owned()
+        } else if self.cooldown_until.is_none() && requests_handover(epoch, members) {
+            self.cooldown_until = Some(now + COOLDOWN_MS);
+            "it cannot reach a source or sink that a TaskManager reaches".to_owned()
         } else {
             return None;
         };
         self.deposed_epoch = epoch;
         Some(reason)
     }
+}
+
+fn requests_handover(epoch: u64, members: &TaskManagers) -> bool {
+    members.iter().any(|(_, member)| member.details[HANDOVER_KEY] == epoch)
 }
 
 fn majority_lacks_storage(epoch: u64, members: &TaskManagers) -> bool {
@@ -109,6 +117,17 @@ mod tests {
             let standbys = (0..3).filter(|n| *n != leader && reaches(*n)).map(|n| n.to_string()).collect();
             json!({ REACHABILITY_KEY: Reachability { epoch, reaches_leader: reaches(leader), standbys } })
         })
+    }
+
+    #[test]
+    fn standby_grants_one_handover_per_cooldown() {
+        let requests = |epoch: u64| members(|n| json!({ HANDOVER_KEY: (n == 0).then_some(epoch) }));
+        let mut policy = DeposePolicy::default();
+        assert_eq!(policy.decide("standby", 2, &requests(1), 0), None, "an earlier leader has asked");
+        assert!(policy.decide("standby", 2, &requests(2), 0).is_some());
+        assert_eq!(policy.decide("standby", 4, &requests(4), 1_000), None);
+        assert!(policy.end_cooldown(COOLDOWN_MS));
+        assert!(policy.decide("standby", 4, &requests(4), COOLDOWN_MS).is_some());
     }
 
     #[test]

@@ -27,6 +27,7 @@ use super::standby::Standby;
 use super::state::Leader;
 use super::store::LeaderStore;
 use super::watches::JobManagerWatches;
+use crate::checkpoint_directories::CheckpointDirectories;
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
@@ -45,6 +46,7 @@ pub(crate) struct MainThreadOptions {
     pub(crate) heartbeat: Heartbeat,
     pub(crate) tls: RpcTls,
     pub(crate) checkpoint_directory: PathBuf,
+    pub(crate) directories: Option<Arc<CheckpointDirectories>>,
     pub(crate) stabilization: Duration,
     pub(crate) placement: PlacementOptions,
     pub(crate) services: Arc<dyn Services>,
@@ -338,6 +340,7 @@ impl MainThread {
             services: self.options.services.clone(),
             planner: self.planner.clone(),
             checkpoint_directory: self.options.checkpoint_directory.clone(),
+            directories: self.options.directories.clone(),
             events: self.events.clone(),
             journal: self.options.journal.clone(),
             store,

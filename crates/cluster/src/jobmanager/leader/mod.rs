@@ -18,6 +18,7 @@
 pub(super) mod connections;
 pub(super) mod depose;
 pub(super) mod dispatcher;
+mod endpoint_check;
 pub(super) mod event;
 pub(super) mod fence;
 pub(super) mod io_executor;

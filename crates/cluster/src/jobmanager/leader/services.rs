@@ -51,11 +51,6 @@ pub(crate) trait Services: Send + Sync {
         owner: &ChainOwner,
     ) -> io::Result<Option<ChainOwner>>;
 
-    /// Whether the leader probes that TaskManagers share its checkpoint directories.
-    fn probes_storage(&self) -> bool {
-        false
-    }
-
     /// Starts a job's master.
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error>;
 }
@@ -64,10 +59,6 @@ pub(crate) trait Services: Send + Sync {
 pub(crate) struct SystemServices;
 
 impl Services for SystemServices {
-    fn probes_storage(&self) -> bool {
-        true
-    }
-
     fn io_executor(&self) -> IoExecutor {
         IoExecutor::start()
     }

@@ -213,6 +213,12 @@ impl SlotManager {
         workers
     }
 
+    /// Moves a job's reservation to its preferred TaskManagers. Returns `false`, and changes nothing, if they lack room.
+    pub(crate) fn reserve_preferred(&mut self, job: JobId) -> bool {
+        let current: Vec<_> = self.reserved(job).iter().cloned().map(Some).collect();
+        self.has_preferred_room(job, current.len()) && self.place(job, &current).is_some()
+    }
+
     /// Whether the given number of slots is available to the job.
     pub(crate) fn has_room(&self, job: JobId, slots: usize) -> bool {
         let candidates = self.candidates(job, self.is_shared(job, slots));
@@ -250,7 +256,7 @@ impl SlotManager {
         self.table_jobs.remove(&job);
         self.blocklist.remove_job(job);
         self.loads.remove_job(job);
-        self.health.directories.remove(&job);
+        self.health.remove_job(job);
         self.clear_exclusions(job);
     }
 

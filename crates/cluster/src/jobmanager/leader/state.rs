@@ -15,6 +15,7 @@ use streamkeeper_dataflow::job::cleaner::BackgroundCleaner;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
+use streamkeeper_net::endpoints::is_reachable;
 
 use super::dispatcher::{Dispatcher, Effect, Event};
 use super::io_executor::IoExecutor;
@@ -42,8 +43,10 @@ pub(crate) struct Leader {
 impl Leader {
     pub(crate) fn new(context: LeaderContext, members: Arc<TaskManagers>, stabilization: Duration) -> Self {
         let stabilization_ms = u64::try_from(stabilization.as_millis()).unwrap_or(u64::MAX / 2);
-        let probed_directory =
-            context.services.probes_storage().then(|| context.checkpoint_directory.clone());
+        let probed_directory = context.directories.as_ref().map(|directories| {
+            directories.clear();
+            context.checkpoint_directory.clone()
+        });
         let dispatcher = Dispatcher::new(context.slots.clone(), members, stabilization_ms);
         Self {
             dispatcher: dispatcher.with_health_checks(context.store.epoch(), probed_directory),
@@ -71,6 +74,9 @@ impl Leader {
     pub(crate) fn abandon(self) {
         self.masters.abandon();
         self.context.connections.close();
+        if let Some(directories) = &self.context.directories {
+            directories.clear();
+        }
     }
 
     /// Passes an event to the dispatcher, and executes the resulting effects.
@@ -135,6 +141,7 @@ impl Leader {
             }
             Effect::Probe(worker, address) => self.probe_liveness(worker, address),
             Effect::ProbeStorage(probe) => self.probe_storage(probe),
+            Effect::ProbeEndpoint(probe_id, endpoint) => self.probe_endpoint(probe_id, endpoint),
             Effect::SendToMaster(job, command) => {
                 if let Some(master) = self.masters.get(job) {
                     send_to_master(&self.context, master, command);
@@ -182,7 +189,13 @@ impl Leader {
             Effect::End(termination, status) => {
                 self.run_blocking(termination.job, move |context| end::end(context, *termination, &status));
             }
-            Effect::DropMaster(job) => drop(self.masters.replace(job)),
+            Effect::DropMaster(job) => {
+                drop(self.masters.replace(job));
+                if let Some(directories) = self.context.directories.clone() {
+                    // Queue the release, so that the job's last work still checks the directory.
+                    self.io.run(job, move || directories.release(job));
+                }
+            }
             Effect::RestoreSpec(job, spec) => {
                 self.run_blocking(job, move |context| recover::restore_spec(context, job, &spec));
             }
@@ -205,8 +218,10 @@ impl Leader {
         let directory = probe.directory.clone();
         let context = self.context.clone();
         let run = move || {
-            let results = probe
-                .run(|worker, file| context.connections.try_send(worker, Command::ProbeStorage(file.into())));
+            let id = context.directories.as_ref().and_then(|known| known.id_for_probe(&probe.directory));
+            let results = probe.run(id.as_deref(), |worker, file| {
+                context.connections.try_send(worker, Command::ProbeStorage(file.into(), id.clone()))
+            });
             if let Err(error) = &results {
                 tracing::debug!(
                     "cannot probe the checkpoint directory {}: {error}",
@@ -218,6 +233,16 @@ impl Leader {
         if let Err(error) = std::thread::Builder::new().name("storage-probe".into()).spawn(run) {
             warn!(Retry, "cannot probe the checkpoint storage: {error}");
             self.context.notify_dispatcher(Event::StorageProbed(directory, ProbeResults::new()));
+        }
+    }
+
+    /// Probes on a separate thread whether the leader reaches a job's service.
+    fn probe_endpoint(&self, probe_id: u64, endpoint: String) {
+        let context = self.context.clone();
+        let probe =
+            move || context.notify_dispatcher(Event::EndpointProbed(probe_id, is_reachable(&endpoint)));
+        if let Err(error) = std::thread::Builder::new().name("probe".into()).spawn(probe) {
+            warn!(Retry, "cannot start a thread for a probe: {error}");
         }
     }
 
@@ -253,6 +278,8 @@ fn send_to_master(context: &LeaderContext, master: &JobHandle, command: MasterCo
         MasterCommand::Blocked(worker, blocked) => master.report_blocked(&worker, blocked),
         MasterCommand::Idle(worker, since) => master.report_idle(&worker, since),
         MasterCommand::WorkerLost(worker) => master.worker_lost(&worker),
+        MasterCommand::Relocate(reason) => master.relocate(reason),
+        MasterCommand::VerifyCheckpoint => master.verify_checkpoint(),
         MasterCommand::ResourcesChanged => master.resources_changed(),
         MasterCommand::Trigger(trigger, purpose) => {
             let precedes_upgrade =

@@ -148,6 +148,7 @@ impl JobManager {
             heartbeat: Heartbeat::default(),
             tls: Default::default(),
             checkpoint_directory: "/checkpoints".into(),
+            directories: None,
             stabilization: Duration::from_millis(300),
             placement: PlacementOptions { block_timeout: Duration::from_secs(30), ..Default::default() },
             services: Arc::new(SimulatedServices(runtime.clone())),

@@ -207,7 +207,10 @@ impl TaskManager {
         }
         match message.command {
             Command::Heartbeat
-            | Command::ProbeStorage(_)
+            | Command::ProbeStorage(..)
+            | Command::ProbeEndpoints(..)
+            | Command::AbandonConnections(_)
+            | Command::RequestHandover
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_) => {}

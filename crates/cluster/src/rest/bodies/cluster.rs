@@ -95,6 +95,20 @@ pub struct DrainResponse {
     pub taskmanagers: Vec<String>,
 }
 
+/// The checkpoint directory whose new storage to accept. Without one, all that have changed.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcceptStorageRequest {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<std::path::PathBuf>,
+}
+
+/// The checkpoint directories whose new storage a request has accepted.
+#[derive(Serialize, Deserialize)]
+pub struct AcceptedStorage {
+    pub accepted: Vec<std::path::PathBuf>,
+}
+
 #[derive(Serialize, Deserialize)]
 pub struct LogList {
     pub logs: Vec<LogFile>,

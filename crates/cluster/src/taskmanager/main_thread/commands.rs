@@ -13,7 +13,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
 
 use super::{Event, TaskManagerThread};
-use crate::leader_report::UNSHARED_STORAGE_KEY;
+use crate::leader_report::{HANDOVER_KEY, UNSHARED_STORAGE_KEY};
 use crate::planner::JobPlan;
 use crate::rpc::message::{Command, FromTaskManager, LogRequest, OpenJob};
 use crate::taskmanager::hosted::{HostedJob, JobHost, plan, tasks_of};
@@ -35,7 +35,10 @@ impl TaskManagerThread {
             | Command::ReadLog(..)
             | Command::FetchResults(..)
             | Command::Release
-            | Command::ProbeStorage(_)
+            | Command::ProbeStorage(..)
+            | Command::ProbeEndpoints(..)
+            | Command::AbandonConnections(_)
+            | Command::RequestHandover
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_) => None,
@@ -50,7 +53,10 @@ impl TaskManagerThread {
         match command {
             Command::Heartbeat => {}
             Command::Release => self.is_released = true,
-            Command::ProbeStorage(file) => self.probe_storage(attempt, file),
+            Command::ProbeStorage(file, storage_id) => self.probe_storage(attempt, file, storage_id),
+            Command::ProbeEndpoints(probe_id, all) => self.probe_endpoints(attempt, probe_id, all),
+            Command::AbandonConnections(job) => streamkeeper_net::endpoints::abandon(job.to_string()),
+            Command::RequestHandover => self.publish_detail(HANDOVER_KEY, self.link.epoch().into()),
             Command::StorageShared(true) => self.publish_detail(UNSHARED_STORAGE_KEY, Value::Null),
             Command::StorageShared(false) => {
                 self.publish_detail(UNSHARED_STORAGE_KEY, self.link.epoch().into())
@@ -107,6 +113,9 @@ impl TaskManagerThread {
 
     fn open(&mut self, attempt: u64, open: OpenJob) {
         let id = open.job;
+        if let Some(job) = self.jobs.get_mut(&id) {
+            job.update_storage_id(&open);
+        }
         if self.jobs.get(&id).is_some_and(|job| job.open == open) {
             return;
         }

@@ -1,10 +1,10 @@
 //! The TaskManager's main thread: executes the effects of the [`LeaderLink`], and relays reports to the leader.
-//! `commands` executes the leader's commands.
+//! `commands` executes the leader's commands, and `probes` checks storage and services.
 
 mod commands;
+mod probes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
@@ -17,6 +17,7 @@ use streamkeeper_cluster_network::{NetworkEnvironment, tls_mismatch};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::executor::cancellation::left_behind;
 use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::monitoring::process::ProcessMeter;
@@ -42,7 +43,6 @@ use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, OpenJob, 
 use crate::rpc::server::{ConnectError, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::PROTOCOL;
-use crate::storage_probe;
 
 /// The key under which the TaskManager's document lists abandoned tasks, which did not stop when cancelled.
 pub(crate) const ABANDONED_TASKS_KEY: &str = "left_behind";
@@ -55,9 +55,6 @@ const MAX_LISTED_TASKS: usize = 20;
 
 /// How often local state is checked for copies of jobs that no longer run here.
 const SWEEP_INTERVAL_MS: u64 = 600_000;
-
-/// Maximum number of concurrent storage probes. A probe of a hung mount never returns.
-const MAX_STORAGE_PROBES: usize = 64;
 
 /// An event for the main thread.
 pub(super) enum Event {
@@ -79,8 +76,8 @@ pub(super) enum Event {
     Unreachable(BTreeSet<String>),
     /// The result of checking which JobManagers this TaskManager can reach.
     Surveyed(Option<Reachability>),
-    /// Whether a probe file exists. The first field is the connection attempt that requested the probe.
-    StorageProbed(u64, PathBuf, bool),
+    /// A probe has ended, with a message for the leader. The first field is the connection attempt that began it.
+    Probed(u64, Option<Box<FromTaskManager>>),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),
     /// Shut down.
@@ -136,11 +133,13 @@ pub(super) struct TaskManagerThread {
     exchange: Option<Arc<NetworkEnvironment>>,
     unreachable_peers: BTreeSet<String>,
     surveys: SurveySchedule,
-    running_storage_probes: usize,
+    running_probes: usize,
+    next_suspect_check_at: u64,
 }
 
 impl TaskManagerThread {
     pub(super) fn new(setup: TaskManagerSetup, planner: Arc<ProcessPlanner>, events: Sender<Event>) -> Self {
+        streamkeeper_net::endpoints::enable(Notices::current_job);
         let link = LeaderLink::new(setup.grace, monotonic_ms());
         Self {
             setup,
@@ -162,7 +161,8 @@ impl TaskManagerThread {
             exchange: None,
             unreachable_peers: BTreeSet::new(),
             surveys: SurveySchedule::default(),
-            running_storage_probes: 0,
+            running_probes: 0,
+            next_suspect_check_at: 0,
         }
     }
 
@@ -277,9 +277,11 @@ impl TaskManagerThread {
                 }
                 self.publish_detail(REACHABILITY_KEY, json!(report));
             }
-            Event::StorageProbed(attempt, file, is_shared) => {
-                self.running_storage_probes -= 1;
-                self.send(attempt, &FromTaskManager::StorageProbed(file, is_shared));
+            Event::Probed(attempt, result) => {
+                self.running_probes -= 1;
+                if let Some(result) = result {
+                    self.send(attempt, &result);
+                }
             }
             // Ignore a send error: the caller may have stopped waiting.
             Event::Drain(reply) => drop(reply.send(self.drain())),
@@ -392,22 +394,6 @@ impl TaskManagerThread {
         }
     }
 
-    /// Looks for the leader's probe file on a separate thread, because the storage may be slow.
-    fn probe_storage(&mut self, attempt: u64, file: PathBuf) {
-        if self.running_storage_probes >= MAX_STORAGE_PROBES {
-            return;
-        }
-        let events = self.events.clone();
-        let probe = move || {
-            let is_shared = storage_probe::is_shared(&file);
-            let _ = events.send(Event::StorageProbed(attempt, file, is_shared));
-        };
-        match std::thread::Builder::new().name("storage-probe".into()).spawn(probe) {
-            Ok(_) => self.running_storage_probes += 1,
-            Err(error) => warn!(Retry, "cannot probe the checkpoint storage: {error}"),
-        }
-    }
-
     fn disconnect(&mut self) {
         if let Some((_, connection)) = self.connection.take() {
             connection.close();
@@ -506,6 +492,7 @@ impl TaskManagerThread {
         self.next_progress_report_at = now + interval.max(1);
         self.publish_abandoned_tasks();
         self.sweep_local_state(now);
+        self.report_suspects(attempt, now);
         if self.surveys.is_report_stale(now) {
             self.publish_detail(REACHABILITY_KEY, Value::Null);
         }

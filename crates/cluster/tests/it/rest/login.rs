@@ -78,7 +78,9 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
             let allowed = ROLES.map(|role| status(Some(&as_role(role))) != 403);
             let expected = match (method.as_str(), path.as_str()) {
                 ("DELETE", "/cluster") => [false, false, true],
-                ("POST", path) if path.ends_with("drain") => [false, false, true],
+                ("POST", path) if path.ends_with("drain") || path.ends_with("/accept") => {
+                    [false, false, true]
+                }
                 ("POST", "/v1/streamkeeper/backup" | "/v1/streamkeeper/restore") => [false, false, true],
                 ("PUT" | "PATCH" | "DELETE", path) if path.contains("/config/") => [false, false, true],
                 (_, path) if ["/writes", "/scripts", "/lineage"].iter().any(|part| path.contains(part)) => {

@@ -11,8 +11,13 @@ use super::{Master, StopReason};
 use crate::base::ids::{CheckpointId, WorkerId};
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::references::ReferenceCheck;
+use crate::job::trigger::{Reply, Trigger};
 
-const IDLE_CHECK_INTERVAL_MS: i64 = 300_000;
+/// How often an idle job checks its latest checkpoint in a directory.
+const LOCAL_CHECK_INTERVAL_MS: i64 = 10_000;
+
+/// That interval in an object store, which charges for requests.
+const REMOTE_CHECK_INTERVAL_MS: i64 = 300_000;
 
 impl Master {
     /// Handles a worker's report of the checkpoint since which its tasks are unchanged. `None` means that the
@@ -32,22 +37,32 @@ impl Master {
     fn set_idle(&mut self, is_idle: bool) {
         let now = self.clock.steady_ms();
         self.coordinator.set_idle(is_idle, now);
-        self.idle_check_at = is_idle.then_some(now + IDLE_CHECK_INTERVAL_MS);
+        self.idle_check_at = is_idle.then_some(now + self.idle_check_interval_ms());
     }
 
-    /// Ends the idle period if a check is due, and finds that the job needs a checkpoint. The workers report
-    /// again when that checkpoint completes.
-    pub(super) fn check_idle_job(&mut self) {
-        let now = self.clock.steady_ms();
-        if self.idle_check_at.is_none_or(|due| now < due) {
-            return;
-        }
-        self.idle_check_at = Some(now + IDLE_CHECK_INTERVAL_MS);
+    fn idle_check_interval_ms(&self) -> i64 {
+        if self.storage.is_remote() { REMOTE_CHECK_INTERVAL_MS } else { LOCAL_CHECK_INTERVAL_MS }
+    }
 
-        if !self.has_checkpoint_files() {
-            self.idle_workers.clear();
-            self.set_idle(false);
+    /// Checks the latest checkpoint of an idle job, if that is due.
+    pub(super) fn check_idle_job(&mut self) -> Option<StopReason> {
+        let now = self.clock.steady_ms();
+        self.idle_check_at.filter(|due| now >= *due)?;
+        self.idle_check_at = Some(now + self.idle_check_interval_ms());
+        self.replace_lost_checkpoint()
+    }
+
+    /// Takes a full checkpoint if files of the latest one are missing. That ends an idle period, and the workers
+    /// report again when it completes.
+    pub(super) fn replace_lost_checkpoint(&mut self) -> Option<StopReason> {
+        if self.has_checkpoint_files() {
+            return None;
         }
+        self.needs_full_checkpoint = true;
+        self.idle_workers.clear();
+        self.set_idle(false);
+        // The coordinator reports a failure, and the periodic checkpoints follow.
+        self.on_trigger(Trigger::Checkpoint, Reply::new(drop))
     }
 
     /// Whether the files of the latest checkpoint exist. A lifecycle rule may have expired them.
@@ -58,7 +73,7 @@ impl Master {
             references.and_then(ReferenceCheck::into_result).map_err(|error| error.to_string())
         });
         if let Err(reason) = &checked {
-            warn!(Retry, "replacing the latest checkpoint of an idle job: {reason}");
+            warn!(Retry, "replacing the latest checkpoint of the job: {reason}");
         }
         checked.is_ok()
     }

@@ -76,6 +76,10 @@ pub(super) enum MasterEvent {
     WorkerLost(WorkerId),
     /// More task slots may be available.
     ResourcesChanged,
+    /// The tasks must restart on other workers, for this reason.
+    Relocate(String),
+    /// The checkpoint storage has returned, or was replaced.
+    VerifyCheckpoint,
     /// The checkpoint's writer thread has finished.
     Written(CheckpointId, Result<WriteOutcome, Error>),
     /// The configuration has changed.
@@ -406,10 +410,7 @@ impl Master {
     fn handle_event_or_tick(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
         let stop = match event {
             Some(event) => self.on_event(event),
-            None => {
-                self.check_idle_job();
-                self.step_coordinator(Event::Tick)
-            }
+            None => self.check_idle_job().or_else(|| self.step_coordinator(Event::Tick)),
         };
         stop.or_else(|| self.start_due_regions())
     }
@@ -424,6 +425,8 @@ impl Master {
                 self.restarting.values_mut().for_each(|r| r.waits_for_slots = false);
                 None
             }
+            MasterEvent::Relocate(reason) => self.relocate(reason),
+            MasterEvent::VerifyCheckpoint => self.replace_lost_checkpoint(),
             MasterEvent::Written(checkpoint, result) => self.on_written(checkpoint, result),
             MasterEvent::Reconfigure(config) => {
                 self.warn_of_stale_revisions(&config);

@@ -55,6 +55,15 @@ impl Master {
         self.step_coordinator(Event::Tick)
     }
 
+    /// Restarts all tasks without counting a failure, unless they hold the only copy of the state.
+    pub(super) fn relocate(&mut self, reason: String) -> Option<StopReason> {
+        if let Err(cause) = self.check_restore_point() {
+            warn!(Retry, "{reason}; the tasks are not restarted: {cause}");
+            return None;
+        }
+        self.schedule_restart(self.regions.iter().copied().collect(), &Error::InvalidJob(reason), 0)
+    }
+
     /// Ends a rescue after a completed checkpoint. A job whose input has ended can now take its final
     /// checkpoint.
     pub(super) fn end_rescue(&mut self) -> Option<StopReason> {

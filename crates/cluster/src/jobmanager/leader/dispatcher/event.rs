@@ -52,6 +52,10 @@ pub(crate) enum Event {
     Dead(WorkerId),
     /// The results of probing a checkpoint directory.
     StorageProbed(PathBuf, ProbeResults),
+    /// The storage of a checkpoint directory has returned, or new storage was accepted.
+    StorageAvailable(PathBuf),
+    /// Whether the leader has reached the endpoint of [`Effect::ProbeEndpoint`] with this probe id.
+    EndpointProbed(u64, bool),
 
     /// The result of reading a job's documents.
     Recovered(JobId, MasterId, Result<Box<RecoveredJob>, StartError>),
@@ -102,6 +106,8 @@ pub(crate) enum Effect {
     Probe(WorkerId, String),
     /// Probe whether TaskManagers share a checkpoint directory.
     ProbeStorage(StorageProbe),
+    /// Probe whether the leader reaches a job's service. The number is the probe id.
+    ProbeEndpoint(u64, String),
     /// Send a command to the job's master.
     SendToMaster(JobId, MasterCommand),
 

@@ -13,6 +13,8 @@ use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::{Dispatcher, Effect};
+use crate::jobmanager::leader::job::messages::MasterCommand;
+use crate::jobmanager::leader::job::phase::Phase;
 use crate::jobmanager::leader::slot_manager::{SlotManager, describe_unshared};
 use crate::leader_report::Reachability;
 use crate::rpc::message::Command;
@@ -146,6 +148,22 @@ impl Dispatcher {
             .extend(self.task_managers.keys().cloned());
     }
 
+    /// Sends a directory's id to all TaskManagers, starts the waiting jobs without their backoff, and has the running
+    /// ones replace their lost checkpoints.
+    pub(super) fn on_storage_available(&mut self, directory: &Path) {
+        let probes = self.health.directories.entry(directory.to_owned()).or_default();
+        probes.workers_to_probe.extend(self.task_managers.keys().cloned());
+        for (id, job) in &mut self.jobs {
+            match &mut job.phase {
+                Phase::Waiting(until) => *until = self.now.ms,
+                Phase::Running(_) => {
+                    self.effects.push(Effect::SendToMaster(*id, MasterCommand::VerifyCheckpoint))
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Starts the storage probes that are due.
     pub(super) fn start_probes(&mut self) {
         let now = self.now.ms;
@@ -162,13 +180,10 @@ impl Dispatcher {
             let (sender, responses) = mpsc::channel();
             self.effects.push(Effect::ProbeStorage(StorageProbe {
                 directory: directory.clone(),
-                creates_directory: !probes.has_run
-                    && self.health.default_directory.as_ref() == Some(directory),
                 workers: std::mem::take(&mut probes.workers_to_probe),
                 responses,
             }));
             probes.running_probe = Some(sender);
-            probes.has_run = true;
         }
 
         let is_idle = self.health.directories.values().all(|probes| probes.running_probe.is_none());

@@ -28,7 +28,6 @@ pub(super) struct DirectoryProbes {
     /// Passes responses to the running probe.
     pub(super) running_probe: Option<Sender<ProbeResponse>>,
     pub(super) reprobe_at: Option<u64>,
-    pub(super) has_run: bool,
 }
 
 impl HealthChecks {

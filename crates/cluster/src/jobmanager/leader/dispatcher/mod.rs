@@ -16,12 +16,14 @@
 //! - `releases`: TaskManagers of another release that cannot run a job
 //! - `drain`: emptying a TaskManager; `moves`: load balancing; `blocklist`: TaskManagers on which tasks fail
 //! - `health`: broken connectivity to peers, the leader and the checkpoint storage
+//! - `endpoints`: TaskManagers that cannot reach a job's source or sink
 //! - `archive`: ended jobs
 
 mod archive;
 mod blocklist;
 mod drain;
 mod end;
+mod endpoints;
 mod event;
 mod health;
 mod health_checks;
@@ -59,6 +61,7 @@ use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use self::archive::JobArchive;
 use self::drain::DrainProgress;
+use self::endpoints::Suspicions;
 pub(crate) use self::event::{Effect, Event};
 use self::health_checks::HealthChecks;
 use self::moves::Balancer;
@@ -106,6 +109,7 @@ pub(crate) struct Dispatcher {
     next_scaling_at: u64,
     balancer: Balancer,
     health: HealthChecks,
+    suspicions: Suspicions,
     /// When the drains are checked next; `None`: none is in progress.
     check_drains_at: Option<u64>,
     sweeps: SweepSchedule,
@@ -180,6 +184,7 @@ impl Dispatcher {
             next_scaling_at: 0,
             balancer: Balancer::default(),
             health: HealthChecks::default(),
+            suspicions: Suspicions::default(),
             check_drains_at: None,
             sweeps: SweepSchedule::default(),
             now: ClockReading::default(),
@@ -204,6 +209,10 @@ impl Dispatcher {
                 self.on_dead(&worker, "its port refuses connections: the process is dead");
             }
             Event::StorageProbed(directory, results) => self.on_storage_probed(&directory, results),
+            Event::StorageAvailable(directory) => self.on_storage_available(&directory),
+            Event::EndpointProbed(probe_id, is_reachable) => {
+                self.on_endpoint_probed(None, probe_id, is_reachable)
+            }
             Event::Recovered(job, master, recovered) => self.on_recovered(job, master, recovered),
             Event::Started(job, master, started) => self.on_started(job, master, started),
             Event::Status(job, master, status) => self.on_status(job, master, status),
@@ -257,6 +266,7 @@ impl Dispatcher {
         [slot_timer, self.sweeps.due, self.rebalance_at, self.check_drains_at, self.health.next_tick()]
             .into_iter()
             .flatten()
+            .chain(self.suspicions.next_tick())
             .min()
     }
 

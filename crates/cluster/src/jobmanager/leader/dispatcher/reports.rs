@@ -35,6 +35,10 @@ impl Dispatcher {
             FromTaskManager::StorageProbed(file, is_shared) => {
                 self.on_probe_response(ProbeResponse { worker: worker.clone(), file, is_shared });
             }
+            FromTaskManager::SuspectEndpoints(suspects) => self.on_suspects(worker, suspects),
+            FromTaskManager::EndpointsProbed(probe_id, is_reachable) => {
+                self.on_endpoint_probed(Some(worker), probe_id, is_reachable);
+            }
             FromTaskManager::Log(number, reply) => self.log_requests.on_response(worker, number, reply),
             FromTaskManager::Results(number, reply) => {
                 self.result_requests.on_response(worker, number, reply)

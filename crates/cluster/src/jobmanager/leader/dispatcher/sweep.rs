@@ -54,6 +54,7 @@ impl Dispatcher {
     pub(super) fn sweep(&mut self) {
         self.expire_task_managers();
         self.start_probes();
+        self.check_endpoints();
         self.check_drains();
         self.rebalance();
         self.balance_load();

@@ -29,6 +29,10 @@ pub(crate) enum MasterCommand {
     Idle(WorkerId, Option<u64>),
     /// A TaskManager is lost, with all tasks that it had.
     WorkerLost(WorkerId),
+    /// Restart the tasks on other TaskManagers, for this reason, without counting a failure.
+    Relocate(String),
+    /// Replace the latest checkpoint if the storage lacks it.
+    VerifyCheckpoint,
     /// There may be enough slots now.
     ResourcesChanged,
 }
@@ -41,7 +45,11 @@ impl MasterCommand {
             | Self::Blocked(worker, _)
             | Self::Idle(worker, _)
             | Self::WorkerLost(worker) => Some(worker),
-            Self::Cancel | Self::Trigger(..) | Self::ResourcesChanged => None,
+            Self::Cancel
+            | Self::Trigger(..)
+            | Self::Relocate(_)
+            | Self::VerifyCheckpoint
+            | Self::ResourcesChanged => None,
         }
     }
 }

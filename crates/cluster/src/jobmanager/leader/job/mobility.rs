@@ -2,6 +2,7 @@
 
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::restart::RestartStrategy;
 
 use super::ManagedJob;
 use super::phase::Phase;
@@ -14,6 +15,15 @@ impl ManagedJob {
             && !self.cancelled
             && self.rescale.target_slots.is_none()
             && !self.rescale.is_busy()
+    }
+
+    /// Whether the job's tasks may be restarted without a new checkpoint. A job without a restart strategy would
+    /// repeat output that its user does not expect twice.
+    pub(crate) fn can_restart(&self) -> bool {
+        matches!(self.phase, Phase::Running(_))
+            && self.last_fetch_ms.is_none()
+            && !self.cancelled
+            && self.graph.settings.as_ref().is_some_and(|settings| settings.restart != RestartStrategy::None)
     }
 
     /// Whether the job's master lacks slots, and has recorded that in the job's status.

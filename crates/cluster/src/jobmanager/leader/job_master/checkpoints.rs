@@ -10,7 +10,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::Error as RuntimeError;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -28,6 +30,7 @@ use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::leader::job::backoff::StartError;
 use crate::jobmanager::leader::services::Services;
 use crate::planner::JobCheckpointLocation;
+use crate::tables::plain;
 
 /// Whether TaskManagers have running or exited tasks of a job that is being started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +65,7 @@ impl JobCheckpoints {
         let configured = || directory_for_new_job(context, settings);
         let checkpoints = match &recovered.details {
             None => {
-                let mut new = Self::claim(context, &owner, configured()?, &owner.job)?;
+                let mut new = Self::claim(context, job, &owner, configured()?, &owner.job)?;
                 if let Some(path) = &settings.recovery_path {
                     let chain_id = new.location.chain_id.clone();
                     new.restored = Some(match FlinkRestore::open(path)? {
@@ -81,13 +84,14 @@ impl JobCheckpoints {
                     && tasks == ExistingTasks::None
                     && configured()? != details.directory =>
             {
-                Self::claim(context, &owner, configured()?, &details.chain_id)?
+                Self::claim(context, job, &owner, configured()?, &details.chain_id)?
             }
             Some(details) => {
                 let location = JobCheckpointLocation {
                     directory: details.directory.clone(),
                     chain_id: details.chain_id.clone(),
                 };
+                context.acquire_directory(job, &location.directory).map_err(directory_start_error)?;
                 let storage = context.services.storage(&location)?;
                 check_owner(context, &owner, &location, false)?;
                 Self { location, storage, restored: details.restored }
@@ -119,6 +123,8 @@ impl JobCheckpoints {
             directory: details.directory.clone(),
             chain_id: details.chain_id.clone(),
         };
+        // The running tasks do not need the storage yet, and the periodic check reports that it is missing.
+        let _ = context.acquire_directory(job, &location.directory);
         check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location, true)?;
         let storage = context.services.unchecked_storage(&location)?;
         Ok(Self { location, storage, restored: details.restored })
@@ -127,10 +133,12 @@ impl JobCheckpoints {
     /// Claims an unused chain in `directory`: the `preferred` one if it is free.
     fn claim(
         context: &LeaderContext,
+        job: JobId,
         owner: &ChainOwner,
         directory: PathBuf,
         preferred: &str,
     ) -> Result<Self, StartError> {
+        context.acquire_directory(job, &directory).map_err(directory_start_error)?;
         let taken = directory.join(preferred);
         for chain_id in [preferred.to_owned(), owner.alternative_chain_id()] {
             let path = directory.join(&chain_id).display().to_string();
@@ -155,6 +163,16 @@ impl JobCheckpoints {
             "checkpoint directory {} belongs to another job with the same id; submit the job with another id",
             taken.display()
         )))
+    }
+}
+
+/// Classifies a failure to verify a checkpoint directory. A job waits for a missing disk, and for ZooKeeper.
+fn directory_start_error(error: ClusterError) -> StartError {
+    match error {
+        ClusterError::Gc { directory, reason } => {
+            RuntimeError::CheckpointDirectory { location: directory.display().to_string(), reason }.into()
+        }
+        other => StartError::Recoverable(other.to_string()),
     }
 }
 
@@ -188,6 +206,7 @@ fn check_owner(
 /// If the checkpoint is not found.
 pub(super) fn locate_resume_checkpoint(
     context: &LeaderContext,
+    job: JobId,
     recovered: &mut RecoveredJob,
     has_tasks: bool,
 ) -> Result<(), StartError> {
@@ -205,7 +224,13 @@ pub(super) fn locate_resume_checkpoint(
         } else {
             current_location(services, cluster_directory, stored, checkpoint)
         };
-        check_exists(services, cluster_directory, &location, checkpoint)?;
+        let acquired = context.acquire_directory(job, &location.directory);
+        let remedy = match &acquired {
+            Err(ClusterError::Gc { reason, .. }) => reason.to_string(),
+            _ => remedy_for_loss(&recovered.spec),
+        };
+        check_exists(services, cluster_directory, &location, checkpoint, &remedy)?;
+        acquired.map_err(directory_start_error)?;
         details.directory = location.directory;
     }
     Ok(())
@@ -244,6 +269,16 @@ pub(super) fn current_location(
     }
 }
 
+/// How the user continues if a job's checkpoint cannot be restored.
+fn remedy_for_loss(spec: &JobSpec) -> String {
+    match plain::table_of(spec) {
+        Some(table) => {
+            format!("restore it there, or give up the rows of `{table}` with DROP TABLE, and create it again")
+        }
+        None => "restore it there, or cancel the job and resubmit it".to_owned(),
+    }
+}
+
 /// Checks that a complete checkpoint exists.
 ///
 /// # Errors
@@ -253,6 +288,7 @@ pub(super) fn check_exists(
     cluster_directory: &Path,
     location: &JobCheckpointLocation,
     checkpoint: CheckpointId,
+    remedy: &str,
 ) -> Result<(), String> {
     if services.has_checkpoint(location, checkpoint) {
         return Ok(());
@@ -274,8 +310,7 @@ pub(super) fn check_exists(
         false => format!(", nor in {}", checkpoint_path(cluster_directory).display()),
     };
     Err(format!(
-        "the job must resume from checkpoint {checkpoint}, which is not in {}{also}; restore it \
-         there, or cancel the job and resubmit it",
+        "the job must resume from checkpoint {checkpoint}, which is not in {}{also}; {remedy}",
         checkpoint_path(&location.directory).display()
     ))
 }
@@ -298,7 +333,7 @@ mod tests {
         let cluster_directory = root.path().join("new");
         let stored = location("old");
 
-        let reason = check_exists(&SystemServices, &cluster_directory, &stored, 6)
+        let reason = check_exists(&SystemServices, &cluster_directory, &stored, 6, "")
             .expect_err("the checkpoint exists in neither directory");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
 
@@ -308,7 +343,7 @@ mod tests {
             stored,
             "a job may have a directory of its own"
         );
-        assert_eq!(check_exists(&SystemServices, &cluster_directory, &stored, 6), Ok(()));
+        assert_eq!(check_exists(&SystemServices, &cluster_directory, &stored, 6, ""), Ok(()));
 
         complete("new");
         assert_eq!(

@@ -22,11 +22,12 @@ pub(crate) mod start;
 mod version;
 mod workers;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use parking_lot::Mutex;
+use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry};
 use streamkeeper_dataflow::base::job_id::JobId;
 
@@ -37,6 +38,7 @@ use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::store::LeaderStore;
 use crate::chain_owner::ChainOwner;
+use crate::checkpoint_directories::CheckpointDirectories;
 use crate::process_planner::ProcessPlanner;
 
 /// The services that all jobs of a leader share.
@@ -49,6 +51,8 @@ pub(crate) struct LeaderContext {
     pub(crate) planner: Arc<ProcessPlanner>,
     /// The cluster's `execution.checkpointing.dir`.
     pub(crate) checkpoint_directory: PathBuf,
+    /// The identities of the checkpoint directories. `None` in a simulation, whose storage is not probed either.
+    pub(crate) directories: Option<Arc<CheckpointDirectories>>,
     pub(crate) events: Sender<Event>,
     pub(crate) journal: Journal,
 }
@@ -63,6 +67,11 @@ impl LeaderContext {
     /// Builds the record that identifies a job of this cluster as the owner of a checkpoint chain.
     fn owner(&self, job: JobId, submitted_ms: u64) -> ChainOwner {
         ChainOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
+    }
+
+    /// Records that a job uses a checkpoint directory, and checks that the directory is on the right disk.
+    fn acquire_directory(&self, job: JobId, directory: &Path) -> Result<(), Error> {
+        self.directories.as_ref().map_or(Ok(()), |directories| directories.acquire(job, directory))
     }
 
     /// Appends an entry to the journal.

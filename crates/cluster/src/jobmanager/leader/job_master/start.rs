@@ -76,7 +76,7 @@ fn resolve_restore_checkpoint(
 ) -> Result<bool, StartError> {
     let is_pointer_outdated = roll_forward::roll_forward_placed_job(context, job, recovered, tasks)
         .map_err(StartError::Recoverable)?;
-    checkpoints::locate_resume_checkpoint(context, recovered, tasks != ExistingTasks::None)?;
+    checkpoints::locate_resume_checkpoint(context, job, recovered, tasks != ExistingTasks::None)?;
     Ok(is_pointer_outdated)
 }
 
@@ -210,6 +210,7 @@ fn try_start(
         job,
         spec: serde_json::to_string(&sealed::spec_for_workers(&spec)?).map_err(|e| e.to_string())?,
         checkpoint_directory: location.directory.clone(),
+        storage_id: None,
         chain_id: location.chain_id.clone(),
         fingerprint: graph.fingerprint(),
     };

@@ -330,7 +330,11 @@ impl Workers for JobWorkers {
                     self.unwritten_spec.is_none(),
                     "deploying tasks of a version that is not stored in ZooKeeper"
                 );
-                self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
+                let directories = self.context.directories.as_ref();
+                let storage_id = directories.and_then(|known| known.expected_id(&self.location.directory));
+                self.context
+                    .connections
+                    .send(worker, Command::Open(Box::new(OpenJob { storage_id, ..self.open.clone() })));
             }
             if let Some(action) = self.action_for_order(worker, &order) {
                 // The dispatcher uses the action only for monitoring.

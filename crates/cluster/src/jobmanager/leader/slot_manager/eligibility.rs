@@ -97,9 +97,11 @@ impl SlotManager {
         self.accepts(job, worker) && !self.is_blocked(job, worker)
     }
 
-    /// Whether a TaskManager is a job's last resort: it is blocklisted, or may lack the checkpoint storage.
+    /// Whether a TaskManager is a job's last resort: it is blocklisted, or may lack the checkpoint storage or a service.
     fn is_blocked(&self, job: JobId, worker: &WorkerId) -> bool {
-        self.blocklist.blocks(job, worker) || self.health.may_lack_storage_of(job, worker)
+        self.blocklist.blocks(job, worker)
+            || self.health.may_lack_storage_of(job, worker)
+            || self.health.is_cut_off(job, worker)
     }
 
     /// How many slots a job could have without draining or blocked TaskManagers.

@@ -142,6 +142,25 @@ mod tests {
     }
 
     #[test]
+    fn job_moves_off_a_cut_off_task_manager_only_to_one_that_is_not() {
+        let mut slots = cluster(&[1, 1]);
+        let [first, second] = ["0", "1"].map(String::from);
+        slots.reserve(JOB, vec![first.clone()]);
+        slots.health.record_cut_off(JOB, &first, "db:5432", 100);
+        assert!(slots.reserve_preferred(JOB));
+        assert_eq!(slots.reserved(JOB), ["1"]);
+
+        slots.health.record_cut_off(JOB, &second, "kafka:9092", 200);
+        assert!(!slots.reserve_preferred(JOB));
+        assert!(slots.place(JOB, &[Some(second)]).is_some(), "a restart still finds a slot");
+        assert_eq!(slots.reserved(JOB), ["1"]);
+
+        slots.health.expire_cut_offs(100);
+        assert!(slots.is_preferred(JOB, &first));
+        assert_eq!(Vec::from_iter(slots.health.missed_endpoints(&[JOB].into(), &first)), ["db:5432"]);
+    }
+
+    #[test]
     fn unshared_directory_excludes_a_task_manager_only_for_jobs_that_use_it() {
         let mut slots = cluster(&[1, 1]);
         slots.health.unshared.insert("/a".into(), ["0".into()].into());

@@ -27,7 +27,7 @@ impl Transport {
     /// Connects and authenticates. The server has responded when this returns.
     pub(super) fn open(host: &str, port: u16, settings: &HiveSettings) -> io::Result<Self> {
         let timeout = CONNECT_TIMEOUT.min(settings.request_timeout);
-        let socket = stream::connect((host, port), timeout)?;
+        let socket = stream::connect(&format!("{host}:{port}"), timeout)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(settings.request_timeout))?;
         let stream = match &settings.tls {
