@@ -8,90 +8,26 @@ import collections
 import json
 import random
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from types import SimpleNamespace
 
 import pytest
 
-import hosts
 from harness.checks import fail
+from harness.clusters.three_hosts import HostCluster
 from harness.jobs import flights
 
 ENDED = ("FINISHED", "FAILED", "CANCELED")
-
-
-class HostCluster:
-    """Three hosts, each with the process of `streamkeeper standalone --hosts`."""
-
-    def __init__(self, binary: str, directory: str, slots: int) -> None:
-        self.binary, self.directory, self.slots = binary, directory, slots
-        self.net = hosts.Hosts(["a", "b", "c"])
-        self.names = list(self.net.number)
-        self.running: dict[str, subprocess.Popen] = {}
-
-    def start(self, name: str) -> None:
-        keys = [
-            f"execution.checkpointing.dir={self.directory}/checkpoints",
-            f"taskmanager.numberOfTaskSlots={self.slots}",
-            "high-availability.zookeeper.client.session-timeout=4 s",
-            "security.trusted-network=true",
-            "heartbeat.interval=500 ms",
-            "heartbeat.timeout=3 s",
-            "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout=1 h",
-        ]
-        addresses = ",".join(self.net.address(name) for name in self.names)
-        command = [self.binary, "standalone", "--data-dir", f"{self.directory}/{name}", "--hosts", addresses]
-        command += [part for key in keys for part in ("--set", key)]
-        with open(f"{self.directory}/{name}.log", "a") as log:
-            self.running[name] = subprocess.Popen([*self.net.within(name), *command], stdout=log, stderr=log)
-
-    def kill(self, name: str) -> None:
-        self.running[name].kill()
-        self.running[name].wait()
-
-    def stop(self) -> None:
-        for name in self.running:
-            self.kill(name)
-        self.net.close()
-
-    def ask(self, name: str, path: str) -> dict | None:
-        """An answer of a host's REST API; None if there is none."""
-        try:
-            with urllib.request.urlopen(f"http://{self.net.address(name)}:8081{path}", timeout=2) as answer:
-                return json.load(answer)
-        except (OSError, ValueError):
-            return None
-
-    def keeper_leads(self, name: str) -> bool:
-        """Whether a host's keeper is the leader of the ensemble."""
-        try:
-            with socket.create_connection((self.net.address(name), 2181), 1) as connection:
-                connection.sendall(b"srvr")
-                return b"Mode: leader" in connection.recv(4096)
-        except OSError:
-            return False
-
-    def job_manager_leads(self, name: str) -> bool:
-        shown = self.ask(name, "/v1/streamkeeper/leader")
-        return bool(shown and shown["leads"] and shown["leader"])
-
-    def job(self, job: str) -> dict | None:
-        """A job, as any host tells it."""
-        return next((shown for name in self.names if (shown := self.ask(name, f"/v1/streamkeeper/jobs/{job}"))), None)
-
-    def until(self, what: str, condition, seconds: float = 60) -> float:
-        """Waits until the condition holds: how long that took."""
-        start = time.monotonic()
-        while not condition():
-            if time.monotonic() > start + seconds:
-                fail(f"{what}: not within {seconds} s; logs are in {self.directory}")
-            time.sleep(min(0.01 + (time.monotonic() - start) / 10, 0.3))
-        return time.monotonic() - start
+KEYS = [
+    "high-availability.zookeeper.client.session-timeout=4 s",
+    "security.trusted-network=true",
+    "heartbeat.interval=500 ms",
+    "heartbeat.timeout=3 s",
+    "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout=1 h",
+]
 
 
 def tasks(shown: dict) -> list[tuple[str, int]]:
@@ -125,11 +61,11 @@ def progress(cluster: HostCluster, jobs: list[str], checkpoints: int) -> None:
 def strike(cluster: HostCluster, jobs: list[str], rng: random.Random) -> tuple[str, float, float]:
     """One fault: its kind, and after how long a keeper and a JobManager led on the other hosts."""
     name = rng.choice(cluster.names)
-    others = [other for other in cluster.names if other != name]
+    others = cluster.peers(name)
     spared = {}
     for job in jobs:
         shown = cluster.job(job)
-        if shown and shown["state"] == "RUNNING" and not any(cluster.net.address(name) in worker for worker, _ in tasks(shown)):
+        if shown and shown["state"] == "RUNNING" and not any(worker.startswith(f"{name}-") for worker, _ in tasks(shown)):
             spared[job] = tasks(shown)
     kind = rng.choices(["death", "cut"], [2, 1])[0]
     if kind == "death":
@@ -166,7 +102,7 @@ def run(args: SimpleNamespace, expected: list[str], wanted: int, round_number: i
     """Jobs, and faults until they end. Returns how many there were."""
     rng = random.Random(args.seed * 1000 + round_number)
     directory = tempfile.mkdtemp(prefix="three-hosts-")
-    cluster = HostCluster(args.binary, directory, args.jobs)
+    cluster = HostCluster(args.binary, directory, [*KEYS, f"taskmanager.numberOfTaskSlots={args.jobs}"])
     done = 0
     try:
         for name in rng.sample(cluster.names, 3):

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from harness.generators.iceberg_history import History, SnapshotChecker
-from harness.job_histories.rounds import parse_seeds
 from harness.jobs.runner import SqlRunner, with_clause
 from harness.peers.iceberg_java import Java
+from harness.sampling import parse_seeds
 from harness.servers.iceberg import stop
 
 

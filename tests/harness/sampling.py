@@ -1,4 +1,4 @@
-"""Splits the cases of a parametrized test between the quick round and the nightly round."""
+"""Selects the cases and the seeds of a round."""
 
 from collections.abc import Iterable
 
@@ -15,3 +15,12 @@ def sampled(cases: Iterable[object], step: int) -> list[object]:
         values = case if isinstance(case, tuple) else (case,)
         marked.append(pytest.param(*values, marks=[pytest.mark.nightly] if index % step else []))
     return marked
+
+
+def parse_seeds(text: str) -> list[int]:
+    """Parses a list such as `3,17,100..200`. A range excludes its end."""
+    seeds = []
+    for part in text.split(","):
+        first, _, end = part.partition("..")
+        seeds += range(int(first), int(end) if end else int(first) + 1)
+    return seeds

@@ -26,6 +26,12 @@ def add_rules(rules: Sequence[str], within: Sequence[str] = ()) -> None:
     subprocess.run([*within, "nft", "-f", "-"], input="\n".join(lines), text=True, check=True)
 
 
+def remove_rules(within: Sequence[str] = ()) -> None:
+    """Removes the rules that `add_rules` has added to a network namespace."""
+    check(hosts.IN_PRIVATE in os.environ, "the test must be marked `netns`")
+    subprocess.run([*within, "nft", "delete", "table", "inet", "faults"], check=True)
+
+
 def client_ports(server: str, within: Sequence[str] = (), pid: int | None = None) -> list[str]:
     """The local ports of the established connections to `host:port`, of one process or of all."""
     lines = subprocess.check_output([*within, "ss", "-tnHp" if pid else "-tnH", "state", "established", "dst", server], text=True).splitlines()

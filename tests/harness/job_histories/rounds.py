@@ -28,6 +28,7 @@ from harness.job_histories.versions import CHANGE_WEIGHTS, UNBOUNDED
 from harness.job_histories.workload import Workload
 from harness.pipelines.context import Context
 from harness.pipelines.pipeline import Pipeline
+from harness.sampling import parse_seeds
 from harness.servers.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
@@ -45,15 +46,6 @@ class Outcome:
     counts: Counter[str]
     # The category of the failure.
     failure: str | None = None
-
-
-def parse_seeds(text: str) -> list[int]:
-    """Parses a list such as `3,17,100..200`. A range excludes its end."""
-    seeds = []
-    for part in text.split(","):
-        first, _, end = part.partition("..")
-        seeds += range(int(first), int(end) if end else int(first) + 1)
-    return seeds
 
 
 def configure(postgres: Postgres) -> None:

@@ -18,12 +18,13 @@ import pytest
 from harness.checks import check
 from harness.job_histories.cluster import Cluster
 from harness.job_histories.history import HistoryError
-from harness.job_histories.rounds import Outcome, parse_seeds
+from harness.job_histories.rounds import Outcome
 from harness.mirrors import circumstances
 from harness.mirrors.circumstances import Circumstances, draw_circumstances
 from harness.mirrors.databases import IcebergDatabase, Target, create_database
 from harness.mirrors.replication import can_fail_over, start_pair
 from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
+from harness.sampling import parse_seeds
 from harness.servers.binlog_server import BinlogServer
 from harness.servers.postgres import Postgres
 

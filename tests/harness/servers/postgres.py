@@ -40,8 +40,8 @@ class Postgres:
         other.start()
         return other
 
-    def start(self):
-        options = f"-p {self.port} -c listen_addresses=127.0.0.1 -c unix_socket_directories={self.directory} -c wal_level=logical"
+    def start(self, addresses="127.0.0.1"):
+        options = f"-p {self.port} -c listen_addresses={addresses} -c unix_socket_directories={self.directory} -c wal_level=logical"
         options += " -c max_replication_slots=40 -c max_wal_senders=40"
         self.control("pg_ctl", "-w", "-l", f"{self.directory}/log", "-o", options, "start")
 

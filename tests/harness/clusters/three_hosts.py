@@ -1,0 +1,134 @@
+"""Clusters of three hosts that share a disk. The hosts are network namespaces below the private one of a `netns` test."""
+
+import json
+import signal
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import apache
+import hosts
+from harness.checks import fail
+from harness.clusters.network_faults import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
+
+REST_PORT = 8081
+
+
+class HostCluster:
+    """Each host runs `streamkeeper standalone --hosts`, in a mount namespace of its own."""
+
+    def __init__(self, binary: str, directory: str, keys: Sequence[str]) -> None:
+        self.binary, self.directory = binary, directory
+        self.disk = f"{directory}/disk"
+        Path(self.disk).mkdir()
+        self.keys = [f"execution.checkpointing.dir={self.disk}/checkpoints", *keys]
+        self.net = hosts.Hosts(["a", "b", "c"])
+        self.names = list(self.net.number)
+        self.running: dict[str, list[subprocess.Popen]] = {}
+        # The headers of each REST request.
+        self.headers: dict[str, str] = {}
+
+    def commands(self, name: str) -> list[list[str]]:
+        """The processes of a host."""
+        addresses = ",".join(map(self.net.address, self.names))
+        return [self.role_command(name, "standalone", "--data-dir", f"{self.directory}/{name}", "--hosts", addresses)]
+
+    def role_command(self, name: str, *arguments: str) -> list[str]:
+        return [self.binary, *arguments, f"--set=taskmanager.resource-id={name}", *(f"--set={key}" for key in self.keys)]
+
+    def start(self, name: str) -> None:
+        prefix = [*self.net.within(name), "unshare", "--mount"]
+        with open(f"{self.directory}/{name}.log", "a") as log:
+            self.running[name] = [subprocess.Popen([*prefix, *command], stdout=log, stderr=log) for command in self.commands(name)]
+
+    def send_signal(self, name: str, number: signal.Signals) -> None:
+        for process in self.running[name]:
+            process.send_signal(number)
+
+    def kill(self, name: str) -> None:
+        self.send_signal(name, signal.SIGKILL)
+        for process in self.running.pop(name):
+            process.wait()
+
+    def stop(self) -> None:
+        for name in list(self.running):
+            self.kill(name)
+        self.net.close()
+
+    def hide_disk(self, name: str) -> None:
+        """Shows a host an empty mount point in place of the shared disk. What it writes there stays on that host."""
+        mount_point = Path(self.directory, f"{name}-mount-point")
+        mount_point.mkdir(exist_ok=True)
+        self.change_mounts(name, "mount", "--bind", str(mount_point), self.disk)
+
+    def restore_disk(self, name: str) -> None:
+        self.change_mounts(name, "umount", "--lazy", self.disk)
+
+    def change_mounts(self, name: str, *command: str) -> None:
+        for process in self.running[name]:
+            subprocess.run(["nsenter", f"--mount=/proc/{process.pid}/ns/mnt", *command], check=True)
+
+    def peers(self, name: str) -> list[str]:
+        return [other for other in self.names if other != name]
+
+    def ask(self, name: str, path: str) -> dict | None:
+        """The response of a host's REST API, or None if the request fails."""
+        request = urllib.request.Request(f"http://{self.net.address(name)}:{REST_PORT}{path}", headers=self.headers)
+        try:
+            with urllib.request.urlopen(request, timeout=2) as response:
+                return json.load(response)
+        except (OSError, ValueError):
+            return None
+
+    def ask_any(self, path: str) -> dict | None:
+        """The response of the first host that has one."""
+        return next((response for name in self.names if (response := self.ask(name, path))), None)
+
+    def keeper_leads(self, name: str) -> bool:
+        """Whether a host's ZooKeeper server is the leader of the ensemble."""
+        try:
+            with socket.create_connection((self.net.address(name), CLIENT_PORT), 1) as connection:
+                connection.sendall(b"srvr")
+                return b"Mode: leader" in connection.recv(4096)
+        except OSError:
+            return False
+
+    def job_manager_leads(self, name: str) -> bool:
+        shown = self.ask(name, "/v1/streamkeeper/leader")
+        return bool(shown and shown["leads"] and shown["leader"])
+
+    def job(self, job: str) -> dict | None:
+        return self.ask_any(f"/v1/streamkeeper/jobs/{job}")
+
+    def until(self, what: str, condition: Callable[[], object], seconds: float = 60) -> float:
+        """Waits until the condition holds, and returns how long that took."""
+        start = time.monotonic()
+        while not condition():
+            if time.monotonic() > start + seconds:
+                fail(f"{what}: not within {seconds} s; logs are in {self.directory}")
+            time.sleep(min(0.01 + (time.monotonic() - start) / 10, 0.3))
+        return time.monotonic() - start
+
+
+class ApacheHostCluster(HostCluster):
+    """Each host runs a member of an Apache ZooKeeper ensemble, a JobManager and a TaskManager."""
+
+    def commands(self, name: str) -> list[list[str]]:
+        address = self.net.address(name)
+        quorum = ",".join(f"{self.net.address(member)}:{CLIENT_PORT}" for member in self.names)
+        address_keys = ("jobmanager.rpc.address", "jobmanager.bind-host", "rest.address", "rest.bind-address", "taskmanager.host", "taskmanager.bind-host")
+        options = [f"--set=high-availability.zookeeper.quorum={quorum}", *(f"--set={key}={address}" for key in address_keys)]
+        return [self.zookeeper_command(name), *(self.role_command(name, role, *options) for role in ("jobmanager", "taskmanager"))]
+
+    def zookeeper_command(self, name: str) -> list[str]:
+        data = Path(self.directory, name)
+        data.mkdir(exist_ok=True)
+        (data / "myid").write_text(str(self.net.number[name]))
+        # The limits of ZooKeeper's sample configuration.
+        settings = {"clientPortAddress": self.net.address(name), "tickTime": 2000, "initLimit": 10, "syncLimit": 5}
+        for member, number in self.net.number.items():
+            settings[f"server.{number}"] = f"{self.net.address(member)}:{QUORUM_PORT}:{ELECTION_PORT}"
+        return apache.command("3.9", CLIENT_PORT, str(data), settings, heap="96m")
