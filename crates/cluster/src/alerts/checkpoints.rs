@@ -37,8 +37,7 @@ pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64)
         _ => None,
     });
     let completed = completed.max();
-    let ms_without_checkpoint =
-        now - completed.unwrap_or(since).max(since).max(idle_end_ms(job, now).unwrap_or(since));
+    let ms_without_checkpoint = now - completed.unwrap_or(since).max(since).max(idle_end_ms(job, now));
 
     // Checkpoints that outlast the interval are further apart, so use their duration as the interval.
     let duration_ms = job.history.latest_completed().map_or(0, |checkpoint| checkpoint.duration_ms());
@@ -70,24 +69,10 @@ pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64)
     matches
 }
 
-/// Whether all sources report that they read no rows.
-fn reads_no_rows(job: &JobView) -> bool {
-    let sources = job.vertices.iter().filter(|vertex| vertex.shape.is_source);
-    let mut subtasks = sources.flat_map(|vertex| &vertex.subtasks).peekable();
-    subtasks.peek().is_some() && subtasks.all(|subtask| subtask.rate("numRecordsInPerSecond") == Some(0.0))
-}
-
-/// When a running job stopped being idle. An idle materialized table or shared reader triggers no
-/// checkpoints, so the time without a checkpoint is counted only from the next trigger.
-fn idle_end_ms(job: &JobView, now: i64) -> Option<i64> {
-    let may_be_idle = job.table.is_some() || reads_no_rows(job);
-    if !may_be_idle || job.state != JobState::Running {
-        return None;
-    }
-
-    let latest = job.history.latest_completed()?.id;
-    let later = job.history.checkpoints.iter().filter(|checkpoint| checkpoint.id > latest);
-    Some(later.map(|checkpoint| checkpoint.triggered_ms).min().unwrap_or(now))
+/// When a job stopped being idle. An idle job triggers no checkpoints, so it misses none.
+fn idle_end_ms(job: &JobView, now: i64) -> i64 {
+    // A job that waits for a new master has only the last report of the previous one.
+    if job.history.is_idle && job.state == JobState::Running { now } else { job.history.idle_ended_ms }
 }
 
 /// Reports the checkpoint directories whose storage is missing, from their errors.
@@ -253,22 +238,28 @@ mod tests {
     }
 
     #[test]
-    fn job_without_input_misses_only_the_checkpoints_that_were_triggered() {
-        let idle_end = |history: &CheckpointHistory, rows_per_second| {
-            let mut job = job_of(&[(&[], &[&[]])]);
-            job.state = JobState::Running;
-            job.history = Arc::new(history.clone());
-            job.vertices[0].subtasks[0].rates = vec![("numRecordsInPerSecond", rows_per_second)];
-            idle_end_ms(&job, 60_000)
+    fn idle_job_misses_no_checkpoint_also_after_a_savepoint() {
+        let fires = |history: &CheckpointHistory, now| {
+            let checkpointing = CheckpointSettingsView::from(&Config::default().job());
+            let checkpointing = Some(CheckpointSettingsView { interval_ms: Some(1_000), ..checkpointing });
+            let job = JobView { state: JobState::Running, checkpointing, ..job_of(&[(&[], &[&[]])]) };
+            let job = JobView { history: Arc::new(history.clone()), ..job };
+            let matches = super::evaluate(&job, 0, &Settings::default(), now);
+            matches.iter().any(|(rule, text)| rule.name == NO_CHECKPOINT.name && text.is_some())
         };
 
         let mut history = CheckpointHistory::default();
         history.record_trigger(1, BarrierKind::Checkpoint, None, 0);
         history.record_completion(1, 10);
-        assert_eq!(idle_end(&history, 0.0), Some(60_000));
-        assert_eq!(idle_end(&history, 5.0), None);
+        assert!(fires(&history, 600_000));
 
-        history.record_trigger(2, BarrierKind::Checkpoint, None, 2_000);
-        assert_eq!(idle_end(&history, 0.0), Some(2_000));
+        history.record_idleness(true, 20);
+        history.record_trigger(2, BarrierKind::Savepoint, Some("/backup".into()), 2_000);
+        history.record_completion(2, 2_010);
+        assert!(!fires(&history, 600_000));
+
+        history.record_idleness(false, 600_000);
+        assert!(!fires(&history, 600_500));
+        assert!(fires(&history, 1_200_000));
     }
 }

@@ -253,6 +253,11 @@ impl CheckpointCoordinator {
         &self.snapshot
     }
 
+    /// Whether periodic checkpoints are skipped, because the job is idle.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
     /// Records whether the job is idle. A task or checkpoint failure clears the idle state.
     pub(crate) fn set_idle(&mut self, is_idle: bool, now_ms: Timestamp) {
         if std::mem::replace(&mut self.is_idle, is_idle) && !is_idle {

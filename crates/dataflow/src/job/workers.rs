@@ -61,6 +61,11 @@ pub trait Workers: Send {
         let _ = in_ms;
     }
 
+    /// Reports whether the coordinator skips periodic checkpoints, because the job is idle. For monitoring only.
+    fn report_idleness(&mut self, is_idle: bool) {
+        let _ = is_idle;
+    }
+
     /// The listener for the master's own notices; tasks send
     /// [reports](crate::executor::order::Report::Notice) instead. With `None`, notices are only logged.
     fn notices(&self) -> Option<NoticeListener> {

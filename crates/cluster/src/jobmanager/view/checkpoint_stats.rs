@@ -34,6 +34,10 @@ pub struct CheckpointHistory {
     pub checkpoints: VecDeque<CheckpointView>,
     /// The statistics of unaligned checkpoints.
     pub(crate) unaligned: UnalignedCheckpoints,
+    /// Whether the coordinator skips periodic checkpoints, because the job is idle.
+    pub(crate) is_idle: bool,
+    /// When the job last stopped being idle; 0 if it never was.
+    pub(crate) idle_ended_ms: i64,
 }
 
 /// A checkpoint from which tasks were restored.
@@ -285,6 +289,13 @@ impl CheckpointHistory {
         for checkpoint in self.checkpoints.iter_mut().filter(is_aborted) {
             checkpoint.outcome = CheckpointOutcome::Failed(now, reason.to_owned());
             self.failed += 1;
+        }
+    }
+
+    /// Records whether the job is idle from now on.
+    pub(crate) fn record_idleness(&mut self, is_idle: bool, now: i64) {
+        if std::mem::replace(&mut self.is_idle, is_idle) {
+            self.idle_ended_ms = now;
         }
     }
 

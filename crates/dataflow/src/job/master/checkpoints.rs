@@ -59,6 +59,8 @@ impl Master {
     }
 
     fn apply_effects(&mut self, effects: Vec<Effect>, now: Timestamp) -> Option<StopReason> {
+        self.report_idleness();
+
         let mut stop = None;
         for effect in effects {
             match effect {

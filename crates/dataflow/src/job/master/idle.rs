@@ -44,6 +44,14 @@ impl Master {
         if self.storage.is_remote() { REMOTE_CHECK_INTERVAL_MS } else { LOCAL_CHECK_INTERVAL_MS }
     }
 
+    /// Reports the coordinator's idleness if it has changed. The first report replaces that of the previous master.
+    pub(super) fn report_idleness(&mut self) {
+        let is_idle = self.coordinator.is_idle();
+        if self.reported_idleness.replace(is_idle) != Some(is_idle) {
+            self.workers.report_idleness(is_idle);
+        }
+    }
+
     /// Checks the latest checkpoint of an idle job, if that is due.
     pub(super) fn check_idle_job(&mut self) -> Option<StopReason> {
         let now = self.clock.steady_ms();

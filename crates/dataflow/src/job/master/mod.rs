@@ -171,6 +171,8 @@ pub(super) struct Master {
     idle_workers: BTreeSet<WorkerId>,
     /// When to check next whether the idle job needs a checkpoint. `None` while the job is active.
     idle_check_at: Option<Timestamp>,
+    /// The idleness that was last reported for monitoring.
+    reported_idleness: Option<bool>,
     quiet_readers: QuietReaders,
     restarting: BTreeMap<VertexId, PendingRestart>,
     /// The last order for standby shards.
@@ -337,6 +339,7 @@ impl Master {
             stalls: StallDetector::default(),
             idle_workers: BTreeSet::new(),
             idle_check_at: None,
+            reported_idleness: None,
             quiet_readers: QuietReaders::default(),
             pending: None,
             requests: PendingRequests::default(),

@@ -23,7 +23,12 @@ impl Dispatcher {
             Event::Queried => true,
             Event::Jobs(jobs) => jobs.checkpointed_since(&self.documents).is_some(),
             Event::Action(_, action) => {
-                matches!(action, MasterAction::TriggerCheckpoint(..) | MasterAction::CompleteCheckpoint(_))
+                matches!(
+                    action,
+                    MasterAction::TriggerCheckpoint(..)
+                        | MasterAction::CompleteCheckpoint(_)
+                        | MasterAction::Idle(_)
+                )
             }
             Event::Message(_, FromTaskManager::Report(_, report)) => {
                 matches!(

@@ -204,6 +204,7 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.failures).add(failure);
             }
             MasterAction::NextTry(in_ms) => self.next_try_ms = at.saturating_add(in_ms),
+            MasterAction::Idle(is_idle) => Arc::make_mut(&mut self.checkpoints).record_idleness(is_idle, at),
             MasterAction::Notice(notice) => self.on_notice(&notice, now),
         }
     }

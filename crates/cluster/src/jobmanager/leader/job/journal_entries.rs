@@ -68,6 +68,7 @@ pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -
         MasterAction::Deploy { .. }
         | MasterAction::TriggerCheckpoint(..)
         | MasterAction::Restart { .. }
+        | MasterAction::Idle(_)
         | MasterAction::NextTry(_) => None,
     }
 }

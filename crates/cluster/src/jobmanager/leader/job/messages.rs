@@ -86,6 +86,8 @@ pub(crate) enum MasterAction {
     Restart { reason: String, is_deadlock: bool },
     /// Informational: failed tasks restart after this many milliseconds.
     NextTry(i64),
+    /// Informational: whether the job is idle, so that it takes no periodic checkpoints.
+    Idle(bool),
     /// Informational: a notice for the user.
     Notice(Notice),
 }

@@ -250,6 +250,11 @@ impl Workers for JobWorkers {
         self.fence.run_if_open(|| self.context.notify_dispatcher(Event::Action(self.job, restart)));
     }
 
+    fn report_idleness(&mut self, is_idle: bool) {
+        let action = MasterAction::Idle(is_idle);
+        self.fence.run_if_open(|| self.context.notify_dispatcher(Event::Action(self.job, action)));
+    }
+
     fn next_try(&mut self, in_ms: i64) {
         self.is_planned_pause = false;
         self.fence.run_if_open(|| {
