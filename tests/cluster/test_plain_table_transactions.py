@@ -1,8 +1,11 @@
 """No statement on the PostgreSQL port loses a plain table's rows against its role, its transaction or its table name."""
 
+import json
 import random
 import subprocess
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -235,12 +238,53 @@ def test_a_rollback_restores_the_tables_of_the_session(db):
 
 
 def test_a_commit_does_not_drop_a_table_that_another_session_has_created_since(db, other):
-    create(db, "raced")
+    # A table that was never written has no lock.
+    db.execute("CREATE TABLE raced (n int)")
     db.execute("BEGIN; DROP TABLE raced")
     other.execute("DROP TABLE raced")
     create(other, "raced")
     assert outcome(db, "COMMIT") == "40001"
     assert rows(db, "raced") == ROWS
+
+
+def after_blocking(connection, statement, release):
+    """The outcome of a statement that must wait until `release` is called."""
+    with ThreadPoolExecutor() as pool:
+        blocked = pool.submit(outcome, connection, statement)
+        try:
+            assert not wait([blocked], timeout=0.5).done, blocked.result()
+        finally:
+            release()
+        return blocked.result()
+
+
+@pytest.mark.parametrize("replacement", [
+    "CREATE TABLE held_new AS SELECT * FROM held; DROP TABLE held; ALTER TABLE held_new RENAME TO held",
+    "ALTER TABLE held RENAME TO held_old; CREATE TABLE held AS SELECT * FROM held_old; DROP TABLE held_old",
+    "UPDATE held SET n = 0; DROP TABLE held; CREATE TABLE held (n int); INSERT INTO held VALUES (1), (2)",
+    "CREATE OR REPLACE TABLE held AS SELECT * FROM db.t",
+])
+def test_a_write_to_a_table_that_a_transaction_replaces_is_not_acknowledged(db, other, replacement):
+    db.execute("DROP TABLE IF EXISTS held")
+    create(db, "held")
+    db.execute(f"BEGIN; {replacement}")
+    assert after_blocking(other, "INSERT INTO held VALUES (3)", lambda: db.execute("COMMIT")) == "40001"
+    assert rows(db, "held") == ROWS
+
+
+def test_a_rollback_releases_the_lock_of_a_drop(db, other):
+    create(db, "spared")
+    db.execute("BEGIN; DROP TABLE spared")
+    assert after_blocking(other, "INSERT INTO spared VALUES (3)", lambda: db.execute("ROLLBACK")) == "INSERT 0 1"
+    assert rows(db, "spared") == [*ROWS, (3,)]
+
+
+@pytest.mark.parametrize("drop", ["DROP TABLE awaited", "DROP TABLE awaited; SELECT 1"])
+def test_a_drop_waits_for_the_transaction_that_holds_the_lock(db, other, drop):
+    create(db, "awaited")
+    db.execute("BEGIN; UPDATE awaited SET n = 0")
+    assert after_blocking(other, drop, lambda: db.execute("COMMIT")) == "DROP TABLE"
+    assert rows(other, "awaited") == "42P01"
 
 
 def test_a_demoted_user_cannot_commit_a_drop(host, db):
@@ -268,3 +312,31 @@ def test_pandas_replaces_a_table_or_leaves_it_intact(host, db):
 
     pandas.DataFrame({"m": [3, 4]}).to_sql("frame", engine_of(host), **options)
     assert rows(db, "frame") == [(3,), (4,)]
+
+
+@pytest.mark.nightly
+def test_a_transaction_releases_its_locks_if_one_of_its_tables_is_unreachable(binary, directory, cleanup):
+    host = PostgresCluster(binary, f"{directory}/cluster", ["heartbeat.timeout=60 s"], job_managers=1, task_managers=2, session_ms=60_000)
+    cleanup.callback(host.stop_all)
+    host.start_all()
+
+    def get(path):
+        return json.loads(host.send("jm0", "GET", path, "see")[1])
+
+    def task_manager_of(job):
+        [vertex] = get(f"/jobs/{job}")["vertices"]
+        return get(f"/jobs/{job}/vertices/{vertex['id']}")["subtasks"][0]["taskmanager-id"]
+
+    until("both TaskManagers are registered", lambda: get("/overview")["taskmanagers"] == 2)
+    with connect(host.url("jm0")) as db, connect(host.url("jm0")) as other:
+        for number in range(4):
+            create(db, f"t{number}")
+        tables = {task_manager_of(job["jid"]): job["name"].split(".")[-1] for job in get("/jobs/overview")["jobs"]}
+        host.freeze("tm1")
+        cleanup.callback(host.thaw, "tm1")
+
+        began = time.monotonic()
+        assert outcome(db, f"UPDATE {tables['tm0']} SET n = 0; UPDATE {tables['tm1']} SET n = 0") == "40001"
+        assert outcome(other, f"INSERT INTO {tables['tm0']} VALUES (3)") == "INSERT 0 1"
+        assert time.monotonic() - began < 9
+        assert rows(db, tables["tm0"]) == [*ROWS, (3,)]

@@ -12,6 +12,8 @@
 //! Close
 //! ```
 //!
+//! A backup closes the table's gate with `Pause`. A commit that has not begun then gets `Paused`, and is repeated.
+//!
 //! Invariant: a write is applied at most once. After a failure, the client sends `Lock` with the same id in a
 //! new session. The response is `Applied` if the old session has committed. Otherwise the old session has
 //! lost the lock, so it can no longer commit.
@@ -69,6 +71,8 @@ pub enum WriteRequest {
         truncates: bool,
         /// The write is rejected if it would grow the table beyond this size.
         max_table_bytes: u64,
+        /// Whether the transaction has prepared a write, so that it passes a closed gate.
+        is_admitted: bool,
     },
     /// Waits for the outcome.
     Await,
@@ -81,9 +85,12 @@ pub enum WriteRequest {
     Reserve { column: u32, count: u64 },
     /// Stores the validated rows without applying them, and blocks all other writes. A `Commit` applies them. If none
     /// arrives, the shard sends `Resolve` for the deciding write.
-    Prepare { truncates: bool, decided_by: DecidingWrite },
+    Prepare { truncates: bool, decided_by: DecidingWrite, is_admitted: bool },
     /// Waits for the final outcome of the session's write, without attempting it.
     Resolve,
+    /// Closes the gate for new commits, until the session ends or stops repeating the request. It needs no lock. The
+    /// response is `Pending` while a commit is in progress, and then `Quiet`.
+    Pause,
 }
 
 /// The state of a write after a request.
@@ -102,6 +109,10 @@ pub enum WriteResponse {
     Finished(Result<(), CodedError>),
     /// The first position that `Reserve` has reserved.
     Reserved(u64),
+    /// The gate is closed, so the request had no effect. The client repeats it, and still holds the lock.
+    Paused,
+    /// No commit is in progress. The number changes with each write that the shard prepares or applies.
+    Quiet(u64),
 }
 
 /// One attempt at a write. Dropping it releases the lock.

@@ -116,6 +116,9 @@ pub trait NewRows {
         host: &dyn TableHost,
     ) -> Result<(), CodedError>;
 
+    /// The existing tables whose locks the caller holds.
+    fn locked_tables(&self) -> Vec<TableName>;
+
     /// Checks that the rows are still current.
     ///
     /// # Errors

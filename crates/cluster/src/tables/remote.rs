@@ -25,6 +25,9 @@ use crate::cluster_key::{ClusterKey, sign_message};
 /// The timeout for connecting and for status requests.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The timeout for the first request of a write. It is short, because the writer may hold the locks of other tables.
+const OPEN_WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// The timeout for all other requests. A subscriber gets a message every five seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -121,7 +124,7 @@ impl Shard for RemoteShard {
     fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
         let open = || {
             let mut connection = self.peer.acquire_connection()?;
-            connection.set_timeout(READ_TIMEOUT)?;
+            connection.set_timeout(OPEN_WRITE_TIMEOUT)?;
             connection.write_message(&Message::OpenWrite {
                 chain_id: self.chain_id.clone(),
                 id,
@@ -130,7 +133,7 @@ impl Shard for RemoteShard {
             Ok(connection)
         };
         let connection = open().map_err(|error| self.peer.on_io_error(&error))?;
-        Ok(Box::new(RemoteWrite { peer: self.peer.clone(), connection: Some(connection) }))
+        Ok(Box::new(RemoteWrite { peer: self.peer.clone(), connection: Some(connection), is_new: true }))
     }
 
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
@@ -178,6 +181,8 @@ struct RemoteWrite {
     peer: Arc<Peer>,
     /// The session's connection; `None` after `Close` or an error.
     connection: Option<TableConnection>,
+    /// Whether the shard has yet to respond.
+    is_new: bool,
 }
 
 impl WriteSession for RemoteWrite {
@@ -192,7 +197,11 @@ impl WriteSession for RemoteWrite {
             connection.write_message(&Message::Write(request.clone()))?;
             rows.map_or(Ok(()), |rows| connection.write_rows(rows))?;
             connection.flush()?;
-            match connection.read_message()? {
+            let message = connection.read_message()?;
+            if std::mem::take(&mut self.is_new) {
+                connection.set_timeout(READ_TIMEOUT)?;
+            }
+            match message {
                 Message::Written(response) => Ok((connection, response)),
                 Message::End(Err(error)) => Err(protocol_error(error)),
                 _ => Err(protocol_error("unexpected response message")),

@@ -29,6 +29,10 @@ impl<S: Borrow<Session>> NewRows for StagedRows<'_, S> {
         self.session.borrow().load_staged_rows(table, job, host)
     }
 
+    fn locked_tables(&self) -> Vec<TableName> {
+        self.session.borrow().locked_tables()
+    }
+
     fn confirm(&self) -> Result<(), CodedError> {
         (self.check_catalog)()?;
         self.session.borrow().confirm_locks()

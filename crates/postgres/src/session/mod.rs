@@ -509,7 +509,7 @@ impl Session {
         let notice = self.dialect_notice(text, &tag)?;
         let output =
             self.run_statement(text).inspect_err(|_| self.engine.session().read_within(&self.writes))?;
-        let copied = self.copy_altered_rows();
+        let copied = self.copy_altered_rows().and_then(|()| self.lock_dropped_tables());
         self.discard_writes_to_dropped_table();
         copied?;
 

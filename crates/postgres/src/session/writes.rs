@@ -51,7 +51,7 @@ impl Session {
         let interrupt = &self.client.interrupt;
         let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message));
         let result = match self.engine.table_host(&check) {
-            Some(host) => work(&mut self.writes, &*host),
+            Some(host) => self.engine.session().renew_locks().and_then(|()| work(&mut self.writes, &*host)),
             None => Err(SqlState::FeatureNotSupported.error("this server has no tables without a connector")),
         };
         self.engine.session().read_within(&self.writes);
@@ -120,6 +120,17 @@ impl Session {
         let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message));
         let host = self.engine.table_host(&check).ok_or_else(|| unsupported("ALTER TABLE on this server"))?;
         self.engine.session().copy_altered_rows(&mut self.writes, &*host).map_err(|cause| of_sql(&cause))
+    }
+
+    /// Locks the tables that the last statement has dropped in a transaction.
+    pub(super) fn lock_dropped_tables(&mut self) -> Result<()> {
+        if !self.engine.session().has_pending_locks() {
+            return Ok(());
+        }
+        let interrupt = &self.client.interrupt;
+        let check = || interrupt.check().map_err(|cause| SqlState::QueryCanceled.error(cause.message));
+        let host = self.engine.table_host(&check).ok_or_else(|| unsupported("DROP TABLE on this server"))?;
+        self.engine.session().lock_dropped_tables(&mut self.writes, &*host).map_err(write_error)
     }
 
     /// Discards the uncommitted writes if their table was dropped, so that they cannot reach its successor.

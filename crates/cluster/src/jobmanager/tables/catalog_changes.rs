@@ -83,6 +83,7 @@ impl JobManagerHandle {
     /// new jobs do not serve their rows within a few seconds.
     pub fn change_catalog_with_notices(&self, changes: &[Change]) -> Result<Vec<String>> {
         if super::swap::inherited_rows(changes).is_empty() {
+            let _locks = self.lock_discarded_tables(changes, None, &*self.table_host(&|| Ok(())))?;
             self.change_catalog_and_link(changes, None)
         } else {
             self.change_catalog_and_copy_rows(changes)

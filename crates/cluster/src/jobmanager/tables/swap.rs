@@ -47,7 +47,7 @@ impl Directory for JobDirectory {
     }
 }
 
-fn changed_table(change: &Change) -> Option<(TableName, Option<&CatalogObject>)> {
+pub(super) fn changed_table(change: &Change) -> Option<(TableName, Option<&CatalogObject>)> {
     let Change::Object { database, object, content, .. } = change else { return None };
     Some((TableName { database: database.clone(), name: object.clone() }, content.as_ref()))
 }
@@ -84,11 +84,13 @@ impl JobManagerHandle {
     ) -> Result<Vec<String>> {
         let mut changes = changes.to_vec();
         let mut jobs = self.take_retained_jobs(&mut changes)?;
+        let spared_tables = BTreeSet::from_iter(jobs.keys().cloned().chain(rows.locked_tables()));
         let refreshes = self.take_dependent_refreshes(&mut changes)?;
 
         let confirm = || rows.confirm().map_err(rows_error);
         let swapped = self.load_rows(&changes, rows, host, &mut jobs).and_then(|()| {
             fault::point("tables-loaded");
+            let _locks = self.lock_discarded_tables(&changes, Some(&spared_tables), host)?;
             self.change_catalog_and_link(&changes, Some(TableSwap { jobs: &jobs, confirm: &confirm }))
         });
         if swapped.is_err() {

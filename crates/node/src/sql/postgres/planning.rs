@@ -37,8 +37,8 @@ pub(super) struct PlannedStatement {
 }
 
 impl PlannedStatement {
-    /// The existing objects that the statement changes. The drop of a plain table takes no lock. A database, which
-    /// holds the grants on its objects, is locked under an empty object name.
+    /// The existing objects that the statement changes. A dropped plain table has its write lock instead. A
+    /// database, which holds the grants on its objects, is locked under an empty object name.
     fn objects_to_lock(&self) -> BTreeSet<ObjectName> {
         let mut names = BTreeSet::new();
         for change in &self.changes {

@@ -45,6 +45,10 @@ pub(in crate::materialized_table) struct WriteQueue {
     applied_writes: BTreeMap<WriteId, AppliedWrite>,
     /// The epoch of the latest write.
     pub(super) last_epoch: Epoch,
+    /// The number of writes that this shard has prepared or applied.
+    pub(super) write_count: u64,
+    /// The sessions that have closed the gate for new commits, and the time of their last request.
+    gate_holders: BTreeMap<SessionId, Instant>,
 }
 
 impl WriteQueue {
@@ -88,11 +92,23 @@ impl WriteQueue {
 
     pub(super) fn leave(&mut self, session: SessionId) {
         self.waiters.retain(|waiter| waiter.session != session);
+        self.gate_holders.remove(&session);
+    }
+
+    /// Closes the gate for new commits, until the session leaves or its lease expires.
+    pub(super) fn close_gate(&mut self, session: SessionId, now: Instant) {
+        self.leave(session);
+        self.gate_holders.insert(session, now);
+    }
+
+    pub(super) fn is_gate_closed(&self, now: Instant) -> bool {
+        self.gate_holders.values().any(|last_request_at| now - *last_request_at <= LOCK_LEASE)
     }
 
     pub(super) fn record(&mut self, write: WriteId, epoch: Epoch, now: Instant) {
         self.applied_writes.insert(write, AppliedWrite { epoch, applied_at: now });
         self.last_epoch = epoch;
+        self.write_count += 1;
     }
 
     /// The epoch in which a write was applied, if it was.

@@ -155,6 +155,31 @@ impl ShardWriteSession {
         }
     }
 
+    /// Waits for a closed gate to open, and returns whether it has. The session's lease is renewed meanwhile.
+    fn passes_gate(&mut self) -> OperatorResult<bool> {
+        let response = self.wait_for_response(|session, state| {
+            let now = Instant::now();
+            let must_wait =
+                state.writes.is_gate_closed(now) && state.writes.renew(session.session, now) == Some(true);
+            if must_wait { WriteResponse::Pending } else { WriteResponse::Locked }
+        })?;
+        Ok(response == WriteResponse::Locked)
+    }
+
+    /// Closes the gate, and reports whether a commit is in progress. A commit that has just passed the gate can follow
+    /// a `Quiet`, so the caller compares the counts of two responses.
+    fn pause(&self) -> OperatorResult<WriteResponse> {
+        let response = self.shard.with_state(|state| {
+            state.writes.close_gate(self.session, Instant::now());
+            let is_quiet = state.prepared.is_none() && is_visible(state, state.writes.last_epoch);
+            Ok(if is_quiet { WriteResponse::Quiet(state.writes.write_count) } else { WriteResponse::Pending })
+        })?;
+
+        // The session has left the queue, so another one may have got the lock.
+        self.shard.writer_wakeups.notify();
+        Ok(response)
+    }
+
     /// Validates and applies the staged rows if the session still holds the lock, and sets `outcome`. Then
     /// publishes the write, or requests its checkpoint.
     fn commit(&mut self, truncates: bool, max_table_bytes: u64) -> OperatorResult<()> {
@@ -202,6 +227,7 @@ impl ShardWriteSession {
 
             debug_assert!(state.prepared.is_none(), "a prepared write blocks the lock");
             state.prepared = Some(prepared.clone());
+            state.writes.write_count += 1;
             prepared.watch(self.shard.clone(), self.committer.clone())?;
             Ok(Some((Ok(()), state.rows.tiers.state.epoch)))
         })?;
@@ -302,7 +328,14 @@ impl ShardWriteSession {
             WriteRequest::Stage(_) => {
                 self.wait_for_response(|session, state| session.poll_lock(state, false))
             }
-            WriteRequest::Commit { truncates, max_table_bytes } => {
+            WriteRequest::Commit { is_admitted: false, .. }
+            | WriteRequest::Prepare { is_admitted: false, .. }
+                if !self.passes_gate()? =>
+            {
+                Ok(WriteResponse::Paused)
+            }
+            WriteRequest::Pause => self.pause(),
+            WriteRequest::Commit { truncates, max_table_bytes, .. } => {
                 self.commit(truncates, max_table_bytes)?;
                 self.wait_for_response(Self::poll_outcome)
             }
@@ -310,7 +343,7 @@ impl ShardWriteSession {
                 self.validate(truncates, max_table_bytes)
             }
             WriteRequest::Reserve { column, count } => self.reserve(column, count),
-            WriteRequest::Prepare { truncates, decided_by } => {
+            WriteRequest::Prepare { truncates, decided_by, .. } => {
                 self.prepare(truncates, decided_by)?;
                 self.wait_for_response(Self::poll_outcome)
             }

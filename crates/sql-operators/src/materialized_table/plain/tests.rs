@@ -45,7 +45,9 @@ fn stage(session: &mut dyn WriteSession) {
 }
 
 fn commit(session: &mut dyn WriteSession) -> WriteResponse {
-    session.call(WriteRequest::Commit { truncates: false, max_table_bytes: u64::MAX }, None).unwrap()
+    session
+        .call(WriteRequest::Commit { truncates: false, max_table_bytes: u64::MAX, is_admitted: false }, None)
+        .unwrap()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
@@ -100,6 +102,49 @@ fn write_retried_after_any_step_is_applied_once() {
         check_retry(last_step, false);
         check_retry(last_step, true);
     }
+}
+
+#[test]
+fn closed_gate_delays_only_the_commits_that_have_not_begun() {
+    let _chain_id = lock_harness_chain_id();
+    let mut task = start_task(&[]);
+    task.checkpoint(true).unwrap();
+    task.complete().unwrap();
+    let open = |id| served(HARNESS_CHAIN_ID, 0).unwrap().open_write(WriteId([id; 16]), &shape().wanted(&[0]));
+
+    // The backup does not wait for the lock.
+    let mut admitted = open(1).unwrap();
+    stage(&mut *admitted);
+    let mut backup = open(2).unwrap();
+    assert_eq!(backup.call(WriteRequest::Pause, None).unwrap(), WriteResponse::Quiet(0));
+
+    let request = WriteRequest::Commit { truncates: false, max_table_bytes: u64::MAX, is_admitted: true };
+    assert_eq!(admitted.call(request, None).unwrap(), WriteResponse::Pending);
+    assert_eq!(backup.call(WriteRequest::Pause, None).unwrap(), WriteResponse::Pending);
+
+    let mut delayed = open(3).unwrap();
+    stage(&mut *delayed);
+    assert_eq!(commit(&mut *delayed), WriteResponse::Paused);
+    task.checkpoint(true).unwrap();
+    task.complete().unwrap();
+    assert_eq!(backup.call(WriteRequest::Pause, None).unwrap(), WriteResponse::Quiet(1));
+    assert_eq!(visible_rows(), 1);
+
+    drop(backup);
+    assert_eq!(commit(&mut *delayed), WriteResponse::Pending);
+    task.checkpoint(true).unwrap();
+    task.complete().unwrap();
+    assert_eq!(visible_rows(), 2);
+}
+
+#[test]
+fn gate_of_a_silent_backup_opens() {
+    let start = Instant::now();
+    let mut queue = WriteQueue::default();
+    let backup = queue.join(WRITE, start).unwrap();
+    queue.close_gate(backup, start);
+    assert!(queue.is_gate_closed(start + LOCK_LEASE));
+    assert!(!queue.is_gate_closed(start + 2 * LOCK_LEASE));
 }
 
 #[test]

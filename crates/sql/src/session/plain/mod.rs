@@ -95,7 +95,9 @@ pub(super) struct PlainTables {
     pub(super) requests: BTreeMap<(String, String), RowsRequest>,
     ddl_mode: DdlMode,
     pub(super) pending_copies: Vec<PendingCopy>,
-    /// The locks on the cluster's tables whose rows were copied to staged tables.
+    /// The cluster's tables that the last statement has dropped in a transaction, and that are not locked yet.
+    pending_locks: Vec<TableKey>,
+    /// The locks on the cluster's tables that the transaction has dropped, or copied to staged tables.
     locks: Vec<TableLock>,
     /// The tables with uncommitted writes that have been dropped.
     dropped_written_tables: Vec<TableKey>,
@@ -186,6 +188,7 @@ impl Session {
     pub fn read_within(&mut self, transaction: &Transaction) {
         self.plain.rows.uncommitted = transaction.uncommitted();
         self.plain.dropped_written_tables.clear();
+        self.plain.pending_locks.clear();
     }
 
     /// Plans the job that holds the rows of a plain table.
@@ -302,6 +305,12 @@ impl Session {
                 "this script writes to `{name}`, and its changes of the catalog are applied first: drop the table \
                  in a separate script"
             )));
+        }
+
+        // The JobManager locks the table for a DROP that is a whole transaction. A staged table has no other writers.
+        let is_staged = self.plain.rows.local.staged().contains(&name.database, &name.name);
+        if self.plain.ddl_mode.stages_creations() && !is_staged {
+            self.plain.pending_locks.push(key.clone());
         }
         self.plain.requests.insert((name.database, name.name), RowsRequest::Discard);
         Ok(())

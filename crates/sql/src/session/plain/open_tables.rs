@@ -52,13 +52,19 @@ impl OpenTables {
             self.0.push(OpenTable { target: target.clone(), changes: target.begin()? });
         }
 
+        let holds_other_locks = self.holds_lock_except(position);
         let open = &mut self.0[position];
+        open.changes.set_holds_other_locks(holds_other_locks);
         if open.target.shape != target.shape {
             let message =
                 format!("table `{}` was altered during the transaction: run it again", target.name());
             return Err(OperatorError::from(SqlState::SerializationFailure.error(message)));
         }
         Ok(&mut open.changes)
+    }
+
+    fn holds_lock_except(&self, position: usize) -> bool {
+        self.0.iter().enumerate().any(|(other, open)| other != position && open.changes.holds_lock())
     }
 
     /// Opens a table, and takes its lock. The other locks are not renewed meanwhile, which ends a deadlock.
@@ -84,7 +90,12 @@ impl OpenTables {
 
         // A common order keeps concurrent commits from deadlocking.
         self.0.sort_by(|a, b| a.target.key.cmp(&b.target.key));
-        self.0.iter_mut().try_for_each(|open| open.changes.validate(host))?;
+        for position in 0..self.0.len() {
+            let holds_other_locks = self.holds_lock_except(position);
+            let changes = &mut self.0[position].changes;
+            changes.set_holds_other_locks(holds_other_locks);
+            changes.validate(host)?;
+        }
 
         // The session's own tables come last, because they commit at once.
         let (local, remote): (Vec<_>, Vec<_>) =

@@ -86,6 +86,7 @@ impl Session {
         self.plain.rows.local.set_tables(saved.tables);
         self.plain.locks = saved.locks;
         self.plain.pending_copies.clear();
+        self.plain.pending_locks.clear();
         self.plain.dropped_written_tables.clear();
     }
 
@@ -93,6 +94,50 @@ impl Session {
     pub fn has_dropped_rows_since(&self, saved: &SessionObjects) -> bool {
         let current = self.plain.rows.local.tables();
         saved.tables.keys().any(|key| !current.contains_key(key))
+    }
+
+    /// Whether the last statement needs [`Session::lock_dropped_tables`].
+    pub fn has_pending_locks(&self) -> bool {
+        !self.plain.pending_locks.is_empty()
+    }
+
+    /// Locks the tables that the last statement has dropped until the transaction ends, so that no write to them is
+    /// acknowledged and then lost. Other locks are not renewed meanwhile, which ends a deadlock.
+    ///
+    /// # Errors
+    /// When a table is unavailable, or the statement is cancelled. The caller must undo the statement.
+    pub fn lock_dropped_tables(
+        &mut self,
+        transaction: &mut Transaction,
+        host: &dyn TableHost,
+    ) -> Result<(), CodedError> {
+        for key in std::mem::take(&mut self.plain.pending_locks) {
+            let mut holder = match transaction.take(&key) {
+                Some(written) => written,
+                None => TableTransaction::for_locking(table_name(&key))?,
+            };
+            holder.set_holds_other_locks(true);
+            holder.lock_for_drop(host).map_err(|error| {
+                CodedError::from(error).map_message(|reason| {
+                    format!("{reason}. If the table stays unavailable, run DROP outside a transaction")
+                })
+            })?;
+            self.plain.locks.push(TableLock::new(holder));
+        }
+        Ok(())
+    }
+
+    /// The cluster's tables whose locks the transaction's DDL holds.
+    pub fn locked_tables(&self) -> Vec<TableName> {
+        self.plain.locks.iter().map(|lock| lock.0.lock().table().clone()).collect()
+    }
+
+    /// Renews the leases of the locks that the transaction's DDL holds, if that is due.
+    ///
+    /// # Errors
+    /// When a lock is lost.
+    pub fn renew_locks(&self) -> Result<(), CodedError> {
+        self.plain.locks.iter().try_for_each(|lock| lock.0.lock().heartbeat()).map_err(CodedError::from)
     }
 
     /// Discards a transaction's writes to the tables that the last statement has dropped. Returns whether it had any.
@@ -134,7 +179,7 @@ impl Session {
         written.map(table_name).map(|table| (table.database, table.name)).collect()
     }
 
-    /// Checks that no write has reached a table since its rows were copied.
+    /// Checks that no write has reached a table since it was dropped, or its rows were copied.
     ///
     /// # Errors
     /// When the lock of such a table is lost.

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_diagnostics::CodedError;
 use streamkeeper_queryable::writes::{TableHost, WriteId};
 use streamkeeper_queryable::{ExpectedSchema, ShardQuery, TableLocation, TableName};
+use streamkeeper_sql_expr::shape::Shape;
 
 use super::{Interruption, TableTransaction};
 use crate::materialized_table::plain::{LocalTable, SequencePositions};
@@ -129,7 +130,7 @@ impl TableTransaction {
         let mut load =
             Self::new(self.reader.name().clone(), self.shape.clone(), Some(copy.clone()), self.max_bytes)?;
 
-        if self.reader.locate(true).is_ok_and(|location| location.shards.is_empty()) {
+        if self.has_no_job() {
             for counted in self.uncommitted().additions(None)? {
                 load.insert_counted(&counted)?;
             }
@@ -146,6 +147,26 @@ impl TableTransaction {
 
         load.commit(host)?;
         Ok(copy)
+    }
+
+    /// Begins a transaction that can only lock a table of the cluster, whatever its columns are.
+    ///
+    /// # Errors
+    /// As [`TableTransaction::new`].
+    pub fn for_locking(name: TableName) -> OperatorResult<Self> {
+        Self::new(name, Shape { columns: Vec::new(), key: Vec::new() }, None, 0)
+    }
+
+    /// Takes the lock of a table that the caller drops. Like [`Self::copy_rows`], it starts no job.
+    ///
+    /// # Errors
+    /// When the table is unavailable, or the statement is cancelled.
+    pub fn lock_for_drop(&mut self, host: &dyn TableHost) -> OperatorResult<()> {
+        if self.has_no_job() { Ok(()) } else { self.lock_for_reading(host) }
+    }
+
+    fn has_no_job(&self) -> bool {
+        self.reader.locate(true).is_ok_and(|location| location.shards.is_empty())
     }
 
     /// Checks with the table's job that no other write has followed the transaction's reads.

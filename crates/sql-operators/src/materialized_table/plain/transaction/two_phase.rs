@@ -5,6 +5,8 @@
 //! 3. The remaining table commits as usual. Its checkpoint decides the transaction.
 //! 4. The prepared writes are applied. Without the client, their tables ask the deciding one for the outcome.
 //!
+//! A backup's gate can delay only the first prepared write, so the backup and the transaction never wait for each other.
+//!
 //! Invariant: the deciding write is attempted only in the session that was open before step 2, and its table
 //! remembers it until step 4 is durable.
 
@@ -58,12 +60,20 @@ impl TableTransaction {
             let waiting =
                 RefCell::new(Vec::from_iter(changed.iter_mut().chain(&mut locked).chain([&mut deciding])));
             let renew = Box::new(|| waiting.borrow_mut().iter_mut().try_for_each(|table| table.heartbeat()));
+            table.is_admitted = !prepared.is_empty();
             table.prepare(decided_by.clone(), &RenewingHost { host, renew })?;
+            table.is_admitted = true;
             prepared.push(table);
         }
 
+        deciding.is_admitted = !prepared.is_empty();
         locked.iter_mut().try_for_each(Self::confirm_lock)?;
-        deciding.apply(host)?;
+        {
+            // The other locks must outlast a wait at the gate.
+            let waiting = RefCell::new(&mut locked);
+            let renew = Box::new(|| waiting.borrow_mut().iter_mut().try_for_each(Self::heartbeat));
+            deciding.apply(&RenewingHost { host, renew })?;
+        }
         prepared.into_iter().try_for_each(|table| table.commit(host)).map_err(|cause| {
             let message = format!(
                 "the transaction is committed, but not yet visible in all its tables: {}",
@@ -79,7 +89,8 @@ impl TableTransaction {
     /// Stores the staged changes durably, without applying them.
     fn prepare(&mut self, decided_by: DecidingWrite, host: &dyn TableHost) -> OperatorResult<()> {
         let truncates = self.changes.lock().truncates;
-        let response = self.send_request(WriteRequest::Prepare { truncates, decided_by }, None);
+        let request = WriteRequest::Prepare { truncates, decided_by, is_admitted: self.is_admitted };
+        let response = self.send_through_gate(&request, host);
         match response.and_then(|response| self.await_outcome(response, host)) {
             Ok(outcome) => outcome.map_err(|reason| self.write_error(reason)),
             Err(Interruption::Transient(reason)) => Err(self.serialization_failure(&reason.message)),
