@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def start(binary, directory, cleanup):
 
     def start_cluster(name, keys=(), **options):
         keys = [PYTHON, *keys]
-        host = PostgresCluster(binary, f"{directory}/{name}", keys, job_managers=1, task_managers=1, slots=8, **options)
+        host = PostgresCluster(binary, f"{directory}/{name}", keys, **{"job_managers": 1, "task_managers": 1, "slots": 8, **options})
         cleanup.callback(host.stop_all)
         host.start_all()
         return host
@@ -240,3 +241,256 @@ def test_backup_in_an_object_store(start, s3):
     assert restore(new, "s3://data/backup") == {"stock": "resumed"}
     with connect(new.url("jm0")) as db:
         await_rows(db, "stock", [(1,), (2,)])
+
+
+def files(path, follows=False):
+    return f"'connector' = 'filesystem', 'path' = '{path}', 'format' = 'csv'" + (", 'source.monitor-interval' = '100 ms'" if follows else "")
+
+
+def written_lines(path):
+    return sorted(line for part in Path(path).glob("part-*") for line in part.read_text().split())
+
+
+def run_copy(host, name, directory, sink=None, interval="100 ms"):
+    """Starts a job that copies the numbers of `directory/in` to `directory/out`, or to the table with the options `sink`."""
+    Path(directory, "in").mkdir(parents=True, exist_ok=True)
+    sink = sink or files(f"{directory}/out") + ", 'sink.rolling-policy.rollover-interval' = '100 ms'"
+    command(host, "run", "--detached", "-e", f"""SET 'pipeline.name' = '{name}'; SET 'execution.checkpointing.interval' = '{interval}';
+        CREATE TEMPORARY TABLE numbers (n INT) WITH ({files(f"{directory}/in", follows=True)});
+        CREATE TEMPORARY TABLE copies (n INT) WITH ({sink}); INSERT INTO copies SELECT * FROM numbers""")
+
+
+def job_states(host):
+    jobs = json.loads(host.send("jm0", "GET", "/jobs/overview", "see")[1])["jobs"]
+    return {job["name"]: job["state"] for job in sorted(jobs, key=lambda job: job["start-time"])}
+
+
+def test_ended_jobs_are_restored_as_ended_and_rerun_with_their_state(start, directory):
+    old = start("old")
+    states = {"stopped": "FINISHED", "cancelled": "CANCELED", "failed": "FAILED"}
+    for name in states:
+        run_copy(old, name, f"{directory}/{name}")
+        add_file(f"{directory}/{name}", "1", "1\n")
+    until("each job has written", lambda: all(written_lines(f"{directory}/{name}/out") == ["1"] for name in states))
+    command(old, "stop", "stopped", "-p", f"{old.directory}/stops")
+    command(old, "cancel", "cancelled")
+    add_file(f"{directory}/failed", "2", "oops\n")
+    until("all jobs have ended", lambda: job_states(old) == states)
+
+    done = attempt(old, "backup", f"{directory}/backup")
+    assert (done.returncode, done.stderr) == (0, "")
+    lose_disk(old)
+    new = start("new")
+    assert restore(new, f"{directory}/backup") == dict.fromkeys(states, "ended")
+    assert job_states(new) == states
+
+    # The restored jobs are in the next backup too, and need neither backup.
+    shutil.rmtree(f"{directory}/backup")
+    assert "3 jobs" in command(new, "backup", f"{directory}/second")
+    shutil.rmtree(f"{directory}/second")
+    for name in states:
+        with pytest.raises(AssertionError, match="--start-over"):
+            run_copy(new, name, f"{directory}/{name}")
+        add_file(f"{directory}/{name}", "2", "2\n")
+        command(new, "rerun", name)
+    until("each job has added only the new row", lambda: all(written_lines(f"{directory}/{name}/out") == ["1", "2"] for name in states))
+
+
+def test_znodes_of_tables_are_restored_with_their_acls(start, directory, cleanup):
+    kazoo = pytest.importorskip("kazoo.client")
+    from kazoo.security import make_digest_acl
+
+    def client_of(host):
+        client = kazoo.KazooClient(host.server.address, auth_data=[("digest", "ann:own")])
+        cleanup.callback(client.stop)
+        client.start()
+        return client
+
+    def table(name, path, mode, more=""):
+        key = "" if mode == "node" else "name STRING PRIMARY KEY NOT ENFORCED, "
+        return f"TABLE {name} ({key}v STRING) WITH ('connector' = 'zookeeper', 'path' = '{path}', 'mode' = '{mode}', 'format' = 'raw'{more})"
+
+    old = start("old")
+    client = client_of(old)
+    saved = {"/cards/c1": b"stolen", "/cards/c2": b"\xff", "/tree/a/b": b"deep", "/apps/flag": b"on", "/hinted/1": b"one"}
+    for path, data in {**saved, "/cards/c1/below": b"", "/unused": b"", "/cards/edited": b"old"}.items():
+        client.create(path, data, makepath=True)
+    client.create("/cards/session", ephemeral=True)
+    acl = [make_digest_acl("ann", "own", all=True), make_digest_acl("job", PLANTED, read=True, admin=True)]
+    client.create("/private", acl=acl)
+    client.create("/private/key", b"value", acl=acl)
+
+    with connect(old.url("jm0")) as db:
+        db.execute("CREATE " + table("cards", "/cards", "children"))
+        db.execute("CREATE " + table("tree", "/tree", "tree"))
+        db.execute("CREATE " + table("own", "/streamkeeper", "tree"))
+        db.execute("CREATE " + table("flag", "/flag", "node", f", 'zookeeper.quorum' = '{old.server.address}/apps'"))
+        db.execute("CREATE " + table("secrets", "/private", "children", f", 'zookeeper.digest' = 'job:{PLANTED}'"))
+    add_file(directory, "1", "1\n")
+    command(old, "run", "--detached", "-e", f"""SET 'pipeline.name' = 'names'; SET 'execution.checkpointing.interval' = '100 ms';
+        CREATE TEMPORARY TABLE numbers (n STRING, t AS PROCTIME()) WITH ({files(f"{directory}/in", follows=True)});
+        CREATE TEMPORARY {table("words", "/declared", "children")}; CREATE TEMPORARY {table("named", "/named", "children")};
+        INSERT INTO named SELECT n, v FROM numbers JOIN words /*+ OPTIONS('path' = '/hinted') */ FOR SYSTEM_TIME AS OF t ON n = name""")
+    until("the job has written", lambda: client.exists("/named/1"))
+    backup = Path(directory, "backup")
+    command(old, "backup", backup)
+    assert not [path for path in backup.rglob("*") if path.is_file() and PLANTED.encode() in path.read_bytes()]
+    client.stop()
+    lose_disk(old)
+
+    new = start("new")
+    chunk = next(backup.glob("files/*"))
+    content = chunk.read_bytes()
+    chunk.write_bytes(content + b" ")
+    assert "is corrupt" in refusal(new, "restore", backup)
+    chunk.write_bytes(content)
+
+    client = client_of(new)
+    client.create("/cards/edited", b"new", makepath=True)
+    done = attempt(new, "restore", backup, "--from-now")
+    assert done.returncode == 0 and "/cards/edited already existed" in done.stderr, done.stdout + done.stderr
+    expected = {**saved, "/cards/edited": b"new", "/private/key": b"value", "/named/1": b"one"}
+    assert {path: client.get(path)[0] for path in expected} == expected
+    assert not [path for path in ["/cards/session", "/cards/c1/below", "/unused"] if client.exists(path)]
+    assert client.get_acls("/private")[0] == client.get_acls("/private/key")[0] == acl
+
+
+def test_backup_does_not_wait_for_open_transactions_and_splits_none(start, directory):
+    old = start("old")
+    tables = ["c", "b", "a"]
+    is_saved = threading.Event()
+    outcomes = []
+
+    def write():
+        with connect(old.url("jm0")) as db:
+            while not is_saved.is_set():
+                outcomes.append(outcome(db, "; ".join(f"UPDATE {table} SET n = n + 1" for table in tables)))
+
+    with connect(old.url("jm0")) as idle:
+        for table in [*tables, "held"]:
+            idle.execute(f"CREATE TABLE {table} (n int); INSERT INTO {table} VALUES (0)")
+        writers = [threading.Thread(target=write) for _ in range(3)]
+        for writer in writers:
+            writer.start()
+        try:
+            until("the writers commit", lambda: len(outcomes) > 3)
+            idle.execute("BEGIN; UPDATE held SET n = 1")
+            acknowledged = len(outcomes)
+            command(old, "backup", f"{directory}/backup")
+            assert outcome(idle, "COMMIT") == "COMMIT"
+        finally:
+            is_saved.set()
+            for writer in writers:
+                writer.join()
+    assert set(outcomes) == {"UPDATE 1"}
+    lose_disk(old)
+
+    new = start("new")
+    restore(new, f"{directory}/backup")
+    with connect(new.url("jm0")) as db:
+        [count] = {outcome(db, f"SELECT n FROM {table}")[0][0] for table in tables}
+        assert count >= acknowledged and outcome(db, "SELECT n FROM held") == [(0,)]
+
+
+def test_restore_fails_for_a_job_that_fails_and_reruns_it_when_repeated(start, directory):
+    old = start("old")
+    run_copy(old, "copy", directory)
+    add_file(directory, "1", "1\n")
+    until("the job has written", lambda: written_lines(f"{directory}/out") == ["1"])
+    command(old, "backup", f"{directory}/backup")
+    lose_disk(old)
+
+    add_file(directory, "2", "oops\n")
+    new = start("new")
+    done = attempt(new, "restore", f"{directory}/backup", "--allow-repeated-rows")
+    assert done.returncode == 1 and "oops" in done.stdout and "repeating the restore" in done.stdout, done.stdout + done.stderr
+    assert "1 job" in command(new, "backup", f"{directory}/second")
+
+    add_file(directory, "2", "2\n")
+    assert restore(new, f"{directory}/backup") == {"copy": "resumed"}
+    until("the job has added only the new row", lambda: written_lines(f"{directory}/out") == ["1", "2"])
+
+
+@pytest.mark.nightly
+def test_job_without_a_slot_is_reported_as_waiting_and_saved_again(start, directory):
+    old = start("old")
+    run_copy(old, "copy", directory)
+    add_file(directory, "1", "1\n")
+    until("the job has written", lambda: written_lines(f"{directory}/out") == ["1"])
+    command(old, "backup", f"{directory}/backup")
+    lose_disk(old)
+
+    empty = start("empty", task_managers=0)
+    assert restore(empty, f"{directory}/backup", "--allow-repeated-rows", code=1) == {"copy": "waiting"}
+    command(empty, "backup", f"{directory}/second")
+    lose_disk(empty)
+    shutil.rmtree(f"{directory}/backup")
+
+    add_file(directory, "2", "2\n")
+    assert restore(start("new"), f"{directory}/second", "--allow-repeated-rows") == {"copy": "resumed"}
+    until("the job has added only the new row", lambda: written_lines(f"{directory}/out") == ["1", "2"])
+
+
+@pytest.mark.nightly
+def test_backup_restores_after_kafka_has_expired_its_transactions(start, directory, cleanup):
+    from harness.servers.kafka import Broker
+
+    broker = Broker(directory, ["transactional.id.expiration.ms=2000", "transaction.remove.expired.transaction.cleanup.interval.ms=500"])
+    cleanup.callback(broker.stop)
+    broker.start()
+    broker.wait()
+    old = start("old")
+    names = ["running", "cancelled"]
+    for name, interval in zip(names, ["5 min", "3 s"], strict=True):
+        broker.create(name, partitions=1)
+        sink = f"'connector' = 'kafka', 'topic' = '{name}', 'properties.bootstrap.servers' = '{broker.address}', 'format' = 'csv'"
+        run_copy(old, name, f"{directory}/{name}", sink, interval)
+
+    def values(topic, committed=True):
+        return [message.value().strip() for message in broker.read(topic, committed)]
+
+    add_file(f"{directory}/cancelled", "1", "1\n")
+    until("the row is committed", lambda: values("cancelled") == [b"1"])
+    command(old, "cancel", "cancelled")
+    add_file(f"{directory}/running", "1", "1\n")
+    until("the row is in a transaction", lambda: values("running", committed=False) == [b"1"])
+    assert values("running") == []
+    command(old, "backup", f"{directory}/backup")
+    assert values("running") == [b"1"]
+    lose_disk(old)
+
+    for name in names:
+        broker.forget(name, 0, -1)
+    time.sleep(4)
+    new = start("new")
+    assert restore(new, f"{directory}/backup", "--allow-repeated-rows") == {"running": "resumed", "cancelled": "ended"}
+    command(new, "rerun", "cancelled")
+    for name in names:
+        add_file(f"{directory}/{name}", "2", "2\n")
+        until(f"{name} has written", lambda name=name: values(name, committed=False) == [b"2"])
+
+
+@pytest.mark.nightly
+def test_quiet_tables_and_their_shared_reader_raise_no_alert(start, directory, postgres):
+    postgres.ask("DROP TABLE IF EXISTS orders; CREATE TABLE orders (id int PRIMARY KEY, n int); ALTER TABLE orders REPLICA IDENTITY FULL")
+    postgres.ask("INSERT INTO orders VALUES (1, 10)")
+
+    def check_no_alert(host):
+        deadline = time.monotonic() + 45
+        while time.monotonic() < deadline:
+            assert "no-checkpoint" not in json.dumps(json.loads(host.send("jm0", "GET", "/v1/streamkeeper/alerts", "see")[1])["firing"])
+            time.sleep(1)
+
+    old = start("old")
+    with connect(old.url("jm0")) as db:
+        db.execute("CREATE TABLE stock (id int); INSERT INTO stock VALUES (1)")
+        db.execute(cdc_table(postgres, "orders", "quiet"))
+        db.execute(f"CREATE MATERIALIZED TABLE total {FRESH} AS SELECT SUM(n) AS n FROM orders")
+        await_rows(db, "total", [(10,)])
+    command(old, "backup", f"{directory}/backup")
+    check_no_alert(old)
+    lose_disk(old)
+
+    new = start("new")
+    restore(new, f"{directory}/backup")
+    check_no_alert(new)

@@ -73,6 +73,18 @@ pub trait SqlServices: Send + Sync {
     /// When the slot remains.
     fn drop_slot(&self, name: &str, source: &ReplicationSlot) -> Result<(), PlanError>;
 
+    /// The options of the `zookeeper` tables in a catalog, and of those that these jobs read or write.
+    fn zookeeper_tables(&self, catalog: &Catalog, specs: &[JobSpec]) -> Vec<BTreeMap<String, String>>;
+
+    /// The session with which a `zookeeper` table with these options connects.
+    ///
+    /// # Errors
+    /// When an option is invalid.
+    fn zookeeper_session(
+        &self,
+        options: &BTreeMap<String, String>,
+    ) -> Result<streamkeeper_zookeeper::Options, PlanError>;
+
     /// Plans and runs a write to a plain table, or a FLUSH.
     ///
     /// # Errors

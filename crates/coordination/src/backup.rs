@@ -16,6 +16,46 @@ pub fn is_copied(path: &str) -> bool {
     path.split('/').next().is_some_and(|root| COPIED_SUBTREES.contains(&root))
 }
 
+/// How far a restore has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RestoreStage {
+    /// The backup has been checked.
+    Begun,
+    /// All but its jobs is restored.
+    Defined,
+    /// All its jobs are restored, but some may not run.
+    Submitted,
+}
+
+impl RestoreStage {
+    /// The text that follows the backup's id in the znode.
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::Begun => "",
+            Self::Defined => " defined",
+            Self::Submitted => " submitted",
+        }
+    }
+}
+
+/// A restore that has begun, and has not finished.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnfinishedRestore {
+    /// The backup's id.
+    pub backup: String,
+    /// How far the restore has come.
+    pub stage: RestoreStage,
+}
+
+impl UnfinishedRestore {
+    fn parse(text: &str) -> Self {
+        let mut later_stages = [RestoreStage::Defined, RestoreStage::Submitted].into_iter();
+        let found = later_stages.find_map(|stage| Some((text.strip_suffix(stage.suffix())?, stage)));
+        let (backup, stage) = found.unwrap_or((text, RestoreStage::Begun));
+        Self { backup: backup.to_owned(), stage }
+    }
+}
+
 impl Cluster {
     /// Reads the persistent znodes of the copied subtrees that have data, by their path below the cluster's root.
     ///
@@ -64,14 +104,14 @@ impl Cluster {
         }
     }
 
-    /// The id of the backup whose restore has begun, and has not finished.
+    /// The restore that has begun, and has not finished.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
-    pub async fn unfinished_restore(&self) -> Result<Option<String>> {
+    pub async fn unfinished_restore(&self) -> Result<Option<UnfinishedRestore>> {
         self.sync().await?;
         match self.zookeeper().get(&self.layout().restore()).await {
-            Ok((id, _)) => Ok(Some(String::from_utf8_lossy(&id).into_owned())),
+            Ok((text, _)) => Ok(Some(UnfinishedRestore::parse(&String::from_utf8_lossy(&text)))),
             Err(ZkError::NoNode { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -88,6 +128,15 @@ impl Cluster {
             Err(ZkError::NodeExists { .. }) => Err(Error::Changed { path }),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Records that the restore of a backup has reached a stage.
+    ///
+    /// # Errors
+    /// [`Error::ZooKeeper`].
+    pub async fn advance_restore(&self, backup: &str, stage: RestoreStage) -> Result<()> {
+        self.zookeeper().set(&self.layout().restore(), format!("{backup}{}", stage.suffix()), None).await?;
+        Ok(())
     }
 
     /// Records that the restore has finished.

@@ -1,5 +1,6 @@
 //! Multi transactions: several writes that take effect atomically.
 
+use streamkeeper_zk_client::acl::Acls;
 use streamkeeper_zk_client::client::{MultiResult, ResponseBody, check_request, create_request};
 use streamkeeper_zk_client::proto::numbers::op;
 use streamkeeper_zk_client::proto::{Request, Stat};
@@ -23,7 +24,7 @@ pub struct Multi {
 #[derive(Debug, Clone)]
 enum Operation {
     Check { path: String, version: i32 },
-    Create { path: String, data: Vec<u8>, mode: CreateMode },
+    Create { path: String, data: Vec<u8>, mode: CreateMode, acl: Option<Acls> },
     Set { path: String, data: Vec<u8>, version: Option<i32> },
     Delete { path: String, version: Option<i32> },
 }
@@ -77,7 +78,16 @@ impl Multi {
     pub fn create(mut self, path: &str, data: impl Into<Vec<u8>>, mode: CreateMode) -> Self {
         let data = data.into();
         let bytes = Self::operation_bytes(path, data.len());
-        self.push(bytes, Operation::Create { path: path.to_owned(), data, mode });
+        self.push(bytes, Operation::Create { path: path.to_owned(), data, mode, acl: None });
+        self
+    }
+
+    /// Creates a persistent znode with this ACL, instead of the handle's [`Access`].
+    pub fn create_with_acl(mut self, path: &str, data: Vec<u8>, acl: Acls) -> Self {
+        let acl_bytes: usize = acl.iter().map(|entry| entry.id.id.len() + entry.id.scheme.len()).sum();
+        let bytes = Self::operation_bytes(path, data.len() + acl_bytes);
+        let mode = CreateMode::Persistent;
+        self.push(bytes, Operation::Create { path: path.to_owned(), data, mode, acl: Some(acl) });
         self
     }
 
@@ -121,8 +131,8 @@ impl Operation {
     fn to_request(&self, access: Access) -> Request<'_> {
         match self {
             Self::Check { path, version } => check_request(path, *version),
-            Self::Create { path, data, mode } => {
-                create_request(path, Some(data), access.acls(), *mode, false)
+            Self::Create { path, data, mode, acl } => {
+                create_request(path, Some(data), acl.clone().unwrap_or_else(|| access.acls()), *mode, false)
             }
             Self::Set { path, data, version } => Request::SetData {
                 path: path.into(),

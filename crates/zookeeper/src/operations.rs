@@ -170,6 +170,27 @@ impl ZooKeeper {
         .await
     }
 
+    /// Reads the ACLs of many znodes with pipelined requests, with `None` for a missing znode.
+    ///
+    /// # Errors
+    /// The first error other than [`Error::NoNode`].
+    pub async fn acl_many(&self, paths: Vec<String>) -> Result<Vec<Option<Vec<Acl>>>, Error> {
+        self.read_many("acl", paths, get_acl).await
+    }
+
+    /// Replaces a znode's ACL.
+    ///
+    /// # Errors
+    /// [`Error::NoNode`], [`Error::NoAuth`].
+    pub async fn set_acl(&self, path: &str, acl: Acls) -> Result<(), Error> {
+        self.check_path("set_acl", path)?;
+        self.perform("set_acl", path, move |dispatcher, path| async move {
+            let request = Request::SetAcl { path: path.as_str().into(), acl, version: ANY_VERSION };
+            dispatcher.send("set_acl", &path, &request).await.map(drop)
+        })
+        .await
+    }
+
     /// Sends the requests for all `paths` before it waits for the first response.
     async fn read_many<T, R>(
         &self,
@@ -314,5 +335,17 @@ pub(crate) fn none_if_missing<T>(read: Result<T, Error>) -> Result<Option<T>, Er
         Ok(value) => Ok(Some(value)),
         Err(Error::NoNode { .. }) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+/// Sends the request for a znode's ACL at once, and returns the future of its response.
+fn get_acl(dispatcher: &Dispatcher, path: &str) -> impl Future<Output = Result<Vec<Acl>, Error>> + use<> {
+    let response = dispatcher.send("acl", path, &Request::GetAcl { path: path.into() });
+    let path = path.to_owned();
+    async move {
+        match response.await? {
+            ResponseBody::Acl(acl, _) => Ok(acl),
+            _ => Err(Error::unexpected_response("acl", &path)),
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 
 use super::manifest::files_of;
 use crate::jobmanager::documents::{AssignmentDetails, desired, expiry, retained_spec};
@@ -27,7 +28,10 @@ fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
         let has_checkpoint = expiry::unexpired_checkpoints(result, now_ms()).latest().is_some();
         // A finished job retains its spec only if it was stopped with a savepoint.
         let may_rerun = result.state != JobState::Canceled || has_checkpoint;
-        let retained = if may_rerun { retained_spec::load(result) } else { None };
+        // A job that has never had a checkpoint resumes from the state that it was to restore.
+        let has_restore_path =
+            |spec: &JobSpec| expiry::load(result).is_none() && spec.configuration.contains_key(RECOVERY_PATH);
+        let retained = retained_spec::load(result).filter(|spec| may_rerun || has_restore_path(spec));
         return Some(retained.into_iter().collect());
     }
     if !job.is_live() {

@@ -5,6 +5,7 @@ use std::path::Path;
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::bodies::backup::{BackupRequest, RestoreRequest};
 use super::savepoints::parse_absolute_path;
+use crate::jobmanager::backup::RestoreTarget;
 
 const USERS_FILE_KEY: &str = "security.rest.users";
 
@@ -25,5 +26,7 @@ pub(super) fn restore(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     let mut restore: RestoreRequest = request.parse_body("a restore")?;
     restore.directory = parse_absolute_path(&restore.directory.to_string_lossy(), "directory")?;
     request.audit(format!("restore from {}", restore.directory.display()));
-    Ok(Reply::ok(&api.handle.restore(&restore, users_file(api))?))
+    let below_checkpoints = || Some(api.options.checkpoints.as_ref()?.join("savepoints"));
+    let savepoints = api.options.savepoints.clone().or_else(below_checkpoints);
+    Ok(Reply::ok(&api.handle.restore(&restore, &RestoreTarget { users_file: users_file(api), savepoints })?))
 }

@@ -25,6 +25,7 @@ mod source;
 mod subscription;
 mod znode;
 
+pub use options::session_of_table;
 pub(crate) use options::{CAPABILITIES, CONNECTOR, QUORUM};
 pub use source::ZooKeeperSource;
 pub use znode::ZNode;

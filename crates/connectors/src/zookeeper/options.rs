@@ -1,5 +1,6 @@
 //! Parses the options of `'connector' = 'zookeeper'` and creates the source or sink.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -142,18 +143,7 @@ struct ZooKeeperTableConfig {
 
 impl ZooKeeperTableConfig {
     fn from_options(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
-        let quorum = options.get(QUORUM).unwrap_or_default();
-        let mut session = SessionOptions::new(quorum);
-        session.session_timeout = options.duration("zookeeper.session-timeout", session.session_timeout)?;
-        session.connection_timeout =
-            options.duration("zookeeper.connection-timeout", session.connection_timeout)?;
-        session.operation_timeout = session.operation_timeout.max(session.connection_timeout);
-        if session.session_timeout < Duration::from_millis(1) {
-            return Err(options.invalid("zookeeper.session-timeout", "0", "at least 1 ms"));
-        }
-        session.digest = credentials(options, "zookeeper.digest")?;
-        session.security = security(options)?;
-
+        let session = session_options(options)?;
         let root = options.required("path")?;
         let is_path = root == "/" || (root.starts_with('/') && !root.ends_with('/') && !root.contains("//"));
         if !is_path {
@@ -179,6 +169,29 @@ impl ZooKeeperTableConfig {
     fn value_fields(&self, table: &TableDescriptor) -> Vec<Field> {
         self.values.iter().map(|column| table.columns[*column].clone()).collect()
     }
+}
+
+/// The session with which a table with these options connects.
+///
+/// # Errors
+/// When one of the session's options is invalid.
+pub fn session_of_table(options: &BTreeMap<String, String>) -> Result<SessionOptions, ConnectorError> {
+    let table = TableDescriptor { options: options.clone(), ..TableDescriptor::default() };
+    session_options(&streamkeeper_connector_api::create::options(&table, &CONNECTOR))
+}
+
+fn session_options(options: &Options<'_>) -> Result<SessionOptions, ConnectorError> {
+    let mut session = SessionOptions::new(options.get(QUORUM).unwrap_or_default());
+    session.session_timeout = options.duration("zookeeper.session-timeout", session.session_timeout)?;
+    session.connection_timeout =
+        options.duration("zookeeper.connection-timeout", session.connection_timeout)?;
+    session.operation_timeout = session.operation_timeout.max(session.connection_timeout);
+    if session.session_timeout < Duration::from_millis(1) {
+        return Err(options.invalid("zookeeper.session-timeout", "0", "at least 1 ms"));
+    }
+    session.digest = credentials(options, "zookeeper.digest")?;
+    session.security = security(options)?;
+    Ok(session)
 }
 
 /// Parses an option of the form `user:password`.

@@ -162,6 +162,26 @@ impl JobStore {
         Ok(multi)
     }
 
+    /// Stores the result of a job that has ended in another cluster, unless a job has this id. The current leader
+    /// may not count it towards the limit of retained results.
+    ///
+    /// # Errors
+    /// [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::ZooKeeper`].
+    pub async fn insert_ended(&self, job: &str, result: &JobResult) -> Result<()> {
+        validate_name("job id", job)?;
+        let layout = self.cluster.layout();
+        let path = layout.job_document(job, JobPart::Result);
+        let transaction = Multi::new().create(&layout.job(job), "", CreateMode::Persistent).create(
+            &path,
+            encode(&path, result)?,
+            CreateMode::Persistent,
+        );
+        match self.cluster.zookeeper().multi(transaction).await {
+            Err(ZkError::Multi { source, .. }) if matches!(*source, ZkError::NodeExists { .. }) => Ok(()),
+            written => Ok(written.map(drop)?),
+        }
+    }
+
     /// Sets a job's desired state. Writes nothing if it is unchanged.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use std::path::Path;
 use streamkeeper_diagnostics::warn;
 
 use super::import::copy_checkpoint;
-use super::location::CheckpointLocation;
+use super::location::{CheckpointLocation, RestoreSource, find};
 use super::savepoint;
 use super::storage::CheckpointStorage;
 use super::undo_log::RestorePoint;
@@ -32,6 +32,31 @@ pub fn export(from: &CheckpointLocation, to: &Path, ends_job: bool) -> Result<()
         }
 
         RestorePoint::set_outlived(&mut manifest, !ends_job);
+        target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
+    });
+    if written.is_err() {
+        savepoint::abandon(&to.display().to_string());
+    }
+    written.map(drop)
+}
+
+/// Copies the savepoint or checkpoint at `from` to a savepoint in the new directory `to`. A job that restores the copy
+/// assumes that its sinks may have later rows.
+///
+/// # Errors
+/// As for [`export`].
+pub fn copy_state(from: &Path, to: &Path) -> Result<(), Error> {
+    let from = match find(from)? {
+        RestoreSource::Checkpoint(location) => return export(&location, to, false),
+        RestoreSource::Savepoint(path) => path,
+    };
+
+    let target = CheckpointStorage::savepoint(to)?;
+    let written = savepoint::read(&from).and_then(|mut manifest| {
+        let checkpoint = manifest.checkpoint;
+        target.import_files_below(&mut manifest, &from, checkpoint, "imported")?;
+        target.import_undo_log(&from, checkpoint)?;
+        RestorePoint::set_outlived(&mut manifest, true);
         target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
     });
     if written.is_err() {

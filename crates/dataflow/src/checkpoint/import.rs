@@ -125,7 +125,18 @@ impl CheckpointStorage {
         checkpoint: CheckpointId,
         prefix: &str,
     ) -> Result<(), Error> {
-        savepoint::make_paths_absolute(manifest, &source.directory.join(&source.chain_id));
+        self.import_files_below(manifest, &source.directory.join(&source.chain_id), checkpoint, prefix)
+    }
+
+    /// Like [`Self::import_files`], for a manifest whose paths are relative to `directory`.
+    pub(super) fn import_files_below(
+        &self,
+        manifest: &mut Manifest,
+        directory: &FilePath,
+        checkpoint: CheckpointId,
+        prefix: &str,
+    ) -> Result<(), Error> {
+        savepoint::make_paths_absolute(manifest, directory);
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         for state in &mut manifest.states {
             let next_name = self.state_object_name(checkpoint, &format!("{prefix}-{}", names.len()));

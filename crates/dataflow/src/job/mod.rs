@@ -36,7 +36,8 @@ use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{abort_pending_output, check_next_version, commit_checkpoint, fit_next_version};
 pub use self::version::{
-    as_switched, check_switch, commit_pending_output, has_pending_output, loses_in_flight_rows,
+    as_switched, check_switch, commit_pending_output, has_pending_output, is_output_committed,
+    loses_in_flight_rows, remove_committed_output,
 };
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;

@@ -12,6 +12,8 @@ use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::checkpoint::inherit::{StateCompatibility, lost_in_flight_rows, state_mapping};
+use crate::checkpoint::location::CheckpointLocation;
+use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::JobGraph;
 use crate::processing::pacing::stored::IN_FLIGHT_UID;
@@ -146,6 +148,40 @@ pub fn has_pending_output(manifest: &Manifest) -> bool {
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0)
 }
 
+/// Whether a job has committed the pending output of its savepoint at `path`, as its `later` checkpoint shows. The
+/// result is valid only if no task has restarted since the savepoint.
+///
+/// # Errors
+/// When the savepoint or the checkpoint cannot be read.
+pub fn is_output_committed(path: &Path, later: &CheckpointLocation) -> Result<bool, Error> {
+    let committables = |storage: CheckpointStorage, checkpoint| {
+        let segments = storage.read_where(checkpoint, |entry| entry.name == COMMITTABLES.0)?.segments;
+        let frames = segments.iter().flat_map(|segment| &segment.frames);
+        Ok::<_, Error>(BTreeSet::from_iter(frames.map(|(_, bytes)| bytes.to_vec())))
+    };
+
+    let checkpoint = savepoint::read(path)?.checkpoint;
+    if later.checkpoint <= checkpoint {
+        return Ok(false);
+    }
+    // A sink lists a committable in each snapshot until it has committed it.
+    let pending =
+        committables(CheckpointStorage::directory(&later.directory, &later.chain_id)?, later.checkpoint)?;
+    Ok(pending.is_disjoint(&committables(savepoint::storage(&path.display().to_string())?, checkpoint)?))
+}
+
+/// Removes the committables of the savepoint at `path`, whose output [is committed](is_output_committed).
+///
+/// # Errors
+/// When the savepoint's manifest cannot be read or written.
+pub fn remove_committed_output(path: &Path) -> Result<(), Error> {
+    remove_committables(
+        &savepoint::storage(&path.display().to_string())?,
+        savepoint::read(path)?.checkpoint,
+        |_| true,
+    )
+}
+
 /// Whether a checkpoint has pending output that no sink of `graph` would commit.
 pub(super) fn loses_pending_output(graph: &JobGraph, manifest: &Manifest) -> bool {
     let mapping = state_mapping(graph, manifest);
@@ -154,7 +190,7 @@ pub(super) fn loses_pending_output(graph: &JobGraph, manifest: &Manifest) -> boo
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0 && !is_restored(&state.uid))
 }
 
-fn remove_committables(
+pub(super) fn remove_committables(
     storage: &CheckpointStorage,
     checkpoint: CheckpointId,
     is_committed: impl Fn(&String) -> bool,

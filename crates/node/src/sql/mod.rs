@@ -40,6 +40,7 @@ mod staged_rows;
 mod statement_summary;
 pub mod statements;
 mod table_inputs;
+mod zookeeper_tables;
 
 use serde_json::Value;
 use streamkeeper_dataflow::base::error::ConfigError;

@@ -74,6 +74,18 @@ impl SqlServices for Services {
         Ok(drop_slot(name, &source.options)?)
     }
 
+    fn zookeeper_tables(&self, catalog: &Catalog, specs: &[JobSpec]) -> Vec<BTreeMap<String, String>> {
+        super::zookeeper_tables::find(catalog, specs, &self.defaults)
+    }
+
+    fn zookeeper_session(
+        &self,
+        options: &BTreeMap<String, String>,
+    ) -> Result<streamkeeper_zookeeper::Options, PlanError> {
+        Ok(streamkeeper_connectors::zookeeper::session_of_table(options)
+            .map_err(|error| error.to_string())?)
+    }
+
     fn declare_copy(&self, name: &str, copy: &CopyDefinition, connection: &Connection) -> String {
         shared_readers::create_table(name, copy, connection)
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::connections::SlotOwner;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_sql_expr::expr::EvalContext;
 use streamkeeper_sql_parser::error::SqlError;
@@ -123,6 +124,13 @@ impl Session {
             Some(reason) if strict => Err(reason.clone()),
             _ => Ok(uses.iter().map(|path| (path.database.clone(), path.object.clone())).collect()),
         }
+    }
+
+    /// The options of a table, with those of its connection. `None` unless `path` names a valid table.
+    pub fn table_options(&self, path: &ObjectPath) -> Option<BTreeMap<String, String>> {
+        let CatalogObject::Table(table) = self.catalog.object(path)? else { return None };
+        let table = connected(&self.catalog, table, &SlotOwner::default(), Span::empty()).ok()?;
+        Some(table.options.iter().cloned().collect())
     }
 
     /// The statements that recreate all tables and views that the current statement has resolved, in

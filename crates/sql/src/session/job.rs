@@ -16,7 +16,7 @@ use streamkeeper_types::schema::Field;
 
 use super::statement_plan::StatementPlan;
 use super::{Flow, PlannedWrite, Result, Session, StatementResult};
-use crate::analysis::tables::{descriptor, input_paths};
+use crate::analysis::tables::{descriptor, input_paths, tables_with_lookups};
 use crate::config;
 use crate::optimizer::Purpose;
 
@@ -33,6 +33,7 @@ pub struct PlannedJob {
     /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     pub(super) outputs: Vec<TableDescriptor>,
     pub(super) sources: Vec<TableDescriptor>,
+    pub(super) table_options: Vec<BTreeMap<String, String>>,
     pub(super) subscriptions: BTreeMap<String, Vec<TableDescriptor>>,
     /// The paths of the `filesystem` tables that the job reads.
     pub(super) input_paths: Vec<PathBuf>,
@@ -91,6 +92,7 @@ impl PlannedJob {
             flows: Vec::new(),
             outputs: Vec::new(),
             sources: Vec::new(),
+            table_options: Vec::new(),
             subscriptions: BTreeMap::new(),
             input_paths: Vec::new(),
             config_documents: BTreeSet::new(),
@@ -129,6 +131,11 @@ impl PlannedJob {
     /// The scanned tables of built-in connectors, with the options that their sources get.
     pub fn sources(&self) -> &[TableDescriptor] {
         &self.sources
+    }
+
+    /// The options of each table that the job scans, looks up or writes, with its hints.
+    pub fn table_options(&self) -> &[BTreeMap<String, String>] {
+        &self.table_options
     }
 
     /// The CDC tables that the job reads from shared readers, by the key of their database.
@@ -184,6 +191,9 @@ impl Session {
             .map(|s| descriptor(&s.table, &self.base_dir))
             .collect();
         let input_paths = sinks.iter().flat_map(|sink| input_paths(&sink.plan, &self.base_dir)).collect();
+        let tables =
+            sinks.iter().flat_map(|sink| tables_with_lookups(&sink.plan).into_iter().chain([&*sink.table]));
+        let table_options = tables.map(|table| table.options.clone()).collect();
 
         let mut graph = self.empty_graph();
         plan.physical.instantiate(&mut graph)?;
@@ -201,6 +211,7 @@ impl Session {
             graph,
             sinks: names,
             sources: plan.physical.sources.clone(),
+            table_options,
             subscriptions: plan.physical.subscriptions.clone(),
             outputs,
             input_paths,

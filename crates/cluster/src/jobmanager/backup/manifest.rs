@@ -1,4 +1,5 @@
-//! The format of a backup: `backup.json`, the savepoints in `jobs`, and the chunks of the jobs' files in `files`.
+//! The format of a backup: `backup.json`, the savepoints in `jobs`, and in `files` the chunks of the jobs' files and
+//! the tables' znodes.
 //!
 //! Invariants: the manifest is written last, so a directory without one is incomplete. It names savepoints relative to
 //! the directory, which can be moved. It contains no secret in clear text.
@@ -8,22 +9,23 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::catalog::Change;
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobResult, JobSpec};
+use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
 use streamkeeper_queryable::TableName;
 
+use super::error::{BackupError, BackupResult};
+use super::znodes::SavedSubtree;
+use crate::job_files::content::digest;
 use crate::planner::ReplicationSlot;
 use crate::sealed;
+use crate::tables::plain;
 
-pub(super) const VERSION: u32 = 1;
-const MANIFEST_FILE: &str = "backup.json";
-
-pub(super) fn backup_error(directory: &Path, reason: impl ToString) -> Error {
-    Error::Backup { directory: directory.to_owned(), reason: reason.to_string() }
-}
+/// Version 2 has added ended jobs and the tables' znodes.
+pub(super) const VERSION: u32 = 2;
+pub(super) const MANIFEST_FILE: &str = "backup.json";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
@@ -33,10 +35,13 @@ pub(super) struct Manifest {
     pub(super) created_ms: i64,
     /// The changes that create the catalog: first the databases, then their objects.
     pub(super) catalog: Vec<Change>,
-    /// In the order of the restore: plain tables, materialized tables, and the users' jobs.
+    /// In the order of the restore: plain tables, materialized tables, the users' jobs, and their ended jobs.
     pub(super) jobs: Vec<SavedJob>,
     /// The configuration documents and projects, by their path below the cluster's root.
     pub(super) znodes: BTreeMap<String, SavedText>,
+    /// The znodes of the tables that use the cluster's ZooKeeper.
+    #[serde(default)]
+    pub(super) table_znodes: Vec<SavedSubtree>,
     /// The lines of the users file, which has only password hashes.
     pub(super) users: String,
     /// The slots of the shared readers. A restored cluster starts other readers, so it drops them.
@@ -51,9 +56,16 @@ pub(super) struct SavedJob {
     pub(super) table: Option<TableName>,
     /// The name of its savepoint in `jobs`. `None` if the job has no state yet.
     pub(super) savepoint: Option<String>,
+    /// The result of a user's job that has ended, without its spec and checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) result: Option<JobResult>,
 }
 
 impl SavedJob {
+    pub(super) fn is_plain_table(&self) -> bool {
+        plain::table_of(&self.spec).is_some()
+    }
+
     pub(super) fn savepoint_path(&self, directory: &Path) -> Option<PathBuf> {
         self.savepoint.as_ref().map(|name| savepoints_directory(directory).join(name))
     }
@@ -69,12 +81,13 @@ pub(super) enum SavedText {
 }
 
 impl SavedText {
-    pub(super) fn new(path: &str, data: Vec<u8>) -> Result<Self, String> {
-        let text = String::from_utf8(data).map_err(|_| format!("the znode {path} is not text"))?;
+    pub(super) fn new(path: &str, data: Vec<u8>) -> BackupResult<Self> {
+        let fail = |reason: String| BackupError::Znodes { path: path.to_owned(), reason };
+        let text = String::from_utf8(data).map_err(|_| fail("the document is not text".to_owned()))?;
         // The URL of an alert receiver can be as sensitive as a password.
         let is_alerts = path.split('/').nth(1) == Some("alerts");
         if is_alerts || sealed::redact_document(text.clone()) != text {
-            return sealed::seal_text(&text).map(Self::Sealed).map_err(|reason| format!("{path}: {reason}"));
+            return sealed::seal_text(&text).map(Self::Sealed).map_err(fail);
         }
         Ok(Self::Text(text))
     }
@@ -89,26 +102,32 @@ impl SavedText {
 }
 
 impl Manifest {
-    pub(super) fn read(directory: &Path) -> Result<Self, String> {
+    pub(super) fn read(directory: &Path) -> BackupResult<Self> {
         #[derive(Deserialize)]
         struct Version {
             version: u32,
         }
 
-        let text = disk::read(&directory.join(MANIFEST_FILE)).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => format!("it is incomplete, or not a backup: {MANIFEST_FILE} is missing"),
-            _ => format!("cannot read {MANIFEST_FILE}: {error}"),
+        let text = disk::read(&directory.join(MANIFEST_FILE)).map_err(|source| match source.kind() {
+            ErrorKind::NotFound => BackupError::NoManifest,
+            _ => BackupError::Io { operation: format!("read {MANIFEST_FILE}"), source },
         })?;
-        let corrupt = |error| format!("{MANIFEST_FILE} is corrupt: {error}");
-        let Version { version } = serde_json::from_slice(&text).map_err(corrupt)?;
-        if version != VERSION {
-            return Err(format!("it has version {version}, and this release reads version {VERSION}"));
+        let Version { version } = serde_json::from_slice(&text).map_err(BackupError::corrupt_manifest)?;
+        if !(1..=VERSION).contains(&version) {
+            return Err(BackupError::UnknownVersion(version));
         }
-        serde_json::from_slice(&text).map_err(corrupt)
+        serde_json::from_slice(&text).map_err(BackupError::corrupt_manifest)
     }
 
-    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        write_file(directory, MANIFEST_FILE, serde_json::to_vec_pretty(self)?)
+    pub(super) fn write(&self, directory: &Path) -> BackupResult<()> {
+        let write = || write_file(directory, MANIFEST_FILE, serde_json::to_vec_pretty(self)?);
+        write().map_err(|source| BackupError::Io { operation: format!("write {MANIFEST_FILE}"), source })
+    }
+
+    /// The id under which a user's job is restored. It shows a repeated restore that the job exists, even if it has
+    /// no name.
+    pub(super) fn restored_id(&self, job: &SavedJob) -> JobId {
+        JobId(xxhash_rust::xxh3::xxh3_128(format!("{} {}", self.id, job.id).as_bytes()).to_be_bytes())
     }
 
     /// Whether a restore needs the key that has encrypted the secrets.
@@ -123,12 +142,31 @@ pub(super) fn savepoints_directory(directory: &Path) -> PathBuf {
     directory.join("jobs")
 }
 
-pub(super) fn chunks_directory(directory: &Path) -> PathBuf {
+fn chunks_directory(directory: &Path) -> PathBuf {
     directory.join("files")
 }
 
+/// Adds a chunk to the backup in `directory`, and returns its name, which is its digest.
+pub(super) fn write_chunk(directory: &Path, content: Vec<u8>) -> BackupResult<String> {
+    let name = digest(&content);
+    write_file(&chunks_directory(directory), &name, content)
+        .map_err(|source| BackupError::Io { operation: format!("write files/{name}"), source })?;
+    Ok(name)
+}
+
+/// Reads a chunk of the backup in `directory`, and verifies its digest.
+pub(super) fn read_chunk(directory: &Path, name: &str) -> BackupResult<Vec<u8>> {
+    let content = disk::read(&chunks_directory(directory).join(name))
+        .map_err(|error| BackupError::Incomplete(format!("cannot read files/{name}: {error}")))?;
+    if digest(&content) != name {
+        let reason = "its digest differs from its name".to_owned();
+        return Err(BackupError::Corrupt { file: format!("files/{name}"), reason });
+    }
+    Ok(content)
+}
+
 /// Writes a file durably and atomically. Only its owner can read a local one.
-pub(super) fn write_file(directory: &Path, name: &str, content: Vec<u8>) -> io::Result<()> {
+fn write_file(directory: &Path, name: &str, content: Vec<u8>) -> io::Result<()> {
     let path = directory.join(name);
     if is_remote(directory) {
         return disk::write_object(&path, content, true).map(drop);

@@ -6,17 +6,18 @@ use std::path::Path;
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::time::now_ms;
-use streamkeeper_coordination::jobs::{JobRole, JobSpec};
+use streamkeeper_coordination::jobs::{JobRole, JobSpec, JobState, JobStore};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::refusal::{StartOption, Syntax};
 use streamkeeper_dataflow::checkpoint::backfill::source_progress;
 use streamkeeper_dataflow::config::{FROM_NOW, REREAD};
-use streamkeeper_dataflow::job::open;
+use streamkeeper_dataflow::job::{has_pending_output, open};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
-use streamkeeper_files::disk;
+use streamkeeper_zookeeper::block_on;
 
-use super::manifest::{SavedJob, chunks_directory};
+use super::manifest::{SavedJob, read_chunk};
+use super::readiness::latest_successor;
 use crate::job_files::files_of;
 use crate::jobmanager::documents::retained_spec::{CLAIM_MODE_KEY, for_rerun};
 use crate::jobmanager::handle::JobManagerHandle;
@@ -27,7 +28,12 @@ use crate::rest::bodies::backup::{RestoreOutcome, RestoreRequest, RestoredJob};
 use crate::tables::{Staleness, TableMarker, generation, subscriptions};
 
 impl RestoredJob {
-    fn new(saved: &SavedJob, job: Option<JobId>, outcome: RestoreOutcome, reason: Option<String>) -> Self {
+    pub(super) fn new(
+        saved: &SavedJob,
+        job: Option<JobId>,
+        outcome: RestoreOutcome,
+        reason: Option<String>,
+    ) -> Self {
         let jobid = job.map(|job| job.to_string());
         Self {
             saved_id: saved.id.clone(),
@@ -47,10 +53,6 @@ impl RestoredJob {
         Self::new(saved, None, RestoreOutcome::Failed, Some(reason))
     }
 
-    pub(super) fn is_restored(&self) -> bool {
-        self.outcome != RestoreOutcome::Failed
-    }
-
     /// The mark of a table that the restore has suspended.
     pub(super) fn staleness(&self) -> Option<Staleness> {
         let reason = self.reason.clone().filter(|_| self.outcome == RestoreOutcome::Suspended)?;
@@ -68,6 +70,44 @@ struct Findings {
 }
 
 impl JobManagerHandle {
+    /// Stores the files of a saved job, and returns its spec with this cluster's defaults.
+    pub(super) fn restore_spec_and_files(&self, saved: &SavedJob, directory: &Path) -> Result<JobSpec> {
+        let files = files_of(&saved.spec)
+            .map_err(|error| Error::invalid_job(saved.spec.name.clone(), String::from(error)))?;
+        for name in files.into_iter().flat_map(|file| file.chunks) {
+            self.files().restore(&read_chunk(directory, &name).map_err(|error| error.at(directory))?)?;
+        }
+
+        let mut spec = self.planner().resolve(saved.spec.clone());
+        spec.details.plan_version = saved.spec.details.plan_version;
+        self.files().check(&mut spec)?;
+        Ok(spec)
+    }
+
+    /// Reruns a job that an earlier attempt has restored as `job`, if it has failed since. It continues from its own
+    /// last checkpoint, so it repeats no output.
+    pub(super) fn rerun_if_failed(
+        &self,
+        job: JobId,
+        saved: &SavedJob,
+        request: &RestoreRequest,
+    ) -> Result<RestoredJob> {
+        let jobs = block_on(JobStore::new(self.cluster().clone()).list())?;
+        let latest = latest_successor(&jobs, job, saved);
+        let result = jobs.job(&latest.to_string()).and_then(|job| job.result.as_ref());
+        if result.is_none_or(|result| result.value.state != JobState::Failed) {
+            return Ok(RestoredJob::earlier(saved, latest));
+        }
+
+        let successor = JobId::random();
+        let choice = request.allow_non_restored_state.then_some(StartOption::DiscardState.key());
+        let (_, warnings) = self.rerun_ended(latest, successor, None, choice, false)?;
+        Ok(RestoredJob {
+            warnings,
+            ..RestoredJob::new(saved, Some(successor), RestoreOutcome::Resumed, None)
+        })
+    }
+
     /// Submits a saved job under the id `job`.
     pub(super) fn start_saved_job(
         &self,
@@ -76,18 +116,7 @@ impl JobManagerHandle {
         request: &RestoreRequest,
     ) -> Result<RestoredJob> {
         let invalid = |reason: String| Error::invalid_job(saved.spec.name.clone(), reason);
-        for name in files_of(&saved.spec)
-            .map_err(|error| invalid(error.into()))?
-            .into_iter()
-            .flat_map(|file| file.chunks)
-        {
-            let chunk = disk::read(&chunks_directory(&request.directory).join(name));
-            self.files()
-                .restore(&chunk.map_err(|error| invalid(format!("cannot read its files: {error}")))?)?;
-        }
-        let mut spec = self.planner().resolve(saved.spec.clone());
-        spec.details.plan_version = saved.spec.details.plan_version;
-        self.files().check(&mut spec)?;
+        let mut spec = self.restore_spec_and_files(saved, &request.directory)?;
 
         let Some(savepoint) = saved.savepoint_path(&request.directory) else {
             return self.recompute(job, saved, spec, "it had no state".to_owned());
@@ -98,6 +127,11 @@ impl JobManagerHandle {
         let mut resumed = for_rerun(spec.clone(), Some(&savepoint.display().to_string()));
         // Whatever the cluster's default is, no job may delete a part of the backup.
         resumed.configuration.insert(CLAIM_MODE_KEY.to_owned(), "NO_CLAIM".to_owned());
+        if request.allow_non_restored_state
+            && open(&savepoint).is_ok_and(|(_, state)| has_pending_output(&state))
+        {
+            resumed.configuration.insert(StartOption::DiscardState.key().to_owned(), true.to_string());
+        }
         let Some(loss) = findings.lost_changes.clone() else {
             if !request.allow_repeated_rows && !spec.role().is_pipeline() {
                 check_no_rows_repeat(&findings.sinks).map_err(invalid)?;

@@ -11,7 +11,7 @@ use streamkeeper_coordination::jobs::{Job, JobKind, JobResult, JobSpec, JobState
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::snapshot::event_time::EventTimeReset;
 use streamkeeper_zookeeper::block_on;
@@ -146,8 +146,8 @@ impl JobManagerHandle {
                 .map_err(fail)?;
         }
 
-        // Without the old spec, only the checkpoint describes the sinks.
-        let sinks = if current.is_some() { Sinks::Decided } else { Sinks::Undecided };
+        let sinks =
+            if is_decided(current.as_ref(), point.as_ref()) { Sinks::Decided } else { Sinks::Undecided };
         let restore_path = point.map(|point| point.path().display().to_string());
         let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
         Ok((self.submit_job(id, spec, sinks)?.outcome, restore_path))
@@ -157,11 +157,10 @@ impl JobManagerHandle {
     pub(crate) fn check_resumption(&self, job: JobId, wanted: UpgradeRequest) -> Result<()> {
         let id = wanted.id.clone();
         let Successor { spec, current, point, .. } = self.plan_successor(job, &id, wanted)?;
-        if current.is_some() {
+        if is_decided(current.as_ref(), point.as_ref()) {
             return Ok(());
         }
 
-        // Without the old spec, the submission decides on the sinks.
         let restore_path = point.map(|point| point.path().display().to_string());
         let spec = if restore_path.is_some() { for_rerun(spec, restore_path.as_deref()) } else { spec };
         self.try_submission(id.parse().unwrap_or_else(|_| JobId::random()), spec, Sinks::Previewed(&[]))
@@ -266,6 +265,12 @@ impl JobManagerHandle {
         let jobs = self.job_documents()?;
         Ok(jobs.and_then(|jobs| expiry::load(&jobs.job(job)?.result.as_ref()?.value)))
     }
+}
+
+/// Whether the upgrade has decided on the sinks. Without the `current` spec, only the checkpoint describes them. And
+/// the sinks may have moved on since a state that the job has never restored. The submission then decides.
+fn is_decided(current: Option<&JobSpec>, point: Option<&CheckpointLocation>) -> bool {
+    current.is_some_and(|current| point.is_some() || !current.configuration.contains_key(RECOVERY_PATH))
 }
 
 /// The result of a job that can be resumed as a new one.

@@ -54,6 +54,11 @@ impl EndedJob {
     }
 }
 
+/// The checkpoint or savepoint from which an ended job would resume.
+pub(crate) fn resumable_state(documents: &Job) -> Option<PathBuf> {
+    EndedJob::of(JobId([0; 16]), documents)?.state
+}
+
 /// Whether a checkpoint or savepoint is known to be gone. Storage that does not respond may still have it.
 fn is_deleted(path: &Path) -> bool {
     disk::try_is_file(&path.join(MANIFEST_FILE)).is_ok_and(|exists| !exists)

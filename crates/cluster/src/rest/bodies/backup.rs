@@ -20,6 +20,9 @@ pub struct BackupRequest {
 #[serde(deny_unknown_fields)]
 pub struct TakenSavepoint {
     pub version: i32,
+    /// The pending savepoint's `attempts`. Without them, the backup does not wait for the savepoint's commit.
+    #[serde(default)]
+    pub attempts: Option<u64>,
     /// The last component of the savepoint's path.
     pub name: String,
 }
@@ -31,7 +34,11 @@ pub struct PendingSavepoint {
     pub name: String,
     /// The version of the job's spec. If it changes, the job needs another savepoint.
     pub version: i32,
+    /// A number that grows whenever a task of the job restarts.
+    pub attempts: u64,
     pub directory: PathBuf,
+    /// Whether the job has its savepoint, and needs a checkpoint that commits the savepoint's output.
+    pub needs_checkpoint: bool,
 }
 
 /// The response to a backup request.
@@ -62,6 +69,12 @@ pub struct RestoreRequest {
     /// Whether append-only sinks may get the rows again that were written after the backup.
     #[serde(default)]
     pub allow_repeated_rows: bool,
+    /// Whether a job may continue without the saved output that its sink can no longer commit.
+    #[serde(default)]
+    pub allow_non_restored_state: bool,
+    /// How long the client has waited for the jobs to run, since the last response that had `jobs`.
+    #[serde(default)]
+    pub waited_ms: u64,
 }
 
 /// The response to a [`RestoreRequest`].
@@ -69,7 +82,9 @@ pub struct RestoreRequest {
 pub struct RestoreProgress {
     pub jobs: Vec<RestoredJob>,
     pub warnings: Vec<String>,
-    /// Whether each job has been handled.
+    /// The restored jobs that do not run. Only the last response has them.
+    pub not_running: Vec<RestoredJob>,
+    /// Whether each job has been handled, and runs or is known not to.
     pub is_done: bool,
 }
 
@@ -85,6 +100,11 @@ pub enum RestoreOutcome {
     Suspended,
     /// An earlier attempt has restored it.
     Earlier,
+    /// It had ended, and `rerun` resumes it.
+    Ended,
+    /// It is restored, but does not run yet.
+    Waiting,
+    /// It is not restored, or has failed since.
     Failed,
 }
 
@@ -96,7 +116,7 @@ pub struct RestoredJob {
     pub jobid: Option<String>,
     pub name: String,
     pub outcome: RestoreOutcome,
-    /// Why the job does not continue from its savepoint.
+    /// Why the job does not continue from its savepoint, or does not run.
     pub reason: Option<String>,
     pub warnings: Vec<String>,
 }

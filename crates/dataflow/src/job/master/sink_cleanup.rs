@@ -7,6 +7,7 @@
 //! delays the end of the job by at most [`SINK_CLEANUP_TIMEOUT`]. Output that blocks other clients is then left to
 //! the job's [cleaner](crate::job::cleaner).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ use crate::base::error::{Error, OperatorError};
 use crate::base::fencing::FencingToken;
 use crate::base::notice::{self, Notices};
 use crate::checkpoint::savepoint;
+use crate::job::version::remove_committables;
 use crate::snapshot::state::{StateSegment, items};
 
 /// How long sinks may take to commit or abort their pending output.
@@ -32,6 +34,7 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The cleanup work of one sink.
 struct SinkCleanup {
+    uid: String,
     committer: Arc<dyn Committer>,
     chain_id: String,
     attempt: u32,
@@ -106,6 +109,7 @@ impl Master {
 
         let cleanups = Vec::from_iter(cleanups.into_iter().map(|(name, cleanup)| (name, Arc::new(cleanup))));
         Self::conclude_within_timeout(&cleanups);
+        self.remove_committed_output(&cleanups);
         cleanups.into_iter().for_each(|(_, cleanup)| self.continue_after_end(cleanup));
     }
 
@@ -151,6 +155,22 @@ impl Master {
                         .for_each(|name| warn_cleanup_failed(name, &"its committer panicked"));
                 }
             }
+        }
+    }
+
+    /// Removes the committables of the concluded sinks from the last checkpoint, as a stop does. The job can then
+    /// resume from it after the sinks have expired those transactions.
+    fn remove_committed_output(&self, cleanups: &[(String, Arc<SinkCleanup>)]) {
+        // A cleanup that has timed out still holds the lock.
+        let committed = cleanups.iter().map(|(_, sink)| sink).filter(|sink| {
+            !sink.committables.is_empty()
+                && sink.has_concluded.try_lock().is_some_and(|has_concluded| *has_concluded)
+        });
+        let sinks = BTreeSet::from_iter(committed.map(|sink| &sink.uid));
+        if let Some(latest) = self.latest.filter(|_| !sinks.is_empty())
+            && let Err(error) = remove_committables(&self.storage, latest, |uid| sinks.contains(uid))
+        {
+            tracing::info!("the last checkpoint still lists its committed output: {error}");
         }
     }
 
@@ -211,6 +231,7 @@ impl Master {
 
             for (uid, committer) in &vertex.committers {
                 let cleanup = SinkCleanup {
+                    uid: uid.clone(),
                     committer: committer.clone(),
                     chain_id: self.config.chain_id.clone(),
                     attempt: attempt + 1,
