@@ -6,7 +6,9 @@ a count that never falls. Readers check both, and measure how long they go witho
 
 import contextlib
 import json
+import os
 import random
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -266,6 +268,66 @@ def test_source_outage_makes_tables_stale_and_raises_one_alert_per_cause(bank: B
     bank.await_stale()
     assert bank.read("TABLE total")[1] == ""
     until("the tables are fresh", lambda: all(table["age_ms"] < 5000 for table in bank.tables().values()))
+
+
+@contextlib.contextmanager
+def frozen(*pids: int) -> Iterator[None]:
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def test_quiet_source_is_current_and_a_silent_one_is_stale(bank: Bank) -> None:
+    for _ in range(12):
+        assert [table["stale"] for table in bank.tables().values()] == [None] * len(TABLES)
+        time.sleep(1)
+
+    # The kernel still acknowledges each packet, so no connection fails.
+    with frozen(*map(int, bank.database.ask("SELECT active_pid FROM pg_replication_slots WHERE active"))):
+        tables = bank.await_stale(*TABLES)
+        assert all(table["age_ms"] >= 5000 for table in tables.values()), tables
+        assert "no changes and no keepalives" in bank.read("TABLE own")[1]
+    bank.await_stale()
+
+
+def test_reads_need_a_lease_that_the_leader_or_zookeeper_renews(binary: str, directory: str, cleanup: contextlib.ExitStack) -> None:
+    cluster = Cluster(binary, directory, cleanup)
+    cluster.read("CREATE TABLE stock (id int PRIMARY KEY, n int)")
+    cluster.read("INSERT INTO stock VALUES (1, 10)")
+    cluster.read("CREATE MATERIALIZED VIEW copied AS SELECT * FROM stock")
+    cluster.await_rows("SELECT n FROM copied", [(10,)])
+    plain, materialized = ([f"SELECT n FROM {table} WHERE id = 1", f"SELECT sum(n) FROM {table}"] for table in ("stock", "copied"))
+    keeper, leader = (cluster.host.running[name].pid for name in ("zk", "jm0"))
+
+    notices: list[str] = []
+    standby = cleanup.enter_context(connect(cluster.host.url("jm1")))
+    standby.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+
+    def read_all_for(seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            assert [standby.execute(query).fetchall() for query in plain + materialized] == [[(10,)]] * 4
+            time.sleep(0.5)
+        assert notices == []
+
+    read_all_for(1)
+    with frozen(keeper):
+        read_all_for(15)
+        with frozen(leader):
+            time.sleep(7)
+            for query in plain:
+                with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="lost its lease"):
+                    standby.execute(query)
+            for query in materialized:
+                assert standby.execute(query).fetchall() == [(10,)]
+                assert "is stale: its TaskManager has lost its lease" in notices.pop()
+
+    cluster.await_rows("SELECT n FROM stock", [(10,)])
+    until("the notice is gone", lambda: cluster.read("SELECT n FROM copied") == ([(10,)], ""), TIMEOUT_S)
 
 
 def test_dependents_of_a_suspended_cancelled_or_failed_table_age(binary: str, directory: str, cleanup: contextlib.ExitStack) -> None:

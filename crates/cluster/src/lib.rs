@@ -43,6 +43,7 @@ pub mod job_files;
 pub mod jobmanager;
 mod known_plans;
 mod leader_report;
+mod lease;
 pub mod lineage;
 pub mod peer;
 mod pending_output;

@@ -60,6 +60,11 @@ impl Layout {
         format!("{}/meta", self.base)
     }
 
+    /// The parent of the election's znodes. It is empty, and a write to it revokes the leases of the TaskManagers.
+    pub(crate) fn leader(&self) -> String {
+        format!("{}/leader", self.base)
+    }
+
     /// The parent of the candidates' latch nodes.
     pub fn latches(&self) -> String {
         format!("{}/leader/latch", self.base)
@@ -157,8 +162,7 @@ impl Layout {
     /// The cluster's empty persistent znodes, parents first. `leader/epoch` and `meta` have content, and are
     /// not included.
     pub(crate) fn parents(&self) -> [String; 6] {
-        let leader = format!("{}/leader", self.base);
-        [self.base.clone(), leader, self.latches(), self.task_managers(), self.jobs(), self.catalog()]
+        [self.base.clone(), self.leader(), self.latches(), self.task_managers(), self.jobs(), self.catalog()]
     }
 
     /// The znode with the current configuration document of `scope`.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_pg_catalog::{Error, Type, Value};
+use streamkeeper_sql_operators::materialized_table::StaleReads;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 use streamkeeper_types::zone::Zone;
 
@@ -79,6 +80,8 @@ pub(crate) struct Rows {
     pub(crate) permissions: Permissions,
     /// The notices to send before the next row.
     pub(crate) notices: Vec<String>,
+    /// The notices that arise while the query runs.
+    pub(crate) stale_reads: Option<StaleReads>,
 }
 
 enum RowSource {
@@ -229,7 +232,7 @@ impl RowWriter<'_> {
 impl Rows {
     fn new(source: RowSource) -> Self {
         let permissions = Permissions { role: Role::Read, relations: Vec::new() };
-        Self { source, permissions, notices: Vec::new() }
+        Self { source, permissions, notices: Vec::new(), stale_reads: None }
     }
 
     pub(crate) fn from_batches(fields: Vec<Field>, ready: Vec<RecordBatch>) -> Self {
@@ -287,7 +290,9 @@ impl Rows {
             RowSource::Values { types, rows, .. } => {
                 writer.write_values(types, rows.take(usize::try_from(max_rows).unwrap_or(usize::MAX)))?
             }
-            RowSource::Batches(batches) => batches.send(max_rows, &self.permissions, &mut writer)?,
+            RowSource::Batches(batches) => {
+                batches.send(max_rows, &self.permissions, self.stale_reads.as_ref(), &mut writer)?
+            }
         }
         Ok(writer.rows_sent)
     }
@@ -302,6 +307,7 @@ impl Batches {
         &mut self,
         max_rows: u64,
         permissions: &Permissions,
+        stale_reads: Option<&StaleReads>,
         writer: &mut RowWriter<'_>,
     ) -> Result<(), Failure> {
         let is_live = self.is_live();
@@ -338,6 +344,9 @@ impl Batches {
             let polled = producer.poll(timeout);
             // Check after the wait, so that a change that follows a REVOKE is never sent.
             writer.context.interrupt.require(permissions)?;
+            for notice in stale_reads.map(StaleReads::take).unwrap_or_default() {
+                writer.context.wire.put_notice(&notice)?;
+            }
             match polled? {
                 Poll::Batch(batch) => self.buffered.push(batch),
                 // Flush, so that the client sees the start of a COPY before the first row arrives.

@@ -9,7 +9,8 @@
 //! - [`sink_audit`]: how a backfill reads its result, to compare it with a sink
 //!
 //! Invariant: a shard exposes the rows of a completed checkpoint, so readers never see rows that a restart
-//! rolls back. Shards with the same [`Version`] form a consistent snapshot.
+//! rolls back. Shards with the same [`Version`] form a consistent snapshot. A shard that may have been replaced says
+//! so, in its [header](ShardHeader::is_unleased) or with an [error](ShardError::Unleased).
 
 pub mod index;
 pub mod sink_audit;
@@ -113,6 +114,8 @@ pub struct ShardHeader {
     pub age_ms: u64,
     /// Whether the snapshot was taken after the end of input.
     pub is_final: bool,
+    /// Whether the shard has no lease, so that a successor may have newer rows.
+    pub is_unleased: bool,
 }
 
 /// An item of a shard's response after the header.
@@ -139,6 +142,20 @@ pub enum ShardError {
     /// The shard cannot serve this read from an index, so the reader must scan.
     #[error("{0}")]
     Unindexed(CodedError),
+    /// The shard has no lease, and the read permits no stale rows. The error is transient.
+    #[error("{0}")]
+    Unleased(CodedError),
+}
+
+/// Why the rows of a shard without a lease may be outdated.
+pub const UNLEASED_REASON: &str =
+    "its TaskManager has lost its lease, so the table may have moved and have newer rows";
+
+impl ShardError {
+    /// The error of a shard that has no lease.
+    pub fn unleased() -> Self {
+        Self::Unleased(format!("{UNLEASED_REASON}. Retry on another host").into())
+    }
 }
 
 impl From<ShardError> for CodedError {
@@ -146,6 +163,7 @@ impl From<ShardError> for CodedError {
         let (ShardError::Passing(cause)
         | ShardError::Gone(cause)
         | ShardError::Unfit(cause)
+        | ShardError::Unleased(cause)
         | ShardError::Unindexed(cause)) = error;
         cause
     }
@@ -317,6 +335,11 @@ pub trait Directory: Send + Sync {
         is_doubted: bool,
     ) -> Result<Arc<TableLocation>, ShardError> {
         self.find(table, is_doubted)
+    }
+
+    /// Whether the directory can learn that a table has moved.
+    fn is_connected(&self) -> bool {
+        true
     }
 }
 

@@ -101,6 +101,7 @@ impl Operator<RecordBatch, RecordBatch> for BackfillStage {
             rows: 0,
             bytes: 0,
             age_ms: 0,
+            is_unleased: false,
             is_final: false,
         };
         let column_names = self.shape.wanted(&Vec::from_iter(0..self.shape.columns.len())).columns;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_sql_expr::shape::Shape;
-use streamkeeper_sql_operators::materialized_table::{Reader, Uncommitted};
+use streamkeeper_sql_operators::materialized_table::{Reader, StaleReads, Uncommitted};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_planner::catalog::plain::Storage;
 use streamkeeper_sql_planner::plan::Table;
@@ -17,6 +17,7 @@ pub(crate) struct SessionRows {
     pub(crate) local: Arc<LocalTables>,
     /// The changes of the session's open transaction.
     pub(crate) uncommitted: BTreeMap<TableKey, Uncommitted>,
+    pub(crate) stale_reads: StaleReads,
 }
 
 impl SessionRows {
@@ -31,6 +32,7 @@ impl SessionRows {
 
     /// Connects a reader to the session's local and uncommitted rows, if `table` is a plain table.
     pub(crate) fn adapt(&self, reader: Reader, table: &Table, shape: &Shape) -> Result<Reader, SqlError> {
+        let reader = reader.reporting_to(self.stale_reads.clone());
         let Some(storage) = table.storage() else { return Ok(reader) };
         let key = (table.path.clone(), storage);
 

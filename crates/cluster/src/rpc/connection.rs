@@ -139,6 +139,13 @@ impl Connection {
         }
     }
 
+    /// Sends a small message that may be dropped. Returns `false` if the connection has ended, or its queue is full.
+    pub(crate) fn try_send(&self, message: &impl Message) -> bool {
+        let Ok(frame) = frame::encode(message) else { return false };
+        self.queued_bytes.fetch_add(queued_size(&frame), Ordering::Relaxed);
+        self.queue.try_send(frame).is_ok()
+    }
+
     /// Closes the connection. Queued frames that have not been written are lost.
     pub(crate) fn close(&self) {
         match self.transport.as_ref() {

@@ -18,6 +18,8 @@ use streamkeeper_dataflow::monitoring::stall::BlockedTasks;
 use streamkeeper_dataflow::monitoring::table_status::SourceStatus;
 use streamkeeper_net::endpoints::Suspects;
 
+use crate::lease::LeaseGrant;
+
 /// The first frame of a connection, sent by the connecting process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
@@ -114,6 +116,10 @@ pub(crate) enum Command {
     AbandonConnections(JobId),
     /// Publish, for the standbys, that the leader cannot reach a job's service that this TaskManager reaches.
     RequestHandover,
+    /// The response to [`FromTaskManager::RequestLease`].
+    GrantLease(LeaseGrant),
+    /// Asks a standby whether it follows this leader. The number is the leader's monotonic clock.
+    ConfirmLeader(u64),
 }
 
 /// The information that a TaskManager needs to plan and run a job.
@@ -172,6 +178,12 @@ pub(crate) enum FromTaskManager {
     SuspectEndpoints(Suspects),
     /// Whether all endpoints were reachable: the response to [`Command::ProbeEndpoints`].
     EndpointsProbed(u64, bool),
+    /// Asks for the [lease](crate::lease). The number is the TaskManager's monotonic clock.
+    RequestLease(u64),
+    /// The TaskManager has stopped, and holds no lease. It is the last message.
+    Stopped,
+    /// A standby's response to [`Command::ConfirmLeader`], with its number.
+    LeaderConfirmed(u64),
 }
 
 /// A request to list or read a TaskManager's log files.

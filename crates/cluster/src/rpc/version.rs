@@ -62,6 +62,8 @@ impl Message for FromLeader {
             | Command::StorageShared(_)
             | Command::Survey
             | Command::ProbePeer(_)
+            | Command::GrantLease(_)
+            | Command::ConfirmLeader(_)
             | Command::KeepMasterSnapshot(..) => 13,
         }
     }
@@ -90,6 +92,9 @@ impl Message for FromTaskManager {
             | Self::SuspectEndpoints(_)
             | Self::EndpointsProbed(..)
             | Self::Unreachable(_)
+            | Self::RequestLease(_)
+            | Self::Stopped
+            | Self::LeaderConfirmed(_)
             | Self::MasterSnapshot(..) => 13,
         }
     }

@@ -1,7 +1,8 @@
 //! Resolves a materialized table's name to its shards through ZooKeeper: the catalog names the job, and the
 //! job's assignment names the TaskManagers. No JobManager is needed.
 //!
-//! Invariant: while ZooKeeper is unavailable, the last known location is used.
+//! Invariant: while ZooKeeper is unavailable, the last known location is used. A replaced shard reveals itself,
+//! because it has no lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -241,6 +242,10 @@ impl queryable::Directory for TableDirectory {
         self.find_preferring(table, &[], is_suspect)
     }
 
+    fn is_connected(&self) -> bool {
+        self.cluster.zookeeper().status().state == State::Connected
+    }
+
     fn find_preferring(
         &self,
         table: &TableName,
@@ -252,7 +257,7 @@ impl queryable::Directory for TableDirectory {
         if let Some(cached) = self.cache.lock().get_mut(&key) {
             let is_fresh =
                 cached.refreshed_at.elapsed() < if is_suspect { SUSPECT_CACHE_TTL } else { CACHE_TTL };
-            if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
+            if is_fresh || !self.is_connected() {
                 return Ok(cached.location.clone());
             }
             // Mark the entry as fresh, so that other readers use the cached location during this lookup.

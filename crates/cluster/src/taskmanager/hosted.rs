@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::api::results;
@@ -31,6 +32,9 @@ use super::local_state::{self, LocalState};
 use crate::planner::JobPlan;
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::message::{OpenJob, TaskProgress};
+
+/// A job whose inventory takes this long loses its lease, because the leader eventually starts the job without it.
+const INVENTORY_LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An event that a hosted job sends to the main thread.
 pub(super) enum JobEvent {
@@ -65,6 +69,9 @@ pub(super) struct HostedJob {
     /// A copy of the job master's part of the latest checkpoint, for a new leader that cannot read it from
     /// storage.
     pub(super) master_snapshot: Option<Box<MasterSnapshot>>,
+    /// Since when an inventory has been outstanding.
+    pub(super) inventory_requested_at: Option<Instant>,
+    lease: Lease,
     executor: TaskExecutor,
     graph: Arc<JobGraph>,
     metrics: GraphMetrics,
@@ -79,7 +86,7 @@ pub(super) struct HostedJob {
 }
 
 impl HostedJob {
-    /// Plans the job and starts its executor.
+    /// Plans the job and starts its executor. It holds no lease until [`Self::begin_lease_term`].
     pub(super) fn open(
         open: OpenJob,
         instance: u64,
@@ -110,7 +117,7 @@ impl HostedJob {
             job: job.0,
             chain_id: open.chain_id.clone(),
             worker,
-            lease: Lease::permanent(),
+            lease: Lease::expired(),
             storage: Arc::new(storage),
             network,
             channel_capacity_bytes: config.channel_capacity_bytes,
@@ -134,6 +141,8 @@ impl HostedJob {
             instance,
             inventory_attempt: None,
             master_snapshot: None,
+            inventory_requested_at: None,
+            lease: Lease::expired(),
             executor,
             graph,
             metrics,
@@ -150,6 +159,20 @@ impl HostedJob {
         if open.checkpoint_directory == self.open.checkpoint_directory {
             self.expected_storage = expect_storage(open);
             self.open.storage_id.clone_from(&open.storage_id);
+        }
+    }
+
+    /// Derives a new lease for the job. The current tasks hold none until a job master adopts them.
+    pub(super) fn begin_lease_term(&mut self, process_lease: &Lease) {
+        self.lease.end();
+        self.lease = process_lease.derive();
+        self.executor.set_lease(self.lease.clone());
+    }
+
+    /// Ends the lease of the current tasks if their inventory is overdue.
+    pub(super) fn end_lease_if_unresponsive(&mut self, process_lease: &Lease) {
+        if self.inventory_requested_at.take_if(|at| at.elapsed() >= INVENTORY_LEASE_TIMEOUT).is_some() {
+            self.begin_lease_term(process_lease);
         }
     }
 
@@ -205,11 +228,12 @@ impl HostedJob {
     /// Requests the executor's list of tasks. This inventory reaches the main thread after the reports that
     /// it covers, and before later reports.
     pub(super) fn take_inventory(
-        &self,
+        &mut self,
         attempt: u64,
         request: u64,
         events: &Sender<impl From<JobEvent> + Send + 'static>,
     ) {
+        self.inventory_requested_at.get_or_insert_with(Instant::now);
         let job = self.open.job;
         let instance = self.instance;
         let events = events.clone();
@@ -234,8 +258,8 @@ impl HostedJob {
         let is_unchanged =
             self.idle_metrics_sent.as_mut().is_some_and(|is_sent| std::mem::replace(is_sent, true));
         // A source can lose its server, and find it again, while the job stays idle.
-        let has_outage = || self.metrics.iter().flatten().any(|task| task.has_source_outage());
-        let had_outage = self.reported_progress.iter().any(|task| task.source.outage.is_some());
+        let has_outage = || self.metrics.iter().flatten().any(|task| task.is_source_unconfirmed());
+        let had_outage = self.reported_progress.iter().any(|task| task.source.unconfirmed.is_some());
         if is_unchanged && !had_outage && !has_outage() {
             return None;
         }
@@ -268,6 +292,7 @@ impl HostedJob {
     /// Stops the tasks on a background thread, which sends [`JobEvent::Closed`]. Returns `false` if no thread
     /// could be spawned: the tasks were then stopped synchronously.
     pub(super) fn close(self, events: Sender<impl From<JobEvent> + Send + 'static>) -> bool {
+        self.lease.end();
         let Self { executor, open, local_copies, expected_storage, .. } = self;
         let close = move || {
             executor.close();

@@ -7,7 +7,8 @@
 //!
 //! - `link`: the state machine of the leader connection
 //! - `hosted`: one running job; `pending`: a job that is being planned or stopped
-//! - `main_thread`: the main thread, which executes the effects of `link` and relays commands and reports
+//! - `main_thread`: the main thread, which executes the effects of `link` and relays commands and reports, and
+//!   renews the [lease](crate::lease)
 //! - `watches`: ZooKeeper watches; `survey`: which JobManagers are reachable
 //! - `shutdown`: how long to wait for a drain; `local_state`: the directory for local recovery
 

@@ -269,6 +269,9 @@ impl Reader {
             settings.reset = self.source.reset_policy();
             let consumer = Consumer::start(settings, discover, move || waker.notify())
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
+            self.context
+                .metrics
+                .probe_source_with("a broker does not respond to fetches", consumer.wait_probe());
             self.consumer = Some(consumer);
         }
         self.consumer.as_ref().ok_or_else(|| OperatorError::fatal("the Kafka consumer has not been started"))

@@ -3,11 +3,12 @@
 //! Invariant: a change is applied to the mirror exactly when it is emitted.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_zookeeper::{SpawnedTask, ZooKeeper, spawn};
+use streamkeeper_zookeeper::{SpawnedTask, State, ZooKeeper, spawn};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{Receiver, channel};
 
@@ -53,6 +54,15 @@ impl ZNodeSubscription {
             waker: context.waker.clone(),
             notices: Notices::current(),
         };
+
+        // The client ends a connection whose server does not respond to its pings.
+        let status = watcher.zookeeper.watch_status();
+        context.metrics.probe_source_with("there is no connection to ZooKeeper", move || {
+            let is_open = status.has_changed().is_ok();
+            let is_connecting = matches!(status.borrow().state, State::Suspended | State::Lost);
+            if is_open && is_connecting { Duration::MAX } else { Duration::ZERO }
+        });
+
         let task = spawn(watcher.run()).map_err(OperatorError::recoverable)?;
         Ok(Self {
             source: source.clone(),

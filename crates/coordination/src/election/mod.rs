@@ -29,15 +29,18 @@
 //! - `task`: runs a candidate against ZooKeeper
 //! - `leader`: leader retrieval, for all processes
 //! - `leadership`: the leader's handle for fenced writes
+//! - `lease_stamp`: what renews the leases of TaskManagers
 
 mod core;
 mod documents;
 mod leader;
 mod leadership;
+mod lease_stamp;
 #[cfg(test)]
 mod simulation;
 mod task;
 
 pub use documents::{CandidateInfo, LeaderDocument};
 pub use leadership::Leadership;
+pub use lease_stamp::LeaseStamp;
 pub use task::{Election, ElectionEvent, ElectionState};

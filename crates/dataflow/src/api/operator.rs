@@ -88,7 +88,7 @@ pub struct OperatorContext {
     pub lineage: String,
     /// The token by which an external system can reject this attempt once it has been replaced.
     pub token: FencingToken,
-    /// The lease of this process.
+    /// The task's lease, which is held only while the task cannot have been replaced.
     pub lease: Lease,
     /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,

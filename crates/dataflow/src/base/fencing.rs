@@ -1,10 +1,10 @@
-//! What keeps a replaced task from doing harm: its fencing token, and the lease of its process.
+//! What keeps a replaced task from doing harm: its fencing token, and its lease.
 //!
 //! A task that the cluster has replaced can still run, for example after its host was frozen or cut off. Two things
 //! stop it:
 //!
 //! - The external system compares [tokens](FencingToken), and rejects the older one. This is exact.
-//! - The process holds a [`Lease`] only while no task of it can have been replaced. A read that checks the lease
+//! - A task holds its [`Lease`] only while it cannot have been replaced. A read that checks the lease
 //!   *afterwards* is exact. A write that checks it *before* is not, because the process can freeze in between.
 
 use std::sync::Arc;
@@ -75,31 +75,118 @@ impl FencingToken {
     }
 }
 
-/// The time until which no task of this process can have been replaced. Clones share it.
+/// Says whether a task can have been replaced. Clones share it.
+///
+/// A TaskManager renews one lease. Those of its jobs and their tasks are [derived](Self::derive) from it, and can end
+/// sooner. A replaced task never holds its lease again, so a wait for the lease must observe cancellation.
 #[derive(Debug, Clone)]
-pub struct Lease(Option<Arc<Mutex<Instant>>>);
+pub struct Lease(Arc<Mutex<LeaseState>>);
+
+#[derive(Debug)]
+enum LeaseState {
+    Permanent,
+    Until(Instant),
+    /// Held while the parent is held.
+    Derived {
+        parent: Lease,
+        is_paused: bool,
+    },
+    Ended,
+}
 
 impl Lease {
+    fn new(state: LeaseState) -> Self {
+        Self(Arc::new(Mutex::new(state)))
+    }
+
     /// The lease of a process that nothing replaces, such as a local run.
     pub fn permanent() -> Self {
-        Self(None)
+        Self::new(LeaseState::Permanent)
     }
 
     /// A lease that is not held until it is renewed.
     pub fn expired() -> Self {
-        Self(Some(Arc::new(Mutex::new(monotonic::now()))))
+        Self::new(LeaseState::Until(monotonic::now()))
+    }
+
+    /// A lease that is held while this one is, until it is ended.
+    #[must_use]
+    pub fn derive(&self) -> Self {
+        Self::new(LeaseState::Derived { parent: self.clone(), is_paused: false })
     }
 
     /// Whether the lease is held now.
     pub fn is_held(&self) -> bool {
-        self.0.as_ref().is_none_or(|expires_at| monotonic::now() < *expires_at.lock())
+        match &*self.0.lock() {
+            LeaseState::Permanent => true,
+            LeaseState::Until(expires_at) => monotonic::now() < *expires_at,
+            LeaseState::Derived { parent, .. } => parent.is_held(),
+            LeaseState::Ended => false,
+        }
     }
 
-    /// Extends the lease. An earlier time has no effect.
+    /// Whether the task's state is the latest. Unlike [`Self::is_held`], this is false while the task is paused after
+    /// a rescale barrier: it writes nothing then, so its successor starts without waiting for it.
+    pub fn covers_reads(&self) -> bool {
+        let is_paused = matches!(*self.0.lock(), LeaseState::Derived { is_paused: true, .. });
+        !is_paused && self.is_held()
+    }
+
+    /// Extends a lease that was created as [expired](Self::expired). An earlier time has no effect.
     pub fn renew_until(&self, time: Instant) {
-        if let Some(expires_at) = &self.0 {
-            let mut expires_at = expires_at.lock();
+        if let LeaseState::Until(expires_at) = &mut *self.0.lock() {
             *expires_at = time.max(*expires_at);
         }
+    }
+
+    /// Ends the lease for good.
+    pub fn end(&self) {
+        *self.0.lock() = LeaseState::Ended;
+    }
+
+    /// Records whether the task of a derived lease is paused.
+    pub(crate) fn set_paused(&self, pauses: bool) {
+        if let LeaseState::Derived { is_paused, .. } = &mut *self.0.lock() {
+            *is_paused = pauses;
+        }
+    }
+
+    /// Derives this lease from another parent, and ends its pause. An ended lease stays ended.
+    pub(crate) fn move_to(&self, parent: &Self) {
+        let mut state = self.0.lock();
+        if matches!(*state, LeaseState::Derived { .. }) {
+            *state = LeaseState::Derived { parent: parent.clone(), is_paused: false };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn held_lease() -> Lease {
+        let lease = Lease::expired();
+        lease.renew_until(Instant::now() + Duration::from_secs(3600));
+        lease
+    }
+
+    #[test]
+    fn only_tasks_that_are_adopted_and_not_abandoned_hold_the_lease_of_a_new_term() {
+        let first_term = held_lease();
+        let [adopted, replaced, abandoned] = [(); 3].map(|()| first_term.derive());
+        abandoned.end();
+        assert!(adopted.is_held() && replaced.is_held() && !abandoned.is_held());
+
+        first_term.end();
+        first_term.renew_until(Instant::now() + Duration::from_secs(3600));
+        let second_term = held_lease();
+        adopted.move_to(&second_term);
+        abandoned.move_to(&second_term);
+        assert!(adopted.is_held() && !replaced.is_held() && !abandoned.is_held());
+
+        adopted.set_paused(true);
+        assert!(adopted.is_held() && !adopted.covers_reads());
     }
 }

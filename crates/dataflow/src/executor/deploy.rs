@@ -230,13 +230,17 @@ impl ExecutorLoop {
                 errors = shared_monitors.entry(id.vertex).or_insert(errors).clone();
             }
 
+            // The operators of a reused task retain its lease.
+            let lease = reused.as_ref().map_or_else(|| self.setup.lease.derive(), |task| task.lease.clone());
+            lease.move_to(&self.setup.lease);
+
             let setup = TaskSetup {
                 id,
                 parallelism: vertex.parallelism,
                 max_parallelism: graph.max_parallelism,
                 chain_id: self.setup.chain_id.clone(),
                 token: deployment.writer.token(id.attempt, deployment.oldest_attempt),
-                lease: self.setup.lease.clone(),
+                lease: lease.clone(),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),
@@ -273,7 +277,8 @@ impl ExecutorLoop {
             };
 
             let restored = deployment.restore.unwrap_or(0);
-            let mut hosted = HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
+            let mut hosted =
+                HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored, lease);
             hosted.fence = setup.pacing.fence;
             hosted.fence_stops = fence_stops;
             if (self.paused || graph.is_suspended) && vertex.is_source() {

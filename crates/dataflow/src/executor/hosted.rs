@@ -13,6 +13,7 @@ use super::cancellation::{AbandonedTask, CancellationConfig, abandon, has_ended}
 use super::order::{TaskInventory, TaskState};
 use super::reassign::intersection;
 use crate::api::source::Assignment;
+use crate::base::fencing::Lease;
 use crate::base::ids::{CheckpointId, TaskId};
 use crate::base::time::Timestamp;
 use crate::data::element::Barrier;
@@ -48,6 +49,7 @@ pub(super) struct HostedTask {
     pub(super) fence: Option<Position>,
     /// The operators of the task's region that have restored displaced rows.
     pub(super) fence_stops: Vec<Position>,
+    pub(super) lease: Lease,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
     /// The ids of assigned splits, keyed by the latest checkpoint triggered before the assignment.
@@ -75,6 +77,7 @@ impl HostedTask {
         key_groups: Range<u16>,
         mailbox: Arc<Mailbox>,
         restored: CheckpointId,
+        lease: Lease,
     ) -> Self {
         Self {
             id,
@@ -89,6 +92,7 @@ impl HostedTask {
             state: TaskState::Running,
             wants_split: false,
             progress: None,
+            lease,
             mailbox,
             thread: None,
             splits: BTreeMap::new(),
@@ -117,9 +121,32 @@ impl HostedTask {
         (intersection(&self.key_groups, key_groups), reusable_uids)
     }
 
+    /// Records that the task has paused after a rescale barrier.
+    pub(super) fn on_paused(&mut self, pause: BarrierPause) {
+        self.lease.set_paused(true);
+        self.barrier_pause = Some(pause);
+    }
+
+    /// Resumes a paused task that may have a successor. It holds no lease until it is adopted.
+    pub(super) fn resume_without_lease(&mut self) {
+        if self.barrier_pause.is_some() {
+            self.lease.move_to(&Lease::expired());
+        }
+        self.resume();
+    }
+
+    /// Continues the task under the job's current lease, unless it is cancelled.
+    pub(super) fn adopt(&mut self, job_lease: &Lease) {
+        if self.cancelled_at.is_none() {
+            self.lease.move_to(job_lease);
+        }
+        self.resume();
+    }
+
     /// Resumes the task if it is paused.
     pub(super) fn resume(&mut self) {
         if self.barrier_pause.take().is_some() {
+            self.lease.set_paused(false);
             self.send(Mail::Resume);
         }
     }
@@ -199,6 +226,9 @@ impl HostedTask {
         if has_ended(&thread, limits.timeout.map(|timeout| cancelled_at + timeout)) {
             return CancellationOutcome::Ended;
         }
+
+        // The master starts the successor of an abandoned task.
+        self.lease.end();
         let (job, task) = describe();
         let since = SystemTime::now().checked_sub(cancelled_at.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
         match abandon(AbandonedTask { job, task, since }, thread) {
@@ -231,7 +261,7 @@ mod tests {
     #[test]
     fn assigned_splits_are_tracked_until_a_completed_checkpoint_includes_them() {
         let id = TaskId { vertex: 0, subtask: 0, attempt: 0 };
-        let mut task = HostedTask::new(id, Vec::new(), 0..128, Arc::default(), 0);
+        let mut task = HostedTask::new(id, Vec::new(), 0..128, Arc::default(), 0, Lease::permanent());
         let split = |id: &str| Assignment::Split(Split { id: id.into(), payload: Vec::new(), watermark: 0 });
         let barrier = |checkpoint| Barrier {
             checkpoint,

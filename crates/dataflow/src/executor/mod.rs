@@ -94,7 +94,7 @@ pub struct ExecutorSetup {
     pub chain_id: String,
     /// The worker that this process runs as.
     pub worker: Worker,
-    /// The lease of this process.
+    /// The job's lease in this process, from which those of its tasks derive.
     pub lease: Lease,
     /// The checkpoint storage, which all processes of the job share.
     pub storage: Arc<CheckpointStorage>,
@@ -135,6 +135,7 @@ enum Event {
     Written(CheckpointId, Result<WrittenState, String>),
     Inventory(Box<dyn FnOnce(Inventory) + Send>),
     LeaderLost,
+    NewLease(Lease),
     Replan(ExecutionPlan),
     Pause(bool),
     Notice(Notice),
@@ -205,6 +206,11 @@ impl TaskExecutor {
     /// Reports the loss of the master, so that no task waits for a barrier that may never arrive.
     pub fn leader_lost(&self) {
         self.send(Event::LeaderLost);
+    }
+
+    /// Replaces the job's lease. Only tasks that are deployed or [adopted](Order::Adopt) from now on hold it.
+    pub fn set_lease(&self, lease: Lease) {
+        self.send(Event::NewLease(lease));
     }
 
     /// Switches to a new plan of the same job. Paused tasks wait for the next deployment, and all others are
@@ -338,6 +344,10 @@ impl ExecutorLoop {
             Event::Written(checkpoint, result) => self.on_written(checkpoint, result),
             Event::Inventory(callback) => callback(self.inventory()),
             Event::LeaderLost => self.interrupt(),
+            Event::NewLease(lease) => {
+                self.setup.lease = lease;
+                self.standbys.iter_mut().for_each(|standby| standby.has_outdated_lease = true);
+            }
             Event::Replan(plan) => self.replan(plan),
             Event::Pause(pause) => self.pause(pause),
             Event::Notice(notice) => self.report(Report::Notice(notice)),
@@ -405,6 +415,12 @@ impl ExecutorLoop {
                 let tasks = self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex));
                 tasks.for_each(HostedTask::resume);
             }
+            Order::Adopt(vertices) => {
+                self.standbys.retain(|standby| !standby.has_outdated_lease);
+                for task in self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex)) {
+                    task.adopt(&self.setup.lease);
+                }
+            }
             Order::Exit => self.tasks.values().for_each(|task| task.send(Mail::Exit)),
             Order::Standby(order) => self.serve_standby(&order),
         }
@@ -454,7 +470,7 @@ impl ExecutorLoop {
                 task.send(Mail::Aborted(self.highest_checkpoint));
             }
         }
-        self.tasks.values_mut().for_each(HostedTask::resume);
+        self.tasks.values_mut().for_each(HostedTask::resume_without_lease);
     }
 
     fn replan(&mut self, plan: ExecutionPlan) {
@@ -552,7 +568,7 @@ impl ExecutorLoop {
                 hosted.unchanged_since.get_or_insert(checkpoint);
                 hosted.has_backlog = has_backlog;
                 if let Some(reusable_uids) = rescale_pause {
-                    hosted.barrier_pause = Some(BarrierPause { checkpoint, reusable_uids });
+                    hosted.on_paused(BarrierPause { checkpoint, reusable_uids });
                     if checkpoint <= closed {
                         // Resume at once, because the checkpoint was aborted meanwhile.
                         hosted.resume();

@@ -88,6 +88,9 @@ pub enum Order {
     Aborted(CheckpointId),
     /// Resume the tasks of these vertices that are paused after a rescale barrier.
     Resume(BTreeSet<VertexId>),
+    /// A new master keeps the tasks of these vertices that it has not cancelled. They resume if they are paused, and
+    /// hold the current [lease](crate::base::fencing::Lease).
+    Adopt(BTreeSet<VertexId>),
     /// Move each [fence](crate::graph::fence) one step, although no checkpoint has completed.
     AdvanceFences,
     /// A checkpoint is due, so operators must write their [backlogs](crate::spill::backlog).

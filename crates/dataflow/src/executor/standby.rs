@@ -12,6 +12,7 @@ use super::ExecutorLoop;
 use super::order::StandbyOrder;
 use crate::api::operator::OperatorContext;
 use crate::base::error::OperatorResult;
+use crate::base::fencing::Lease;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Clock;
 use crate::checkpoint::storage::CheckpointStorage;
@@ -28,6 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A standby shard of this process. Dropping it ends its thread, which frees the rows.
 pub(super) struct Standby {
     checkpoint: CheckpointId,
+    /// Whether the job's lease has been replaced since the shard was ordered, so that the shard holds none.
+    pub(super) has_outdated_lease: bool,
     _registration: Box<dyn Send>,
     _stop: mpsc::Sender<()>,
 }
@@ -41,6 +44,7 @@ struct StandbyRestore {
     attempt: u32,
     subtask: usize,
     chain_id: String,
+    lease: Lease,
     clock: Arc<dyn Clock>,
     memory: Arc<StateMemory>,
 }
@@ -67,6 +71,7 @@ impl ExecutorLoop {
                 attempt: order.attempt,
                 subtask,
                 chain_id: self.setup.chain_id.clone(),
+                lease: self.setup.lease.clone(),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
             };
@@ -78,6 +83,7 @@ impl ExecutorLoop {
             match thread.spawn(move || restore.run(&slot.restore, &stopped)) {
                 Ok(_) => self.standbys.push(Standby {
                     checkpoint: order.checkpoint,
+                    has_outdated_lease: false,
                     _registration: slot.registration,
                     _stop: stop,
                 }),
@@ -123,6 +129,7 @@ impl StandbyRestore {
             key_groups: groups,
             attempt: self.attempt,
             lineage: self.chain_id.clone(),
+            lease: self.lease.clone(),
             clock: self.clock.clone(),
             memory: self.memory.clone(),
             segments: restored.segments,

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::calls::{CallTracker, LongRunningCall};
 pub use super::counter::{Counter, Gauge};
 use super::hot_key::HotKeys;
+use super::source_confirmation::SourceConfirmation;
 use super::table_status::SourceStatus;
 use super::user_metrics::UserMetrics;
 use crate::base::time::MIN_WATERMARK;
@@ -130,6 +131,7 @@ pub struct TaskMetrics {
     /// The user-defined metrics.
     pub own: UserMetrics,
     pub(super) source_status: Mutex<SourceStatus>,
+    pub(super) source_confirmation: SourceConfirmation,
     chained: Vec<Arc<ChainedMetrics>>,
 }
 
@@ -151,6 +153,7 @@ impl Default for TaskMetrics {
             keys: HotKeys::default(),
             own: UserMetrics::default(),
             source_status: Mutex::default(),
+            source_confirmation: SourceConfirmation::default(),
             chained: Vec::new(),
         }
     }

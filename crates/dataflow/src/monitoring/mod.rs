@@ -11,6 +11,7 @@ pub(crate) mod idle_time;
 pub mod metrics;
 pub mod process;
 pub mod resource_usage;
+mod source_confirmation;
 pub mod stall;
 pub mod table_status;
 pub mod user_metrics;

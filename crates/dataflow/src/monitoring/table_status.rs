@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +66,8 @@ pub struct SourceStatus {
     pub defers_checkpoint: bool,
     /// Why the source cannot reach its server, while it retries.
     pub outage: Option<String>,
+    /// Why the source has not confirmed that it is current: its outage, or else what it has been waiting for.
+    pub unconfirmed: Option<String>,
 }
 
 impl SourceStatus {
@@ -76,6 +79,7 @@ impl SourceStatus {
             merged.blocks_checkpoints |= status.blocks_checkpoints;
             merged.defers_checkpoint |= status.defers_checkpoint;
             merged.outage = merged.outage.or(status.outage);
+            merged.unconfirmed = merged.unconfirmed.or(status.unconfirmed);
         }
         merged
     }
@@ -89,7 +93,10 @@ impl SourceStatus {
 impl TaskMetrics {
     /// The status that the task's source has published last.
     pub fn source_status(&self) -> SourceStatus {
-        self.source_status.lock().clone()
+        let mut status = self.source_status.lock().clone();
+        let overdue = || self.source_confirmation.overdue(Instant::now()).map(str::to_owned);
+        status.unconfirmed = status.outage.clone().or_else(overdue);
+        status
     }
 
     /// Publishes that the task's source lets no further barrier pass.

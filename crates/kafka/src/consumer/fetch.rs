@@ -119,6 +119,7 @@ impl Shared {
     fn invalidate_leader(&self, broker: i32, error: Error) {
         let mut state = self.state.lock();
         state.active_fetchers.remove(&broker);
+        state.fetches_sent_at.remove(&broker);
         state.last_error = Some(error);
         let positions = state.partitions.values_mut().filter(|position| position.leader == Some(broker));
         positions.for_each(Position::invalidate_leader);
@@ -174,6 +175,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
                 state.active_fetchers.remove(&broker);
                 return Ok(());
             }
+            state.fetches_sent_at.insert(broker, Instant::now());
             requested
         };
 
@@ -181,6 +183,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         let requested_at = Instant::now();
         connection.send(messages::fetch(&requested, &limits, by_id))?;
         let Response { version, body } = connection.receive_into(buffer)?;
+        shared.state.lock().fetches_sent_at.remove(&broker);
         let results = messages::decode_fetch(version, &body, &requested, &limits)?;
 
         // Deliver the records even after an error, because their positions have advanced.

@@ -115,6 +115,8 @@ struct State {
     addresses: BTreeMap<i32, String>,
     /// The brokers that have a fetcher thread.
     active_fetchers: BTreeSet<i32>,
+    /// When each broker's outstanding fetch was sent.
+    fetches_sent_at: BTreeMap<i32, Instant>,
     offsets_to_commit: Vec<(TopicPartition, CommittedOffset)>,
     /// A counter that advances for each partition in a fetch response. It orders partitions by when they were
     /// last served.
@@ -296,6 +298,21 @@ impl Consumer {
     /// Whether any partition has not been fetched since it was assigned, or since its leader was lost.
     pub fn has_unavailable_partitions(&self) -> bool {
         self.shared.state.lock().partitions.values().any(|position| position.unavailable_since.is_some())
+    }
+
+    /// Returns a function that measures the longest current wait: for a partition's leader, or for an overdue fetch
+    /// response. The function returns zero once the consumer is dropped.
+    pub fn wait_probe(&self) -> impl Fn() -> Duration + Send + Sync + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || {
+            let Some(shared) = shared.upgrade() else { return Duration::ZERO };
+            let state = shared.state.lock();
+            let overdue =
+                |sent_at: &Instant| sent_at.elapsed().saturating_sub(shared.settings.fetch_max_wait);
+            let fetches = state.fetches_sent_at.values().map(overdue);
+            let longest = state.partitions.values().map(Position::unavailable_time).chain(fetches).max();
+            longest.filter(|_| !state.closed).unwrap_or_default()
+        }
     }
 
     /// The partition's end offset, according to the last fetch.

@@ -528,7 +528,8 @@ impl Session {
 
         let selects_database = tag == "USE" && !lexer::tokens(text).any(|token| token.is("modules"));
         self.sync_settings_from_engine(selects_database)?;
-        notice.iter().chain(&output.notes).try_for_each(|note| wire.put_notice(note))?;
+        let stale_reads = self.engine.session().stale_reads().take();
+        notice.iter().chain(&output.notes).chain(&stale_reads).try_for_each(|note| wire.put_notice(note))?;
         Ok(ExecuteOutcome::Complete(tag))
     }
 

@@ -54,6 +54,7 @@ impl Session {
         Ok(found.map(|batches| {
             let mut rows = Rows::from_batches(read.fields().to_vec(), batches);
             rows.notices.extend(stale_notice.clone());
+            rows.notices.extend(self.engine.session().stale_reads().take());
             rows
         }))
     }

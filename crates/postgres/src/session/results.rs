@@ -154,6 +154,7 @@ impl Session {
 
         let mut rows = Rows::from_producer(fields, producer);
         rows.notices = warnings;
+        rows.stale_reads = Some(self.engine.session().stale_reads());
         Ok(rows)
     }
 

@@ -33,6 +33,7 @@ mod snapshot;
 mod source;
 mod source_copy;
 mod spilled_version;
+mod stale_reads;
 mod subscription;
 mod summary;
 mod writer;
@@ -51,6 +52,7 @@ pub use self::resumable::ResumableSubscriber;
 pub use self::snapshot::QuerySnapshot;
 pub use self::source::{ReadMode, TableSource};
 pub use self::source_copy::{SourceCopies, SourceCopy};
+pub use self::stale_reads::StaleReads;
 pub use self::subscription::Subscription;
 pub use self::writer::ShardWriter;
 

@@ -1,7 +1,7 @@
 //! Reads all shards of a materialized table as one table, wherever they run and while they move.
 //!
 //! Invariants: all rows of a scan come from the same checkpoint. A failure before the first row is retried; a
-//! later one fails the scan.
+//! later one fails the scan. Rows of a shard without a lease come with a notice.
 
 mod indexed;
 
@@ -12,16 +12,17 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::batch::Batch;
 use streamkeeper_dataflow::data::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::CodedError;
 use streamkeeper_diagnostics::sql_state::SqlState;
+use streamkeeper_diagnostics::{CodedError, WarningKind};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_queryable::versions::{Provenance, ShardDetails, TableVersion};
 use streamkeeper_queryable::{
     ExpectedSchema, OpenShardResponse, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
-    TableLocation, TableName, directory,
+    TableLocation, TableName, UNLEASED_REASON, directory,
 };
 use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
 use streamkeeper_sql_expr::gather::take_rows;
@@ -31,10 +32,17 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::BATCH_ROWS;
 use super::plain::{LocalTable, Uncommitted};
 use super::snapshot::QuerySnapshot;
+use super::stale_reads::StaleReads;
 use crate::keys::{GroupTable, hash_columns};
 
 /// How long a reader waits for a table whose job is starting, restoring or moving.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a reader waits for a shard's lease if it cannot look for a successor. It outlasts an election in ZooKeeper.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a reader looks for the successor of a shard without a lease, before it accepts the shard's rows as stale.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay between retries. The first retry is immediate.
 const BACKOFF: Backoff = Backoff::from_millis(1, 100);
@@ -58,6 +66,7 @@ pub struct Reader {
     /// The changes of the reader's transaction, and the positions of the columns to emit. If it is set, the
     /// reader requests all columns.
     uncommitted: Option<(Uncommitted, Vec<usize>)>,
+    stale_reads: StaleReads,
 }
 
 /// The responses, one per shard.
@@ -76,6 +85,11 @@ fn check_version(chosen: Option<&TableVersion>, head: &ShardHeader) -> Result<()
     Ok(())
 }
 
+/// Whether this process can learn that a table has moved.
+fn can_relocate() -> bool {
+    directory().is_ok_and(|directory| directory.is_connected())
+}
+
 impl Reader {
     /// Creates a reader for the columns at these positions.
     pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
@@ -90,6 +104,7 @@ impl Reader {
             replacements: Arc::default(),
             local: None,
             uncommitted: None,
+            stale_reads: StaleReads::default(),
         }
     }
 
@@ -103,6 +118,12 @@ impl Reader {
     #[must_use]
     pub fn preferring(self, replacements: Arc<[String]>) -> Self {
         Self { replacements, ..self }
+    }
+
+    /// Makes the reader add its notices of stale rows to `stale_reads`, besides raising them for its job.
+    #[must_use]
+    pub fn reporting_to(self, stale_reads: StaleReads) -> Self {
+        Self { stale_reads, ..self }
     }
 
     /// Makes scans and lookups see the changes of a transaction.
@@ -218,6 +239,28 @@ impl Reader {
         )
     }
 
+    /// Reports that the reader's rows may be outdated.
+    pub(super) fn report_stale(&self, text: String) {
+        notice::warn(WarningKind::Retry, &text);
+        self.stale_reads.add(text);
+    }
+
+    /// Decides whether a read that began at `started_at` may use the rows of a response.
+    fn accept_header(
+        &self,
+        chosen: Option<&TableVersion>,
+        head: &ShardHeader,
+        started_at: Instant,
+    ) -> Result<(), ShardError> {
+        if head.is_unleased {
+            if started_at.elapsed() < SUCCESSOR_TIMEOUT && can_relocate() {
+                return Err(ShardError::unleased());
+            }
+            self.report_stale(format!("materialized table `{}` is stale: {UNLEASED_REASON}", self.name));
+        }
+        check_version(chosen, head)
+    }
+
     /// Runs a request against the table, retrying transient errors with backoff.
     fn with_retries<T>(
         &self,
@@ -229,7 +272,12 @@ impl Reader {
         let mut backoff = BACKOFF;
         loop {
             match self.locate(!pause.is_zero()).and_then(|location| work(&location)) {
-                Err(ShardError::Passing(_))
+                Err(error @ ShardError::Unleased(_))
+                    if started_at.elapsed() >= LEASE_TIMEOUT && !can_relocate() =>
+                {
+                    return Err(error);
+                }
+                Err(ShardError::Passing(_) | ShardError::Unleased(_))
                     if started_at.elapsed() < UNAVAILABLE_TIMEOUT && should_continue() =>
                 {
                     std::thread::sleep(pause)
@@ -255,6 +303,7 @@ impl Reader {
         let keys = distinct_keys(RecordBatch::try_new(self.keys.clone(), keys)?)?;
         let version = self.chosen_version(should_continue)?;
 
+        let started_at = Instant::now();
         let found = self.with_retries(should_continue, |location| {
             let mut responses = Vec::new();
             for (shard, keys) in partition_by_shard(location, &keys)?.into_iter().enumerate() {
@@ -265,7 +314,7 @@ impl Reader {
 
             let mut found = Vec::new();
             for mut response in responses {
-                check_version(version.as_ref(), &location.head(&mut *response)?)?;
+                self.accept_header(version.as_ref(), &location.head(&mut *response)?, started_at)?;
                 response.read(&mut |chunk| {
                     if let ShardChunk::Rows(rows) = chunk {
                         found.push(rows);
@@ -294,9 +343,10 @@ impl Reader {
         location: &TableLocation,
         query: &ShardQuery,
         version: Option<&TableVersion>,
+        started_at: Instant,
     ) -> Result<Vec<OpenShardResponse>, ShardError> {
         let responses = location.ask_all_at(&self.expected_schema, query, version)?;
-        responses.iter().try_for_each(|(head, _)| check_version(version, head))?;
+        responses.iter().try_for_each(|(head, _)| self.accept_header(version, head, started_at))?;
         match responses.iter().all(|(head, _)| head.version == responses[0].0.version) {
             true => Ok(responses),
             // Retry: lagging shards learn of the checkpoint from the next request.
@@ -311,8 +361,10 @@ impl Reader {
         each: &(dyn Fn(RecordBatch) -> bool + Sync),
     ) -> OperatorResult<()> {
         let version = self.chosen_version(should_continue)?;
+        let started_at = Instant::now();
         let responses = self.with_retries(should_continue, |location| {
-            let responses = self.ask_at_one_version(location, &ShardQuery::All, version.as_ref())?;
+            let responses =
+                self.ask_at_one_version(location, &ShardQuery::All, version.as_ref(), started_at)?;
             Ok(responses.into_iter().map(|(_, response)| response).collect())
         });
 

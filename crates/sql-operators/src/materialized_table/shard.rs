@@ -17,6 +17,7 @@ use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch};
 use arrow::compute::interleave;
 use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::graph::serving::JobProgress;
 use streamkeeper_dataflow::transport::channel::Signal;
@@ -136,6 +137,7 @@ pub(super) struct Shard {
     key: Vec<usize>,
     chain_id: String,
     attempt: u32,
+    lease: Lease,
     parallelism: usize,
     max_parallelism: u16,
     /// A turnstile that a thread holds while it waits for the state lock, so that a busy writer and the
@@ -168,6 +170,7 @@ impl Shard {
             key: shape.kept_by(),
             chain_id: context.lineage.clone(),
             attempt: context.attempt,
+            lease: context.lease.clone(),
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,
             turnstile: Mutex::default(),
@@ -260,10 +263,16 @@ impl Shard {
         Provenance { version: self.version(barrier), inputs }
     }
 
+    /// Whether a successor may have newer rows. To cover a version, it must be called after that version was chosen.
+    pub(super) fn is_unleased(&self) -> bool {
+        !self.lease.covers_reads()
+    }
+
     fn header(&self, state: &ShardState, barrier: &Barrier) -> ShardHeader {
+        let is_unleased = self.is_unleased();
         // While the job is idle, its latest checkpoint is current however old it is.
         let age = match self.progress() {
-            (JobProgress { is_idle: true, .. }, _) => Duration::ZERO,
+            (JobProgress { is_idle: true, .. }, _) if !is_unleased => Duration::ZERO,
             (_, idle_until) => {
                 idle_until.map_or(barrier.received_at, |until| until.max(barrier.received_at)).elapsed()
             }
@@ -276,6 +285,7 @@ impl Shard {
             bytes: state.rows.total_bytes(),
             age_ms: age.as_millis() as u64,
             is_final: barrier.is_final,
+            is_unleased,
         }
     }
 

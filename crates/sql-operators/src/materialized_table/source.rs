@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::notice::{self, Notices};
+use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::base::time::Timestamp;
+use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
 use streamkeeper_dataflow::transport::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_queryable::versions::{InputVersions, Provenance, ShardDetails, TableVersion};
 use streamkeeper_queryable::{ShardChunk, ShardError, TableLocation};
 use streamkeeper_sql_expr::expr::ExprRef;
@@ -88,6 +88,7 @@ impl Source<RecordBatch> for TableSource {
         Ok(Box::new(TableReader {
             source: self.clone(),
             task: context.waker.clone(),
+            metrics: context.metrics.clone(),
             active_read: None,
             position: Position::Start,
         }))
@@ -113,6 +114,7 @@ enum Message {
 struct BatchSender {
     sender: SyncSender<Message>,
     task_waker: TaskWaker,
+    metrics: Arc<TaskMetrics>,
     is_stopped: Arc<AtomicBool>,
 }
 
@@ -192,6 +194,7 @@ impl BatchSender {
             self.send_empty_version(reader, &snapshot_end);
         }
 
+        let mut reported_error = None;
         while self.should_continue() {
             let named_version = subscriber.map(|_| start.clone().unwrap_or(EMPTY_VERSION));
             let (location, responses) =
@@ -199,20 +202,20 @@ impl BatchSender {
                     Ok(found) => found,
                     Err(error @ ShardError::Unfit(_)) => return Err(reader.to_operator_error(&error)),
                     Err(error) => {
-                        if self.should_continue() {
-                            notice::warn(
-                                WarningKind::Retry,
-                                format_args!(
-                                    "{}. The job waits until the table is available",
-                                    reader.to_operator_error(&error)
-                                ),
-                            );
+                        if self.should_continue() && reported_error.as_ref() != Some(&error) {
+                            reader.report_stale(format!(
+                                "{}. The job waits until the table is available",
+                                reader.to_operator_error(&error)
+                            ));
+                            reported_error = Some(error);
                         }
                         self.send(Message::Unavailable);
                         std::thread::sleep(RETRY_DELAY);
                         continue;
                     }
                 };
+            reported_error = None;
+            self.metrics.confirm_source();
             if let Some((subscriber, start)) = subscriber.zip(start.take())
                 && !all_serve(&responses, &start)
             {
@@ -228,6 +231,7 @@ impl BatchSender {
             } else if let Err(error) = self.read_changes(reader, &location, responses, &snapshot_end) {
                 tracing::info!("{}; reading it again", reader.to_operator_error(&error));
             }
+            self.metrics.await_source_confirmation("an input table cannot be read");
         }
         Ok(())
     }
@@ -313,6 +317,7 @@ impl Drop for ActiveRead {
 struct TableReader {
     source: TableSource,
     task: Arc<Signal>,
+    metrics: Arc<TaskMetrics>,
     active_read: Option<ActiveRead>,
     position: Position,
 }
@@ -340,8 +345,12 @@ impl SourceReader<RecordBatch> for TableReader {
 
         let (sender, receiver) = sync_channel(MAX_QUEUED_BATCHES);
         let is_stopped = Arc::<AtomicBool>::default();
-        let batch_sender =
-            BatchSender { sender, task_waker: TaskWaker(self.task.clone()), is_stopped: is_stopped.clone() };
+        let batch_sender = BatchSender {
+            sender,
+            task_waker: TaskWaker(self.task.clone()),
+            metrics: self.metrics.clone(),
+            is_stopped: is_stopped.clone(),
+        };
         let source = self.source.clone();
         let notices = Notices::current();
         let read = move || {

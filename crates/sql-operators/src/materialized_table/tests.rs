@@ -7,9 +7,13 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use parking_lot::{Mutex, MutexGuard};
 use proptest::prelude::*;
+use streamkeeper_dataflow::api::operator::OperatorContext;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_queryable::versions::TableVersion;
-use streamkeeper_queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
+use streamkeeper_queryable::{
+    Request, Shard as _, ShardChunk, ShardError, ShardQuery, ShardResponse, served,
+};
 use streamkeeper_sql_expr::shape::Shape;
 use streamkeeper_sql_expr::spec::SortKey;
 use streamkeeper_types::predicate::Predicate;
@@ -17,6 +21,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, marker_batch};
 use super::reader::expand_counts;
+use super::shard::{Committer, Shard, ShardHandle, ShardState};
 use super::{FirstRows, IndexRead, ShardWriter, TableChangelogOperator};
 use crate::harness::{Harness, batch, rows};
 
@@ -288,6 +293,33 @@ proptest! {
     fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, memory_limit in prop::sample::select(vec![usize::MAX, 1])) {
         let _chain_id = lock_harness_chain_id();
         check_against_model(&steps, has_key, memory_limit);
+    }
+}
+
+#[test]
+fn shard_without_a_lease_marks_or_rejects_every_kind_of_read() {
+    let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
+    let shape = Shape { columns, key: vec![0] };
+    let key = batch(&shape.columns[..1], false, &["1"]).unwrap();
+    let reads =
+        [ShardQuery::Status, ShardQuery::Keys(key), ShardQuery::All, index_query(&shape), ShardQuery::Follow];
+
+    for committer in [None, Some(Committer::Checkpoint(Arc::default()))] {
+        for question in &reads {
+            let context =
+                OperatorContext { lease: Lease::permanent(), ..OperatorContext::detached("table", 0, 1) };
+            let mut state = ShardState::open(&shape, &context).unwrap();
+            state.publish(1).unwrap();
+            let shard = ShardHandle(Arc::new(Shard::new(&shape, state, committer.clone(), &context)));
+            let request = Request { wanted: &shape.wanted(&[0, 1]), seen: None, question: question.clone() };
+            let is_unleased = || shard.ask(&request)?.head().map(|head| head.is_unleased);
+            assert_eq!(is_unleased(), Ok(false), "{question:?}");
+
+            context.lease.end();
+            let requires_lease = committer.is_some() || matches!(question, ShardQuery::Follow);
+            let expected = if requires_lease { Err(ShardError::unleased()) } else { Ok(true) };
+            assert_eq!(is_unleased(), expected, "{question:?}");
+        }
     }
 }
 

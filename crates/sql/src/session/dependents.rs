@@ -12,6 +12,7 @@ use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::{Limit, WarningKind};
 use streamkeeper_queryable::TableName;
 use streamkeeper_sql_expr::expr::EvalContext;
+use streamkeeper_sql_operators::materialized_table::StaleReads;
 use streamkeeper_sql_parser::error::SqlError;
 use streamkeeper_sql_parser::parser::{Drop, DropKind, Statement, parse_script};
 use streamkeeper_sql_parser::planning::bounded;
@@ -92,6 +93,11 @@ impl Session {
         for notice in tables.iter().filter_map(|table| self.catalog.stale_notice(table)) {
             self.planner_warnings.add(WarningKind::Retry, notice);
         }
+    }
+
+    /// The notices of the session's running reads whose rows may be outdated. Planning cannot foresee them.
+    pub fn stale_reads(&self) -> StaleReads {
+        self.plain.rows.stale_reads.clone()
     }
 
     /// Executes DROP of an object in the catalog.

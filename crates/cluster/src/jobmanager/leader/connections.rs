@@ -1,4 +1,4 @@
-//! The leader's RPC connections to TaskManagers.
+//! The leader's RPC connections to TaskManagers and standbys.
 //!
 //! Invariant: nothing is sent on a connection until its TaskManager has registered, and all job masters that
 //! may have used an earlier connection have been replaced. So a command never arrives after an earlier one
@@ -12,10 +12,15 @@ use streamkeeper_dataflow::base::ids::WorkerId;
 use crate::rpc::connection::Connection;
 use crate::rpc::message::{Command, FromLeader};
 
-/// The TaskManager connections of one leader epoch.
+/// Maximum number of connected standbys. Any others detect a dead leader only by its session timeout.
+pub(super) const MAX_STANDBYS: usize = 64;
+
+/// The connections of one leader epoch.
 pub(crate) struct Connections {
     epoch: u64,
     open: Mutex<BTreeMap<WorkerId, OpenConnection>>,
+    /// The standbys that watch this leader.
+    standbys: Mutex<Vec<Connection>>,
 }
 
 struct OpenConnection {
@@ -27,7 +32,7 @@ struct OpenConnection {
 
 impl Connections {
     pub(crate) fn new(epoch: u64) -> Self {
-        Self { epoch, open: Mutex::default() }
+        Self { epoch, open: Mutex::default(), standbys: Mutex::default() }
     }
 
     /// Adds a connection and closes the previous one. No command is sent until [`Self::admit`].
@@ -70,6 +75,21 @@ impl Connections {
         true
     }
 
+    /// Adds the connection of a standby.
+    pub(crate) fn insert_standby(&self, connection: Connection) {
+        let mut standbys = self.standbys.lock();
+        if standbys.len() >= MAX_STANDBYS {
+            standbys.remove(0);
+        }
+        standbys.push(connection);
+    }
+
+    /// Sends a command to all standbys, and drops the connections that have ended.
+    pub(crate) fn send_to_standbys(&self, command: Command) {
+        let message = FromLeader { epoch: self.epoch, command };
+        self.standbys.lock().retain(|standby| standby.try_send(&message));
+    }
+
     /// Breaks all connections, to simulate a network failure.
     pub(crate) fn break_all(&self) {
         self.open.lock().values().for_each(|open| open.connection.close());
@@ -77,6 +97,7 @@ impl Connections {
 
     /// Closes and removes all connections.
     pub(crate) fn close(&self) {
+        self.standbys.lock().clear();
         for open in std::mem::take(&mut *self.open.lock()).into_values() {
             open.connection.close();
         }

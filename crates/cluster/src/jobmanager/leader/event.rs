@@ -44,6 +44,8 @@ pub(crate) enum Event {
     ConnectedToLeader(u64, String, Stream),
     /// This standby's connection to the leader has broken.
     WatchBroken(u64, String),
+    /// The leader asks whether this standby follows it. The second number identifies the request.
+    ConfirmLeader(u64, u64),
     /// The leader's process is dead.
     LeaderDead(u64),
     /// An event for the dispatcher of this epoch.

@@ -15,7 +15,7 @@ use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_diagnostics::warn;
 
-use super::connections::Connections;
+use super::connections::{Connections, MAX_STANDBYS};
 use super::depose::DeposePolicy;
 use super::dispatcher;
 use super::event::{Event, LeaderEpoch};
@@ -28,14 +28,12 @@ use super::state::Leader;
 use super::store::LeaderStore;
 use super::watches::JobManagerWatches;
 use crate::checkpoint_directories::CheckpointDirectories;
+use crate::lease::{GrantorEvent, LeaseGrantor};
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, PeerRole};
 use crate::rpc::stream::{RpcTls, Stream};
-
-/// Maximum number of connected standbys. Any others detect a dead leader only by its session timeout.
-const MAX_STANDBYS: usize = 64;
 
 /// The settings and services of the main thread.
 pub(crate) struct MainThreadOptions {
@@ -73,8 +71,6 @@ pub(crate) struct MainThread {
     task_managers: Option<Arc<TaskManagers>>,
     jobs: Option<Arc<JobsView>>,
     drains: Option<Arc<Drains>>,
-    /// Standbys that watch this leader.
-    standbys: Vec<Connection>,
     /// The counter that numbers TaskManager connections.
     connection_counter: u64,
 }
@@ -110,7 +106,6 @@ impl MainThread {
             task_managers: None,
             jobs: None,
             drains: None,
-            standbys: Vec::new(),
             connection_counter: 0,
         }
     }
@@ -187,6 +182,7 @@ impl MainThread {
                 self.standby.on_connected(epoch, address, stream);
             }
             Event::WatchBroken(epoch, address) => self.standby.on_disconnected(epoch, address),
+            Event::ConfirmLeader(epoch, request) => self.standby.confirm_leader(epoch, request),
             Event::LeaderDead(epoch) => self.on_leader_connection_refused(epoch),
 
             Event::Dispatcher(epoch, event) if self.leader_for_epoch(epoch).is_some() => return event,
@@ -334,9 +330,11 @@ impl MainThread {
 
         self.standby.stop_monitoring();
         let epoch = store.epoch();
+        let mut slots = SlotManager::new(self.options.placement.clone());
+        slots.leases = LeaseGrantor::new(epoch, self.options.heartbeat.timeout, monotonic_ms());
         let context = LeaderContext {
             connections: Arc::new(Connections::new(epoch)),
-            slots: Arc::new(Mutex::new(SlotManager::new(self.options.placement.clone()))),
+            slots: Arc::new(Mutex::new(slots)),
             services: self.options.services.clone(),
             planner: self.planner.clone(),
             checkpoint_directory: self.options.checkpoint_directory.clone(),
@@ -368,7 +366,6 @@ impl MainThread {
     fn abandon_leadership(&mut self) {
         *self.leader_epoch.lock() = None;
         self.pending_leadership = None;
-        self.standbys.clear();
         if let Some(leader) = self.leader.take() {
             self.options.journal.set_epoch(0);
             leader.abandon();
@@ -419,17 +416,18 @@ impl MainThread {
                 }
             }
             PeerRole::Standby { id } => {
-                if self.standbys.len() >= MAX_STANDBYS {
-                    self.standbys.remove(0);
-                }
-                // A standby sends only heartbeats.
-                match Connection::open(
-                    stream,
-                    heartbeat_settings,
-                    &heartbeat,
-                    |_: connection::Event<FromTaskManager>| (),
-                ) {
-                    Ok(connection) => self.standbys.push(connection),
+                let events = self.events.clone();
+                let standby = id.clone();
+                let on_event = move |event: connection::Event<FromTaskManager>| {
+                    if let connection::Event::Message(FromTaskManager::LeaderConfirmed(requested_at)) = event
+                    {
+                        let confirmed =
+                            GrantorEvent::StandbyConfirmed { requested_at, standby: standby.clone() };
+                        drop(events.send(Event::Dispatcher(epoch, dispatcher::Event::Lease(confirmed))));
+                    }
+                };
+                match Connection::open(stream, heartbeat_settings, &heartbeat, on_event) {
+                    Ok(connection) => leader.add_standby(connection),
                     Err(error) => warn!(Retry, "cannot set up the connection of standby {id}: {error}"),
                 }
             }

@@ -75,14 +75,14 @@ impl Overview<'_> {
     }
 
     /// The views of the live jobs that are not running, have started a task within [`SETTLE_TIME_MS`], or have a source
-    /// without its server. Unlike the view of the cluster, it costs little while all jobs are well.
+    /// that is not confirmed as current. Unlike the view of the cluster, it costs little while all jobs are well.
     pub(crate) fn disturbed_jobs(&self) -> Vec<JobView> {
         let settled_ms = now_ms() - SETTLE_TIME_MS;
         let is_disturbed = |job: &ManagedJob| {
             let mut tasks = job.graph.executions.values();
             job.state() != JobState::Running
                 || job.graph.executions.is_empty()
-                || tasks.any(|task| task.source.outage.is_some() || task.has_started_after(settled_ms))
+                || tasks.any(|task| task.source.unconfirmed.is_some() || task.has_started_after(settled_ms))
         };
         let jobs = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.jobs());
         jobs.filter(|(_, job)| is_disturbed(job)).filter_map(|(id, _)| self.job(*id)).collect()

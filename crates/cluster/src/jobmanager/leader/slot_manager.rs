@@ -1,9 +1,9 @@
 //! The slot manager: a pure state machine that tracks available TaskManagers and reserved slots.
 //!
 //! Invariants: a TaskManager is declared lost once, when its connection has broken and it has not reconnected
-//! within [`RECONNECT_TIMEOUT_MS`], or sooner if its process is known to be dead. Its slots stay reserved until then,
-//! and slots are overcommitted only while two jobs swap slots. A leader that cannot reach ZooKeeper times out
-//! no TaskManager: it may itself be partitioned, and could not place tasks anyway.
+//! within [`RECONNECT_TIMEOUT_MS`] and its [lease](crate::lease) has expired, or sooner if its process is known to be
+//! dead. Its slots stay reserved until then, and slots are overcommitted only while two jobs swap slots. A leader that
+//! cannot reach ZooKeeper times out no TaskManager: it may itself be partitioned, and could not place tasks anyway.
 //!
 //! The job of a materialized table with parallelism 1 takes no slot. Such jobs are placed by the same rules in
 //! a second, larger pool: the *shared pool*.
@@ -34,6 +34,7 @@ pub(crate) use self::eligibility::DrainMode;
 pub(crate) use self::moves::{MovableJobs, PlannedMove};
 use self::path_health::PathHealth;
 pub(crate) use self::path_health::describe_unshared;
+use crate::lease::LeaseGrantor;
 
 /// How long a disconnected TaskManager may take to reconnect.
 pub(crate) const RECONNECT_TIMEOUT_MS: u64 = 3000;
@@ -82,6 +83,7 @@ pub(crate) struct SlotManager {
     pub(crate) blocklist: Blocklist,
     pub(crate) health: PathHealth,
     pub(crate) loads: Loads,
+    pub(crate) leases: LeaseGrantor,
 }
 
 impl SlotManager {
@@ -93,6 +95,7 @@ impl SlotManager {
     /// Removes the state of a lost TaskManager.
     pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
         self.leaving.remove(worker);
+        self.leases.remove(worker);
         self.blocklist.remove_worker(worker);
         self.health.remove_worker(worker);
     }
@@ -110,6 +113,7 @@ impl SlotManager {
 
     /// Starts a TaskManager's reconnect timeout.
     pub(crate) fn on_disconnected(&mut self, worker: &WorkerId, now: u64) {
+        self.leases.on_disconnected(worker);
         if let Some(member) = self.members.get_mut(worker) {
             member.lost_at.get_or_insert(now + RECONNECT_TIMEOUT_MS);
         }
@@ -121,10 +125,16 @@ impl SlotManager {
         is_disconnected && self.members.remove(worker).is_some()
     }
 
-    /// Removes and returns the TaskManagers whose reconnect timeout has expired.
+    /// When a disconnected TaskManager is lost. `None` while it is connected, or can still renew its lease.
+    fn loss_deadline(&self, member: &RegisteredTaskManager) -> Option<u64> {
+        Some(member.lost_at?.max(self.leases.expiry(&member.worker.id)?))
+    }
+
+    /// Removes and returns the TaskManagers whose reconnect timeout and lease have expired.
     pub(crate) fn remove_expired(&mut self, now: u64) -> Vec<WorkerId> {
-        let is_expired =
-            |member: &RegisteredTaskManager| !self.suspended && member.lost_at.is_some_and(|at| now >= at);
+        let is_expired = |member: &RegisteredTaskManager| {
+            !self.suspended && self.loss_deadline(member).is_some_and(|at| now >= at)
+        };
         let lost: Vec<_> =
             self.members.values().filter(|m| is_expired(m)).map(|m| m.worker.id.clone()).collect();
         for worker in &lost {
@@ -138,7 +148,7 @@ impl SlotManager {
         if self.suspended {
             return None;
         }
-        self.members.values().filter_map(|member| member.lost_at).min()
+        self.members.values().filter_map(|member| self.loss_deadline(member)).min()
     }
 
     /// Suspends the reconnect timeouts while ZooKeeper is unreachable.

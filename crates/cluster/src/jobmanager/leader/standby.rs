@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::event::Event;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::{FromLeader, FromTaskManager, Hello, PeerRole};
+use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, PeerRole};
 use crate::rpc::server::{ConnectError, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::PROTOCOL;
@@ -69,13 +69,29 @@ impl Standby {
         let events = self.events.clone();
         let leader_address = address.clone();
         let on_event = move |event: connection::Event<FromLeader>| {
-            if matches!(event, connection::Event::Closed(_)) {
-                let _ = events.send(Event::WatchBroken(epoch, leader_address.clone()));
-            }
+            let event = match event {
+                connection::Event::Closed(_) => Event::WatchBroken(epoch, leader_address.clone()),
+                connection::Event::Message(FromLeader {
+                    epoch,
+                    command: Command::ConfirmLeader(request),
+                }) => Event::ConfirmLeader(epoch, request),
+                connection::Event::Message(_) => return,
+            };
+            // The receiver is gone once the JobManager has stopped.
+            let _ = events.send(event);
         };
         match Connection::open(stream, self.heartbeat, &FromTaskManager::Heartbeat, on_event) {
             Ok(connection) => self.connection = Some(connection),
             Err(_) => self.connect_in_background(epoch, address),
+        }
+    }
+
+    /// Confirms to the leader of `epoch` that this JobManager neither leads nor knows a later leader.
+    pub(crate) fn confirm_leader(&self, epoch: u64, request: u64) {
+        if self.watched_epoch.load(Ordering::Acquire) == epoch
+            && let Some(connection) = &self.connection
+        {
+            connection.send(&FromTaskManager::LeaderConfirmed(request));
         }
     }
 

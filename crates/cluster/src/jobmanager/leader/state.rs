@@ -8,6 +8,7 @@ use std::time::Duration;
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::time::ClockReading;
 use streamkeeper_coordination::membership::TaskManagers;
+use streamkeeper_coordination::{Cluster, Result as CoordinationResult};
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::job::JobHandle;
@@ -16,6 +17,7 @@ use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::endpoints::is_reachable;
+use streamkeeper_zookeeper::{SpawnedTask, spawn};
 
 use super::dispatcher::{Dispatcher, Effect, Event};
 use super::io_executor::IoExecutor;
@@ -25,6 +27,7 @@ use super::job::start::StartedJob;
 use super::job_master::{LeaderContext, end, recover, start};
 use super::masters::{Masters, StartedMaster};
 use super::slot_manager::RECONNECT_TIMEOUT_MS;
+use crate::lease::GrantorEvent;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromTaskManager};
 use crate::rpc::server::refuses_connections;
@@ -38,6 +41,8 @@ pub(crate) struct Leader {
     /// The cleaner of each job. That of an ended job exists while it has work.
     cleaners: BTreeMap<JobId, Weak<BackgroundCleaner>>,
     io: IoExecutor,
+    /// The latest read of the lease stamp, which is aborted when this is dropped.
+    lease_stamp_read: Option<SpawnedTask>,
 }
 
 impl Leader {
@@ -53,6 +58,7 @@ impl Leader {
             masters: Masters::default(),
             cleaners: BTreeMap::new(),
             io: context.services.io_executor(),
+            lease_stamp_read: None,
             context,
         }
     }
@@ -89,6 +95,11 @@ impl Leader {
     /// Adds the connection of a TaskManager that has yet to register.
     pub(crate) fn add_connection(&self, worker: WorkerId, number: u64, connection: Connection) {
         self.context.connections.insert(worker, number, connection);
+    }
+
+    /// Adds the connection of a standby.
+    pub(crate) fn add_standby(&self, connection: Connection) {
+        self.context.connections.insert_standby(connection);
     }
 
     /// Translates an event on connection `number` into a dispatcher event.
@@ -133,6 +144,8 @@ impl Leader {
         match effect {
             Effect::Record(entry) => self.context.record(entry),
             Effect::Send(worker, command) => self.context.connections.send(&worker, command),
+            Effect::SendToStandbys(command) => self.context.connections.send_to_standbys(command),
+            Effect::ReadLeaseStamp { requested_at, revokes } => self.read_lease_stamp(requested_at, revokes),
             Effect::Admit(worker) => {
                 self.context.connections.admit(&worker);
                 for cleaner in self.cleaners.values().filter_map(Weak::upgrade) {
@@ -213,6 +226,29 @@ impl Leader {
         self.io.run(job, move || work(&context));
     }
 
+    /// Reads the lease stamp in the background.
+    fn read_lease_stamp(&mut self, requested_at: u64, revokes: bool) {
+        let Some((cluster, leader)) = self.context.store.membership() else { return };
+        let events = self.context.events.clone();
+        let epoch = self.epoch();
+        let read = async move {
+            let result = confirm_leadership(&cluster, &leader, requested_at, revokes).await;
+            let result = result.unwrap_or_else(|error| {
+                tracing::debug!("cannot confirm the leadership in ZooKeeper: {error}");
+                GrantorEvent::StampUnavailable
+            });
+            // The receiver is gone once the JobManager has stopped.
+            let _ = events.send(super::event::Event::Dispatcher(epoch, Event::Lease(result)));
+        };
+        match spawn(read) {
+            Ok(task) => self.lease_stamp_read = Some(task),
+            Err(error) => {
+                warn!(Retry, "cannot confirm the leadership in ZooKeeper: {error}");
+                self.context.notify_dispatcher(Event::Lease(GrantorEvent::StampUnavailable));
+            }
+        }
+    }
+
     /// Runs a storage probe on a separate thread. A probe that fails has no results.
     fn probe_storage(&self, probe: StorageProbe) {
         let directory = probe.directory.clone();
@@ -269,6 +305,22 @@ impl Leader {
             warn!(Speed, "cannot probe whether a TaskManager is dead: {error}");
         }
     }
+}
+
+/// Reads the lease stamp and the other JobManagers, after changing the stamp if `revokes` is set.
+async fn confirm_leadership(
+    cluster: &Cluster,
+    leader: &str,
+    requested_at: u64,
+    revokes: bool,
+) -> CoordinationResult<GrantorEvent> {
+    if revokes {
+        cluster.revoke_leases().await?;
+    }
+    let stamp = cluster.lease_stamp().await?;
+    let candidates = cluster.candidates().await?;
+    let standbys = candidates.into_iter().map(|candidate| candidate.id).filter(|id| id != leader).collect();
+    Ok(GrantorEvent::StampRead { requested_at, stamp, standbys })
 }
 
 fn send_to_master(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {

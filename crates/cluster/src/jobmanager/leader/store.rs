@@ -7,7 +7,7 @@ use std::future::Future;
 
 use streamkeeper_coordination::election::Leadership;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec, JobStore, JobUpdate};
-use streamkeeper_coordination::{Error, Result as CoordinationResult};
+use streamkeeper_coordination::{Cluster, Error, Result as CoordinationResult};
 use streamkeeper_zookeeper::{Error as ZkError, block_on};
 
 /// The name of the operation, for diagnostics when it is blocked.
@@ -33,6 +33,11 @@ pub(crate) trait LeaderStore: Send + Sync {
         String::new()
     }
 
+    /// The cluster in ZooKeeper and the leader's id, for confirming the leadership. A simulation has none.
+    fn membership(&self) -> Option<(Cluster, String)> {
+        None
+    }
+
     /// Reads a job's current documents.
     fn read(&self, job: &str) -> Result<Job, StoreError>;
 
@@ -56,6 +61,10 @@ impl LeaderStore for Leadership {
 
     fn cluster_address(&self) -> String {
         format!("{}{}", self.cluster().zookeeper().options().quorum, self.cluster().layout().base())
+    }
+
+    fn membership(&self) -> Option<(Cluster, String)> {
+        Some((self.cluster().clone(), self.document().leader.clone()))
     }
 
     fn read(&self, job: &str) -> Result<Job, StoreError> {

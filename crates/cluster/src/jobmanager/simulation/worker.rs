@@ -213,6 +213,8 @@ impl TaskManager {
             | Command::RequestHandover
             | Command::StorageShared(_)
             | Command::Survey
+            | Command::GrantLease(_)
+            | Command::ConfirmLeader(_)
             | Command::ProbePeer(_) => {}
             Command::Release => self.is_released = true,
             Command::Open(open) => match self.executors.get_mut(&open.job) {
@@ -300,7 +302,9 @@ impl TaskManager {
                     slot.paused_at.take_if(|paused_at| *paused_at > completed);
                 }
             }
-            Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.paused_at = None),
+            Order::Resume(_) | Order::Adopt(_) => {
+                executor.slots.values_mut().for_each(|slot| slot.paused_at = None)
+            }
             // `Order::Kept` announces a completed savepoint. It needs no handling here: the simulation takes
             // no savepoints, so an `Order::Aborted` always follows it.
             Order::LimitWatermark(..)

@@ -195,10 +195,15 @@ impl<'a> Observation<'a> {
         let readers =
             subscriptions::subscriber_of(spec).into_iter().flat_map(|id| self.registry.readers_of(id));
         let readers = readers.map(|reader| ("its shared reader", reader.to_string()));
+        let mut inputs = details.inputs.iter().flatten().filter_map(|input| tables.get(input));
+        let has_frozen_input =
+            inputs.any(|input| input.frozen_since_ms().is_some() && input.suspended_ms.is_none());
         let mut health = Health::Healthy;
         for (subject, job) in readers.chain([("its job", details.job.clone())]) {
             let Some(view) = self.disturbed.get(&job) else { continue };
-            match describe_outage(view, self.now_ms) {
+            // A frozen input is the better explanation for a wait, and its readers are stale through it.
+            let wait = || describe_source_wait(view).filter(|_| !has_frozen_input);
+            match describe_outage(view, self.now_ms).or_else(wait) {
                 Some(problem) => return Health::Down { job, reason: format!("{subject} {problem}") },
                 None => health = Health::Settling,
             }
@@ -221,9 +226,13 @@ fn describe_outage(job: &JobView, now_ms: i64) -> Option<String> {
             cause.map_or_else(|| "is restarting".to_owned(), |cause| format!("is restarting: {cause}")),
         );
     }
+    None
+}
 
+/// Describes why a job's source has not confirmed that it is current, as a verb phrase.
+fn describe_source_wait(job: &JobView) -> Option<String> {
     let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-    let cause = subtasks.find_map(|subtask| subtask.source.outage.as_ref())?;
+    let cause = subtasks.find_map(|subtask| subtask.source.unconfirmed.as_ref())?;
     Some(format!("cannot reach its source: {cause}"))
 }
 

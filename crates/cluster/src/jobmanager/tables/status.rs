@@ -73,7 +73,9 @@ impl JobManagerHandle {
                     "its status was not requested, because other tables used up the timeout".into(),
                 )),
             };
+            let is_unleased = headers.iter().flatten().any(|header| header.is_unleased);
             let stale = stale.remove(&table).map(|stale| stale.reason);
+            let stale = stale.or_else(|| is_unleased.then(|| queryable::UNLEASED_REASON.to_owned()));
             let is_plain = plain::is_plain(&object.value);
             reports.push(build_table_report(table, details, is_plain, stale, self.job(id)?, headers));
         }

@@ -41,6 +41,8 @@ impl TaskManagerThread {
             | Command::RequestHandover
             | Command::StorageShared(_)
             | Command::Survey
+            | Command::GrantLease(_)
+            | Command::ConfirmLeader(_)
             | Command::ProbePeer(_) => None,
         };
         let command = match target_job.and_then(|job| self.pending_jobs.get_mut(&job)) {
@@ -51,7 +53,8 @@ impl TaskManagerThread {
             },
         };
         match command {
-            Command::Heartbeat => {}
+            Command::Heartbeat | Command::ConfirmLeader(_) => {}
+            Command::GrantLease(grant) => self.on_lease_granted(grant),
             Command::Release => self.is_released = true,
             Command::ProbeStorage(file, storage_id) => self.probe_storage(attempt, file, storage_id),
             Command::ProbeEndpoints(probe_id, all) => self.probe_endpoints(attempt, probe_id, all),
@@ -213,6 +216,7 @@ impl TaskManagerThread {
             Ok(mut job) => {
                 // The job has no tasks yet, so reports need not wait for an inventory.
                 job.inventory_attempt = self.connection.as_ref().map(|(attempt, _)| *attempt);
+                job.begin_lease_term(&self.lease);
                 self.failed_jobs.remove(&id);
                 self.jobs.insert(id, job);
             }

@@ -1,7 +1,8 @@
 //! The TaskManager's main thread: executes the effects of the [`LeaderLink`], and relays reports to the leader.
-//! `commands` executes the leader's commands, and `probes` checks storage and services.
+//! `commands` executes the leader's commands, `lease` renews the lease, and `probes` checks storage and services.
 
 mod commands;
+mod lease;
 mod probes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use streamkeeper_cluster_common::time::{monotonic_ms, now_ms};
 use streamkeeper_cluster_network::{NetworkEnvironment, tls_mismatch};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::base::notice::Notices;
 use streamkeeper_dataflow::executor::cancellation::left_behind;
@@ -24,7 +26,7 @@ use streamkeeper_dataflow::monitoring::process::ProcessMeter;
 use streamkeeper_dataflow::transport::network::Network;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
-use streamkeeper_zookeeper::block_on;
+use streamkeeper_zookeeper::{SpawnedTask, block_on};
 use tokio::sync::watch;
 
 use super::hosted::{HostedJob, JobEvent};
@@ -35,6 +37,7 @@ use super::shutdown::DrainStatus;
 use super::survey::{SurveySchedule, survey};
 use crate::cluster_key::{ClusterKey, sign_message};
 use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
+use crate::lease::{LeaseHolder, LeaseStamp};
 use crate::planner::JobPlan;
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
@@ -78,6 +81,8 @@ pub(super) enum Event {
     Surveyed(Option<Reachability>),
     /// A probe has ended, with a message for the leader. The first field is the connection attempt that began it.
     Probed(u64, Option<Box<FromTaskManager>>),
+    /// The result of a read of the lease stamp, with the time at which it was sent.
+    LeaseStampRead(u64, Option<LeaseStamp>),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),
     /// Shut down.
@@ -112,6 +117,11 @@ pub(super) struct TaskManagerThread {
     planner: Arc<ProcessPlanner>,
     events: Sender<Event>,
     link: LeaderLink,
+    lease_holder: LeaseHolder,
+    /// The lease of the current term, from which those of the jobs derive.
+    lease: Lease,
+    /// The latest read of the lease stamp, which is aborted when this is dropped.
+    lease_stamp_read: Option<SpawnedTask>,
     /// The epoch of the latest registration, for task logs.
     epoch: Arc<AtomicU64>,
     /// The stream and protocol version of a successful attempt, until `register` takes them.
@@ -146,6 +156,9 @@ impl TaskManagerThread {
             planner,
             events,
             link,
+            lease_holder: LeaseHolder::default(),
+            lease: Lease::expired(),
+            lease_stamp_read: None,
             epoch: Arc::default(),
             pending_stream: None,
             connection: None,
@@ -168,14 +181,13 @@ impl TaskManagerThread {
 
     pub(super) fn run(mut self, inbox: &Receiver<Event>) {
         loop {
+            self.renew_lease_if_due();
+
             let now = monotonic_ms();
             let next_report_at = self.connection.as_ref().map(|_| self.next_progress_report_at);
-            let due = self.link.next_tick().into_iter().chain(next_report_at).min();
-            let event = match due {
-                None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(due) => inbox.recv_timeout(Duration::from_millis(due.saturating_sub(now))),
-            };
-            match event {
+            let timers = self.link.next_tick().into_iter().chain(next_report_at);
+            let due = timers.fold(self.lease_holder.next_renewal_at(), u64::min);
+            match inbox.recv_timeout(Duration::from_millis(due.saturating_sub(now))) {
                 Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 Ok(event) => self.on_event(event),
                 Err(RecvTimeoutError::Timeout) => {
@@ -184,8 +196,11 @@ impl TaskManagerThread {
                 }
             }
         }
+
+        self.lease.end();
+        // Dropping the connection closes it after its queued messages.
         if let Some((_, connection)) = self.connection.take() {
-            connection.close();
+            connection.send(&FromTaskManager::Stopped);
         }
         let stop_threads: Vec<_> =
             std::mem::take(&mut self.jobs).into_values().map(HostedJob::stop_for_shutdown).collect();
@@ -215,6 +230,10 @@ impl TaskManagerThread {
             }
             Event::Rpc(attempt, connection::Event::Message(FromLeader { epoch, command })) => {
                 if self.link.accepts_command(attempt, epoch) {
+                    // Heartbeats also precede the registration.
+                    if !matches!(command, Command::Heartbeat) {
+                        self.check_lease_term(attempt);
+                    }
                     self.on_command(attempt, command);
                 } else if !matches!(command, Command::Heartbeat) {
                     warn!(
@@ -256,6 +275,7 @@ impl TaskManagerThread {
                 let hosted = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance);
                 if let Some(hosted) = hosted {
                     hosted.inventory_attempt = Some(attempt);
+                    hosted.inventory_requested_at = None;
                     if let Some(snapshot) = hosted.master_snapshot.clone() {
                         self.send(attempt, &FromTaskManager::MasterSnapshot(job, snapshot));
                     }
@@ -265,6 +285,7 @@ impl TaskManagerThread {
             Event::Opened(job, opened) => self.on_opened(job, *opened),
             Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
             Event::Job(JobEvent::Closed(job)) => self.finish_pending(job),
+            Event::LeaseStampRead(requested_at, stamp) => self.on_lease_stamp_read(requested_at, stamp),
             Event::Monitor(exchange) => self.exchange = Some(exchange),
             Event::Unreachable(peers) => {
                 self.unreachable_peers.clone_from(&peers);
@@ -428,6 +449,7 @@ impl TaskManagerThread {
             jobs: self.jobs.keys().copied().collect(),
         };
         self.send(attempt, &FromTaskManager::Register(registration));
+        self.send(attempt, &FromTaskManager::RequestLease(monotonic_ms()));
         self.send(attempt, &FromTaskManager::Unreachable(self.unreachable_peers.clone()));
         if self.is_leaving {
             self.send(attempt, &FromTaskManager::Leaving);

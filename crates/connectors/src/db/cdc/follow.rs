@@ -26,6 +26,9 @@ use streamkeeper_types::ConnectorError;
 use super::rows::CdcProjection;
 use super::table_store::TableStore;
 
+/// Why a source is not current after a restart or a lost connection.
+const NOT_RESUMED: &str = "reading has not resumed";
+
 /// Reads a snapshot of a database's captured tables, and then their change log (WAL or binlog).
 ///
 /// A `table` argument is an index into the tables that were passed to [`Self::new`].
@@ -203,7 +206,8 @@ impl<P: Clone> ChangeSender<P> {
         self.signals.commit_time.store(epoch_ms, Ordering::Relaxed);
     }
 
-    /// Ends the source's outage, which begins with each connection attempt.
+    /// Ends the source's outage, which begins with each connection attempt. Only rows or a message of the change log
+    /// confirm that the source is current.
     pub(crate) fn on_connected(&self) {
         self.metrics.set_source_outage(None);
     }
@@ -214,6 +218,9 @@ impl<P: Clone> ChangeSender<P> {
     }
 
     fn event(&self, batches: Vec<(usize, RecordBatch)>, progress: &P) -> Event<P> {
+        if !batches.is_empty() {
+            self.metrics.confirm_source();
+        }
         Event {
             batches,
             commit_time: self.signals.commit_time.load(Ordering::Relaxed),
@@ -269,9 +276,18 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
     if !sender.metrics.has_source_outage() {
         sender.metrics.set_source_outage(Some("the database has not responded yet".into()));
     }
+    if !sender.is_first_attempt {
+        sender.metrics.await_source_confirmation(NOT_RESUMED);
+    }
     loop {
         let before = emitted.clone();
-        let Err(error) = log.run_attempt(&mut emitted, &sender) else { break };
+        let Err(error) = log.run_attempt(&mut emitted, &sender) else {
+            if log.is_bounded() {
+                sender.metrics.confirm_source();
+            }
+            break;
+        };
+        sender.metrics.await_source_confirmation(NOT_RESUMED);
         if !sender.signals.suspensions().is_empty() {
             break;
         }

@@ -67,7 +67,7 @@ impl Master {
             if !keeps_running {
                 continue;
             }
-            self.broadcast(&Order::Resume(vertices.iter().copied().collect()));
+            self.broadcast(&Order::Adopt(vertices.iter().copied().collect()));
             for &v in &vertices {
                 if let Err(error) = self.adopt_vertex(v, latest.as_deref(), &adoption) {
                     // Return no stop reason: the event that stops this master is already in its inbox.

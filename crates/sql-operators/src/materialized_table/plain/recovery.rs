@@ -62,7 +62,7 @@ impl PreparedWrite {
         while shard.with_state(|state| Ok(self.is_pending(state)))? {
             let is_committed = match is_committed(&self.decided_by) {
                 Ok(is_committed) => is_committed,
-                Err(ShardError::Passing(reason)) => {
+                Err(ShardError::Passing(reason) | ShardError::Unleased(reason)) => {
                     tracing::debug!("an interrupted transaction waits for table `{table}`: {reason}");
                     std::thread::sleep(backoff.next_delay());
                     continue;

@@ -371,7 +371,14 @@ impl WriteSession for ShardWriteSession {
             let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec());
             self.staged.push((*kind, rows.map_err(|error| ShardError::Unfit(error.to_string().into()))?));
         }
-        self.execute(request).map_err(transient_error)
+        let response = self.execute(request).map_err(transient_error)?;
+
+        // A commit needs a checkpoint, which a replaced shard cannot complete. These responses may need none.
+        let reflects_state = matches!(response, WriteResponse::Finished(Err(_)) | WriteResponse::Reserved(_));
+        if reflects_state && self.shard.is_unleased() {
+            return Err(ShardError::Passing(ShardError::unleased().into()));
+        }
+        Ok(response)
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Invariant: as in a scan, all rows come from the same checkpoint.
 
+use std::time::Instant;
+
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_queryable::index::IndexQuery;
@@ -78,11 +80,12 @@ impl Reader {
     ) -> OperatorResult<IndexResponses> {
         let version = self.chosen_version(should_continue)?;
         let query = ShardQuery::Index(query.clone());
+        let started_at = Instant::now();
         let responses = self.with_retries(should_continue, |location| {
             let mut table_row_count = 0;
             let mut rows = Vec::new();
             let mut is_indexed = true;
-            for (head, response) in self.ask_at_one_version(location, &query, version.as_ref())? {
+            for (head, response) in self.ask_at_one_version(location, &query, version.as_ref(), started_at)? {
                 table_row_count += head.rows;
                 let read = response.read(&mut |chunk| {
                     if let ShardChunk::Rows(batch) = chunk {

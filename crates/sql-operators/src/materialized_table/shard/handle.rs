@@ -140,7 +140,14 @@ impl queryable::Shard for ShardHandle {
                 "its job has not completed a checkpoint yet, or only within a source's snapshot".into(),
             )
         };
-        Ok(Box::new(response.map_err(transient_error)?.ok_or_else(no_checkpoint)?))
+        let response = response.map_err(transient_error)?.ok_or_else(no_checkpoint)?;
+
+        // A plain table has promised its acknowledged writes, and a follower must not go back in time.
+        let requires_lease = shard.committer.is_some() || matches!(request.question, ShardQuery::Follow);
+        if response.head.is_unleased && requires_lease {
+            return Err(ShardError::unleased());
+        }
+        Ok(Box::new(response))
     }
 }
 
@@ -262,6 +269,10 @@ impl Scan {
                 }
                 FollowerStep::UpToDate if shard.follower_wakeups.wait_past(before, HEARTBEAT_INTERVAL) => {
                     continue;
+                }
+                // A heartbeat says that there are no later changes, which only a shard with a lease knows.
+                FollowerStep::UpToDate if shard.is_unleased() => {
+                    return Err(OperatorError::recoverable(queryable::UNLEASED_REASON));
                 }
                 FollowerStep::UpToDate => {}
                 FollowerStep::ChangesEvicted => return Err(lagging_reader_error()),

@@ -82,7 +82,7 @@ impl Session {
         let query = DirectQuery::compile(&plan, &EvalContext { streaming: true, ..ctx.clone() })?;
         let Source::Table(TableRead { table, shape, columns, .. }) = &query.source else { return None };
         let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
-        let reader = Reader::new(name, shape, columns);
+        let reader = Reader::new(name, shape, columns).reporting_to(self.stale_reads());
         Some(PreparedRead {
             reader: if table.storage().is_some() { reader.of_plain_table(None) } else { reader },
             fields: fields(&plan.schema),

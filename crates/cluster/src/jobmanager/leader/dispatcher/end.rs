@@ -1,6 +1,7 @@
 //! Job termination: a job finishes, is cancelled, or fails.
 //!
 //! Invariant: a job has ended only once its result is stored. If ZooKeeper rejects that write, it is retried.
+//! The write waits for the leases of disconnected TaskManagers, because another job may succeed the ended one.
 
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::jobs::JobState;
@@ -13,6 +14,9 @@ use crate::jobmanager::leader::job::journal_entries;
 use crate::jobmanager::leader::job::messages::{MasterCommand, MasterId};
 use crate::jobmanager::leader::job::phase::{PendingTermination, Phase, Termination};
 use crate::rpc::message::Command;
+
+/// How often an ending job checks whether the leases of its disconnected TaskManagers have expired.
+const LEASE_CHECK_INTERVAL_MS: u64 = 100;
 
 impl Dispatcher {
     /// Cancels a job, and records the reason in the journal.
@@ -89,9 +93,29 @@ impl Dispatcher {
             savepoint,
             settings: job.graph.settings.clone(),
         };
-        let status = job.documents.status.clone();
         self.close_on_all_task_managers(id);
-        self.effects.push(Effect::End(Box::new(termination), status));
+        self.write_result(Box::new(termination));
+    }
+
+    /// Writes a job's result, or postpones that while a TaskManager that cannot be told to stop holds its lease.
+    pub(super) fn write_result(&mut self, termination: Box<Termination>) {
+        let id = termination.job;
+        let is_leased = {
+            let slots = self.slots.lock();
+            slots.reserved(id).iter().any(|worker| {
+                !slots.is_connected(worker)
+                    && !self.dead_task_managers.contains(worker)
+                    && !slots.leases.has_expired(worker, self.now.ms)
+            })
+        };
+
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        if is_leased {
+            let retry_at_ms = self.now.ms + LEASE_CHECK_INTERVAL_MS;
+            job.phase = Phase::Ending(Some(PendingTermination { termination, retry_at_ms }));
+        } else {
+            self.effects.push(Effect::End(termination, job.documents.status.clone()));
+        }
     }
 
     /// Schedules a retry after a job's result could not be stored. The job is not shown as ended until the

@@ -23,6 +23,7 @@ use crate::jobmanager::leader::job::phase::Termination;
 use crate::jobmanager::leader::job::start::{StartRequest, StartedJob};
 use crate::jobmanager::view::placement::PlacementView;
 use crate::jobmanager::view::scaling::ScalingView;
+use crate::lease::GrantorEvent;
 use crate::rpc::message::{Command, FromTaskManager, LogReply, LogRequest};
 use crate::storage_probe::{ProbeResults, StorageProbe};
 
@@ -50,6 +51,8 @@ pub(crate) enum Event {
     Disconnected(WorkerId),
     /// A TaskManager's port refuses connections.
     Dead(WorkerId),
+    /// A confirmation of the leadership, on which the leases depend.
+    Lease(GrantorEvent),
     /// The results of probing a checkpoint directory.
     StorageProbed(PathBuf, ProbeResults),
     /// The storage of a checkpoint directory has returned, or new storage was accepted.
@@ -100,6 +103,10 @@ pub(crate) enum Effect {
     Record(JournalEntry),
     /// Send a command to a TaskManager.
     Send(WorkerId, Command),
+    /// Send a command to all standbys.
+    SendToStandbys(Command),
+    /// Read the lease stamp from ZooKeeper, after changing it if `revokes` is set.
+    ReadLeaseStamp { requested_at: u64, revokes: bool },
     /// Allow commands to be sent to a newly registered TaskManager.
     Admit(WorkerId),
     /// Probe whether the TaskManager process at this address is dead.

@@ -17,7 +17,7 @@
 //! - `drain`: emptying a TaskManager; `moves`: load balancing; `blocklist`: TaskManagers on which tasks fail
 //! - `health`: broken connectivity to peers, the leader and the checkpoint storage
 //! - `endpoints`: TaskManagers that cannot reach a job's source or sink
-//! - `archive`: ended jobs
+//! - `leases`: the TaskManagers' leases; `archive`: ended jobs
 
 mod archive;
 mod blocklist;
@@ -28,6 +28,7 @@ mod event;
 mod health;
 mod health_checks;
 mod jobs;
+mod leases;
 mod moves;
 pub(crate) mod operations;
 mod pending_requests;
@@ -140,6 +141,8 @@ pub(crate) struct TaskManager {
     /// Whether a message has arrived since its znode went missing, as after an outage of ZooKeeper. The missing
     /// znode is then no sign that the process is dead.
     has_outlived_znode: bool,
+    /// Whether the TaskManager has reported that it has stopped, so that its lease needs no wait.
+    has_stopped: bool,
     /// The resource usage of the TaskManager's process.
     pub(crate) process: ProcessStatus,
     /// How far the TaskManager's clock is ahead of the leader's.
@@ -208,6 +211,7 @@ impl Dispatcher {
             Event::Dead(worker) => {
                 self.on_dead(&worker, "its port refuses connections: the process is dead");
             }
+            Event::Lease(event) => self.slots.lock().leases.on_event(event, now.ms),
             Event::StorageProbed(directory, results) => self.on_storage_probed(&directory, results),
             Event::StorageAvailable(directory) => self.on_storage_available(&directory),
             Event::EndpointProbed(probe_id, is_reachable) => {
@@ -237,6 +241,7 @@ impl Dispatcher {
             Event::FetchResults(job, request, reply) => self.fetch_results(job, request, reply),
         }
 
+        self.poll_leases();
         if is_routine {
             self.sweep_soon();
         } else {
@@ -263,10 +268,12 @@ impl Dispatcher {
     /// The time of the next timer.
     pub(crate) fn next_tick(&self) -> Option<u64> {
         let slot_timer = self.slots.lock().next_tick();
+        let lease_timer = self.slots.lock().leases.next_tick(self.now.ms);
         [slot_timer, self.sweeps.due, self.rebalance_at, self.check_drains_at, self.health.next_tick()]
             .into_iter()
             .flatten()
             .chain(self.suspicions.next_tick())
+            .chain(lease_timer)
             .min()
     }
 

@@ -87,11 +87,6 @@ impl Dispatcher {
         }
         *job.documents.status.lock() = status;
 
-        let desired = recovered.documents.desired.as_ref().map(|desired| desired.value.state);
-        if desired == Some(DesiredState::Canceled) {
-            return self.end(id, JobState::Canceled, None);
-        }
-
         job.is_table = recovered.spec.role().is_table() || recovered.spec.role().is_shared_reader();
         if job.is_table || crate::plan_version::generations(&recovered.spec).is_shadow() {
             self.slots.lock().mark_table(id);
@@ -109,6 +104,11 @@ impl Dispatcher {
                     self.effects.push(Effect::Probe(worker.id, worker.exchange_address));
                 }
             }
+        }
+
+        let desired = recovered.documents.desired.as_ref().map(|desired| desired.value.state);
+        if desired == Some(DesiredState::Canceled) {
+            return self.end(id, JobState::Canceled, None);
         }
         job.reconcile(*recovered, self.now);
     }
@@ -142,6 +142,7 @@ impl Dispatcher {
                 None if self.dead_task_managers.contains(worker) || has_successor(worker) => {
                     InventoryStatus::Settled
                 }
+                _ if !slots.leases.has_expired(worker, self.now.ms) => InventoryStatus::Leased,
                 // Without ZooKeeper, the leader may be the one that is cut off.
                 _ if slots.is_suspended() => InventoryStatus::Expected,
                 _ => InventoryStatus::Disconnected,
@@ -278,14 +279,15 @@ impl Dispatcher {
     /// Retries the result writes and job starts whose backoff has expired.
     pub(super) fn run_due_retries(&mut self) {
         let now = self.now.ms;
+        let mut terminations = Vec::new();
         for job in self.jobs.values_mut() {
             if let Phase::Ending(pending) = &mut job.phase
                 && let Some(due) = pending.take_if(|pending| pending.retry_at_ms <= now)
             {
-                let status = job.documents.status.clone();
-                self.effects.push(Effect::End(due.termination, status));
+                terminations.push(due.termination);
             }
         }
+        terminations.into_iter().for_each(|termination| self.write_result(termination));
 
         let is_due = |job: &ManagedJob| matches!(job.phase, Phase::Waiting(until) if until <= now);
         let due: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is_due(job)).map(|(id, _)| *id).collect();

@@ -22,7 +22,9 @@ impl Dispatcher {
     pub(super) fn on_message(&mut self, worker: &WorkerId, message: FromTaskManager) {
         self.record_sign_of_life(worker);
         match message {
-            FromTaskManager::Heartbeat => {}
+            FromTaskManager::Heartbeat | FromTaskManager::LeaderConfirmed(_) => {}
+            FromTaskManager::RequestLease(requested_at) => self.on_lease_request(worker, requested_at),
+            FromTaskManager::Stopped => self.on_stopped(worker),
             FromTaskManager::Leaving => self.on_leaving(worker),
             FromTaskManager::Process(status, task_manager_ms) => {
                 if let Some(task_manager) = self.task_managers.get_mut(worker) {

@@ -20,7 +20,7 @@ impl Dispatcher {
     /// Whether an event only reports the progress of a healthy cluster.
     pub(super) fn is_routine(&self, event: &Event) -> bool {
         match event {
-            Event::Queried => true,
+            Event::Queried | Event::Lease(_) => true,
             Event::Jobs(jobs) => jobs.checkpointed_since(&self.documents).is_some(),
             Event::Action(_, action) => {
                 matches!(
@@ -42,7 +42,10 @@ impl Dispatcher {
             }
             Event::Message(_, message) => matches!(
                 message,
-                FromTaskManager::Heartbeat | FromTaskManager::Idle(..) | FromTaskManager::Blocked(..)
+                FromTaskManager::Heartbeat
+                    | FromTaskManager::RequestLease(_)
+                    | FromTaskManager::Idle(..)
+                    | FromTaskManager::Blocked(..)
             ),
             _ => false,
         }

@@ -11,6 +11,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::base::ids::WorkerId;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::monitoring::process::ProcessStatus;
 
 use super::{Dispatcher, Effect, TaskManager};
@@ -33,6 +34,8 @@ impl Dispatcher {
     pub(super) fn on_registered(&mut self, registration: Registration) {
         let Registration { worker, slots, jobs: hosted_jobs } = registration;
         let id = worker.id.clone();
+        self.declare_predecessor_dead(&worker);
+
         let reason = format!(
             "{slots} slots, data exchange on {}; running {} jobs",
             worker.exchange_address,
@@ -86,6 +89,27 @@ impl Dispatcher {
         }
     }
 
+    /// Declares a disconnected TaskManager dead whose port `successor` has taken. The probe of that port may have come
+    /// too late to be refused.
+    fn declare_predecessor_dead(&mut self, successor: &Worker) {
+        let is_predecessor = |id: &&WorkerId| {
+            self.slots.lock().member(id).is_some_and(|member| {
+                member.lost_at.is_some() && member.worker.exchange_address == successor.exchange_address
+            })
+        };
+        let predecessor = self.task_managers.keys().filter(|id| **id != successor.id).find(is_predecessor);
+        if let Some(predecessor) = predecessor.filter(|_| !successor.exchange_address.is_empty()).cloned() {
+            self.on_dead(&predecessor, "another TaskManager has its port: the process is dead");
+        }
+    }
+
+    /// Handles the last message of a TaskManager, which has ended its lease.
+    pub(super) fn on_stopped(&mut self, worker: &WorkerId) {
+        if let Some(task_manager) = self.task_managers.get_mut(worker) {
+            task_manager.has_stopped = true;
+        }
+    }
+
     pub(super) fn record_sign_of_life(&mut self, worker: &WorkerId) {
         if let Some(task_manager) = self.task_managers.get_mut(worker) {
             task_manager.last_message_ms = self.now.unix_ms;
@@ -93,10 +117,10 @@ impl Dispatcher {
         }
     }
 
-    /// Whether ZooKeeper shows that a TaskManager has ended: its znode is gone, and it has since been silent or
-    /// is shutting down.
+    /// Whether ZooKeeper shows that a TaskManager has ended: its znode is gone, its lease has expired, and it
+    /// has since been silent or is shutting down.
     fn has_ended_in_zookeeper(&self, worker: &WorkerId) -> bool {
-        if self.members.get(worker).is_some() {
+        if self.members.get(worker).is_some() || !self.slots.lock().leases.has_expired(worker, self.now.ms) {
             return false;
         }
 
@@ -117,7 +141,9 @@ impl Dispatcher {
             slots.on_disconnected(worker, self.now.ms);
             slots.member(worker).map(|member| member.worker.exchange_address.clone())
         };
-        if self.has_ended_in_zookeeper(worker) {
+        if self.task_managers.get(worker).is_some_and(|task_manager| task_manager.has_stopped) {
+            self.on_dead(worker, "it has shut down");
+        } else if self.has_ended_in_zookeeper(worker) {
             self.on_dead(worker, "its connection and its znode are gone");
         } else if let Some(address) = address {
             self.effects.push(Effect::Probe(worker.clone(), address));

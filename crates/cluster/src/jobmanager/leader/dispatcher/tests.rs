@@ -1,6 +1,7 @@
 //! Unit tests of single dispatcher steps. The simulation covers long sequences with faults.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{Assignment, Job, JobSpec, RegionAssignment};
@@ -19,6 +20,7 @@ use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::leader::job::known_documents::ActiveSpec;
 use crate::jobmanager::leader::job::messages::{MasterAction, TriggerPurpose};
 use crate::jobmanager::leader::job::start::StartedJob;
+use crate::lease::{GrantorEvent, LeaseGrantor, LeaseStamp};
 use crate::rpc::message::{FromTaskManager, Registration};
 
 const JOB: JobId = JobId([1; 16]);
@@ -60,6 +62,7 @@ impl DispatcherFixture {
                 Some(format!("start {} with {:?}", request.master, request.inventories.keys()))
             }
             Effect::CheckExport { .. } => Some("check export".to_owned()),
+            Effect::End(..) => Some("end".to_owned()),
             Effect::Admit(worker) => Some(format!("admit {worker}")),
             Effect::Probe(worker, _) => Some(format!("probe {worker}")),
             Effect::Send(worker, command) => Some(format!("{worker}: {command:?}")),
@@ -266,6 +269,71 @@ fn task_manager_without_a_znode_is_lost_once_it_has_left_died_or_timed_out() {
 
     let mut steps = disconnect_after(FromTaskManager::Heartbeat);
     steps.1.ms = steps.0.slots.lock().next_tick().expect("the reconnect timeout should be running");
+    steps.step(Event::Tick);
+    assert!(is_lost(&steps));
+}
+
+/// A new leader, with a job on TaskManager `a`.
+fn leader_with_leases() -> DispatcherFixture {
+    let steps = DispatcherFixture::with_job_on(&["a"]);
+    steps.0.slots.lock().leases = LeaseGrantor::new(1, Duration::from_secs(10), 0);
+    steps
+}
+
+fn stamp_read(requested_at: u64, revocation: i64) -> Event {
+    let stamp = LeaseStamp { epoch: 1, revocation };
+    Event::Lease(GrantorEvent::StampRead { requested_at, stamp, standbys: Vec::new() })
+}
+
+#[test]
+fn new_leader_waits_out_the_leases_of_its_predecessor() {
+    let mut steps = leader_with_leases();
+    steps.1.ms = 6_999;
+    assert!(steps.step(Event::Tick).is_empty());
+
+    steps.1.ms = steps.0.next_tick().expect("the end of the lease should have a timer");
+    assert_eq!((steps.1.ms, steps.step(Event::Tick)), (7_000, vec!["start 1 with []".to_owned()]));
+}
+
+#[test]
+fn cancelled_job_ends_only_once_its_missing_task_manager_has_no_lease() {
+    let mut steps = leader_with_leases();
+    steps.0.cancel(JOB, "on request");
+    steps.1.ms = 6_900;
+    assert!(steps.step(Event::Tick).is_empty());
+
+    steps.1.ms = 7_000;
+    assert_eq!(steps.step(Event::Tick), ["end"]);
+}
+
+#[test]
+fn task_manager_with_a_lease_is_lost_only_once_it_has_expired_or_the_process_has_ended() {
+    let is_lost = |steps: &DispatcherFixture| !steps.0.task_managers.contains_key("a");
+    let disconnect_after = |message| {
+        let mut steps = leader_with_leases();
+        steps.register("a", &[JOB]);
+        steps.step(Event::Message("a".into(), FromTaskManager::RequestLease(0)));
+        assert!(steps.step(stamp_read(0, 0))[0].starts_with("a: GrantLease"));
+        steps.step(Event::Message("a".into(), message));
+        steps.step(Event::Disconnected("a".into()));
+        steps
+    };
+    assert!(is_lost(&disconnect_after(FromTaskManager::Stopped)));
+
+    let mut steps = disconnect_after(FromTaskManager::Heartbeat);
+    steps.step(Event::Dead("a".into()));
+    assert!(is_lost(&steps));
+
+    // Neither the missing znode nor any timeout ends a lease that ZooKeeper still renews.
+    let mut steps = disconnect_after(FromTaskManager::Leaving);
+    steps.1.ms = 60_000;
+    steps.step(Event::Tick);
+    steps.step(stamp_read(60_000, 1));
+    steps.1.ms = 66_999;
+    steps.step(Event::Tick);
+    assert!(!is_lost(&steps));
+
+    steps.1.ms = 67_000;
     steps.step(Event::Tick);
     assert!(is_lost(&steps));
 }

@@ -91,7 +91,7 @@ pub(crate) struct Termination {
     pub(crate) savepoint: Option<PathBuf>,
 }
 
-/// A termination whose write ZooKeeper rejected. The job has not ended until it is stored.
+/// A termination whose write ZooKeeper rejected, or that waits for a lease. The job has not ended until it is stored.
 pub(crate) struct PendingTermination {
     pub(crate) termination: Box<Termination>,
     /// When the write is retried.
@@ -105,6 +105,8 @@ pub(crate) enum InventoryStatus {
     Settled,
     /// The TaskManager is connected, or the leader may be cut off from it, so its inventory is expected.
     Expected,
+    /// The TaskManager is not connected, but may still hold its lease.
+    Leased,
     /// The TaskManager is not connected, and may never report.
     Disconnected,
 }
@@ -168,6 +170,7 @@ impl ReconcilingJob {
         let slots: BTreeSet<_> = self.recovered.details.iter().flat_map(|details| &details.slots).collect();
         slots.into_iter().all(|worker| match inventory_status(worker) {
             InventoryStatus::Settled => true,
+            InventoryStatus::Leased => false,
             InventoryStatus::Expected => waited >= CONNECTED_TIMEOUT_MS,
             InventoryStatus::Disconnected => waited >= DISCONNECTED_TIMEOUT_MS,
         })
@@ -206,6 +209,7 @@ mod tests {
         };
 
         assert_eq!(done_after_ms(InventoryStatus::Settled), Some(0));
+        assert_eq!(done_after_ms(InventoryStatus::Leased), None);
         assert_eq!(done_after_ms(InventoryStatus::Disconnected), Some(DISCONNECTED_TIMEOUT_MS));
         assert_eq!(done_after_ms(InventoryStatus::Expected), Some(CONNECTED_TIMEOUT_MS));
         assert_eq!((job.next_due(1_000), job.next_due(6_000)), (Some(6_000), Some(601_000)));

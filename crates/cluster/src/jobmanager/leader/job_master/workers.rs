@@ -91,6 +91,7 @@ impl JobWorkers {
             | Order::Assign(..)
             | Order::LimitWatermark(..)
             | Order::Resume(_)
+            | Order::Adopt(_)
             | Order::AdvanceFences
             | Order::PrepareCheckpoint
             | Order::Standby(_)

@@ -205,8 +205,14 @@ impl<'a> Session<'a> {
             return Err(reader_closed_error().into());
         }
 
+        if !stream.has_more() {
+            self.sender.metrics.await_source_confirmation("the server sends no events and no heartbeats");
+        }
         match stream.event() {
-            Ok(event) => self.changes.log.process_event(event)?,
+            Ok(event) => {
+                self.sender.metrics.confirm_source();
+                self.changes.log.process_event(event)?;
+            }
             Err(mut failure) => {
                 let at = &self.changes.log.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);

@@ -98,6 +98,7 @@ impl Attempt<'_> {
         visible: VisibleTransactions,
     ) -> AttemptResult<()> {
         let mut watch = CatalogWatch::new(self, emitted, visible);
+        self.sender.metrics.await_source_confirmation("the reader waits for its replication slot");
         let mut stream = self.open_stream(emitted.next)?;
         let end = self.stream_changes(&mut stream, &mut watch, pending, emitted)?;
         self.close_stream(stream)?;
@@ -119,6 +120,19 @@ impl Attempt<'_> {
         Ok(())
     }
 
+    /// Polls the stream. Any message confirms that the source is current, and a quiet server is asked for one.
+    #[inline]
+    fn next_event(&self, stream: &mut Stream<'_>) -> AttemptResult<Option<ReplicationEvent>> {
+        let event = stream.next()?;
+        if event.is_some() {
+            self.sender.metrics.confirm_source();
+        } else {
+            self.sender.metrics.await_source_confirmation("the server sends no changes and no keepalives");
+            stream.request_keepalive()?;
+        }
+        Ok(event)
+    }
+
     /// Streams changes until the stream must be closed, and returns the reason.
     fn stream_changes(
         &self,
@@ -133,7 +147,7 @@ impl Attempt<'_> {
         loop {
             self.check_open()?;
             let mut end = None;
-            let event = if changes.is_committing() { None } else { stream.next()? };
+            let event = if changes.is_committing() { None } else { self.next_event(stream)? };
             match event {
                 Some(ReplicationEvent::Message(message)) => {
                     let message = pgoutput::decode(&message).map_err(|reason| {

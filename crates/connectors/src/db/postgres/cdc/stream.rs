@@ -30,6 +30,8 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum interval between status updates. The server disconnects after `wal_sender_timeout`, usually one
 /// minute.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a quiet server is asked for a keepalive.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// If the server ignores reply requests for this long, the reader probes it over another connection. The
 /// server may just be busy with a large transaction.
 const IDLE_PROBE_DELAY: Duration = Duration::from_secs(60);
@@ -65,6 +67,7 @@ pub(super) struct Stream<'a> {
     /// The LSN that was confirmed in the last status update.
     confirmed: Lsn,
     status_sent_at: Instant,
+    keepalive_requested_at: Instant,
     received_at: Instant,
     probed_at: Instant,
     standby_checked_at: Instant,
@@ -111,6 +114,7 @@ impl<'a> Stream<'a> {
                         read_lsn: next,
                         confirmed: 0,
                         status_sent_at: now,
+                        keepalive_requested_at: now,
                         received_at: now,
                         probed_at: now,
                         standby_checked_at: now,
@@ -255,6 +259,16 @@ impl<'a> Stream<'a> {
     fn confirmable_position(&self) -> Lsn {
         let position = self.signals.confirmed_position.load(Ordering::Relaxed);
         if position > self.confirmed && !self.signals.has_lease() { self.confirmed } else { position }
+    }
+
+    /// Asks the server for a keepalive, unless it was asked recently. The request confirms no position.
+    pub(super) fn request_keepalive(&mut self) -> OperatorResult<()> {
+        if self.keepalive_requested_at.elapsed() < KEEPALIVE_INTERVAL {
+            return Ok(());
+        }
+        self.keepalive_requested_at = Instant::now();
+        let request = [status_update([self.read_lsn, 0, self.confirmed], true)];
+        self.connection.send_stream_messages(&request).map_err(|failure| self.settings.stream_error(failure))
     }
 
     /// Resets the idle timer after a message, or a period of backpressure.
