@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_formats::declared::OptionSpec;
@@ -29,9 +30,8 @@ pub struct Connector {
     pub name: &'static str,
     /// The options allowed in the `WITH` clause, excluding format options.
     pub options: &'static [&'static [OptionSpec]],
-    /// Creates the source, or `None` for a write-only connector. The function must reject unknown options by
-    /// calling [`Options::finish`].
-    pub source: Option<TableFactoryFn<ScanRequest, ScanTable>>,
+    /// The source definition, or `None` for a write-only connector.
+    pub source: Option<SourceConnector>,
     /// How the connector supports lookup joins.
     pub lookup: Lookup,
     /// The sink definition, or `None` for a read-only connector.
@@ -58,9 +58,20 @@ pub enum Lookup {
     Reads,
 }
 
+/// The source side of a connector.
+#[derive(Clone, Copy)]
+pub struct SourceConnector {
+    /// How the source takes an exclusive resource, such as a replication slot, from a replaced task.
+    pub fencing: Fencing,
+    /// Creates the source. The function must reject unknown options by calling [`Options::finish`].
+    pub create: TableFactoryFn<ScanRequest, ScanTable>,
+}
+
 /// The sink side of a connector.
 #[derive(Clone, Copy)]
 pub struct SinkConnector {
+    /// How the sink keeps a replaced task from writing. [`Fencing::Lease`] needs no support from the sink.
+    pub fencing: Fencing,
     /// Creates the sink and a human-readable description of the connector and its destination.
     pub create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
     /// Creates the parallel writer operators of a sink that needs a global committer. The sink then has a
@@ -110,10 +121,21 @@ impl Connector {
     }
 }
 
+impl SourceConnector {
+    /// A source definition.
+    pub const fn new(fencing: Fencing, create: TableFactoryFn<ScanRequest, ScanTable>) -> Self {
+        Self { fencing, create }
+    }
+}
+
 impl SinkConnector {
     /// A sink definition that accepts all kinds of changes.
-    pub const fn new(create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>) -> Self {
+    pub const fn new(
+        fencing: Fencing,
+        create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
+    ) -> Self {
         Self {
+            fencing,
             create,
             writers: None,
             accepts: |_| ChangelogSupport::All,

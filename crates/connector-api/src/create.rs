@@ -20,7 +20,7 @@ impl Connector {
                 table.name
             )));
         };
-        self.create_source_with(table, request, |options| source(table, request, options))
+        self.create_source_with(table, request, |options| (source.create)(table, request, options))
     }
 
     /// Like [`Self::create_source`], but uses the given factory function instead of the connector's own.
@@ -84,10 +84,11 @@ impl Connector {
 
         let options = options(table, self);
         let writers = sink.writers.map(|writers| writers(table, request, &options)).transpose()?;
+        let fencing = sink.fencing;
         let (sink, description) = (sink.create)(table, request, &options)?;
         options.finish()?;
         options.warn_of_ignored(TableUsage::Sink);
-        Ok(SinkTable { sink, writers, accepts, description })
+        Ok(SinkTable { sink, fencing, writers, accepts, description })
     }
 
     /// The connector's sink definition, or an error if it is read-only.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::api::source::Source;
@@ -135,6 +136,8 @@ pub struct ScanTable {
 pub struct SinkTable {
     /// Receives batches of the physical columns, followed by the row kind for a changelog.
     pub sink: Arc<dyn Sink<RecordBatch>>,
+    /// How the sink keeps a replaced task from writing.
+    pub fencing: Fencing,
     /// The operators that receive the batches instead of the sink: see
     /// [`SinkConnector::writers`](super::connector::SinkConnector::writers).
     pub writers: Option<OperatorFactory<RecordBatch, RecordBatch>>,

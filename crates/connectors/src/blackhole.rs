@@ -6,12 +6,15 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 
 pub(crate) const CONNECTOR: Connector = Connector {
-    sink: Some(SinkConnector::new(|_, _, _| Ok((Arc::new(Blackhole), "blackhole".into())))),
+    sink: Some(SinkConnector::new(Fencing::Unneeded, |_, _, _| {
+        Ok((Arc::new(Blackhole), "blackhole".into()))
+    })),
     needs_update_before: false,
     ..Connector::new("blackhole")
 };

@@ -10,6 +10,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -20,8 +21,11 @@ use streamkeeper_formats::print::{print_batch, spelled_recursively};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
-pub(crate) const CONNECTOR: Connector =
-    Connector { options: &[OPTIONS], sink: Some(SinkConnector::new(table_sink)), ..Connector::new("print") };
+pub(crate) const CONNECTOR: Connector = Connector {
+    options: &[OPTIONS],
+    sink: Some(SinkConnector::new(Fencing::Unneeded, table_sink)),
+    ..Connector::new("print")
+};
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();

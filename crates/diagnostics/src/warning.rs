@@ -55,6 +55,8 @@ pub enum Limit {
     SendAfterStop,
     /// A pipeline's transform computes what Flink CDC does, which differs from SQL.
     TransformSemantics,
+    /// A write of a replaced task can arrive late, because its target offers no fence.
+    UnfencedWrite,
     /// A keeper without authentication settings accepts any client and peer, as Apache ZooKeeper does.
     ZooKeeperAccess,
 }

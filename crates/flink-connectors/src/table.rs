@@ -16,6 +16,7 @@ use streamkeeper_connector_api::jar::{
 use streamkeeper_connector_api::lookup::LookupSource;
 use streamkeeper_connector_api::table::{ChangelogSupport, ScanTable, SinkTable, TableDescriptor};
 use streamkeeper_connectors::upsert::merging_updates;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
@@ -433,7 +434,13 @@ impl HostedTable for JarTable {
         if accepts == ChangelogSupport::Upsert && !settings.commits_only_at_end {
             sink = merging_updates(sink, &self.primary_key, insert);
         }
-        let table = SinkTable { sink, writers: None, accepts, description: self.subject.clone() };
+        let table = SinkTable {
+            sink,
+            fencing: Fencing::Lease,
+            writers: None,
+            accepts,
+            description: self.subject.clone(),
+        };
         Ok(HostedSink { table, is_gathered: settings.is_gathered })
     }
 }

@@ -12,7 +12,9 @@ use std::sync::{Arc, Once};
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
-use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector, changes_by_format};
+use streamkeeper_connector_api::connector::{
+    Connector, Lookup, SinkConnector, SourceConnector, changes_by_format,
+};
 use streamkeeper_connector_api::contents::{ContentsSupport, TableContents};
 use streamkeeper_connector_api::statistics::TableStatistics;
 use streamkeeper_connector_api::table::{ChangelogSupport, ScanRequest, ScanTable, TableDescriptor};
@@ -20,6 +22,7 @@ use streamkeeper_connectors::registry::{all_names, register, register_with};
 use streamkeeper_connectors::resolution::{assume_legacy_capabilities, resolve};
 use streamkeeper_connectors::table::create_source;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
@@ -39,11 +42,13 @@ use streamkeeper_types::ConnectorError;
 
 const UNDECLARED: Connector = Connector {
     options: &[&[text("path", "required", "the file"), text("format", "none", "the source's format")]],
-    source: Some(|table, request, _| file_source(table, request)),
+    source: Some(SourceConnector::new(Fencing::Unneeded, |table, request, _| file_source(table, request))),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
         accepts: |_| ChangelogSupport::Upsert,
-        ..SinkConnector::new(|table, _, options| Ok(TextFile::open(table, options)?.into_sink()))
+        ..SinkConnector::new(Fencing::Lease, |table, _, options| {
+            Ok(TextFile::open(table, options)?.into_sink())
+        })
     }),
     gives_changes: changes_by_format,
     ..Connector::new("undeclared")

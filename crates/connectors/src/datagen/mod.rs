@@ -17,9 +17,10 @@ use std::sync::Arc;
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_connector_api::connector::{Connector, SourceConnector};
 use streamkeeper_connector_api::statistics::TableStatistics;
 use streamkeeper_connector_api::table::{ScanTable, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
@@ -39,11 +40,11 @@ use crate::split_queue::SplitQueue;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],
-    source: Some(|table, request, options| {
+    source: Some(SourceConnector::new(Fencing::Unneeded, |table, request, options| {
         let source = DataGenSource::from_options(&table.columns, &request.projection, options)?;
         options.finish()?;
         Ok(ScanTable { source: Arc::new(source), description: "datagen".into() })
-    }),
+    })),
     ..Connector::new("datagen")
 };
 

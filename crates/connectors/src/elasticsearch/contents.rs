@@ -4,6 +4,8 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::api::fencing::wait_for_lease;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
@@ -85,6 +87,24 @@ impl IndexContents {
         Ok(found)
     }
 
+    /// Deletes all documents, while the lease is held.
+    pub(super) fn delete_documents(&self, lease: &Lease) -> OperatorResult<()> {
+        let query = json!({"query": {"match_all": {}}}).to_string();
+        for _ in 0..MAX_DELETE_ROUNDS {
+            // Refresh first, because a query sees only the documents written before the last refresh.
+            self.post("_refresh", "")?;
+            if !self.has_rows()? {
+                return Ok(());
+            }
+            wait_for_lease(lease)?;
+            self.post("_delete_by_query?conflicts=proceed", &query)?;
+        }
+        Err(OperatorError::recoverable(format!(
+            "cannot delete all documents of index '{}': stop the other clients that write to it",
+            self.index
+        )))
+    }
+
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
         self.request(&Method::POST, endpoint, body)
     }
@@ -148,18 +168,6 @@ impl TableContents for IndexContents {
     }
 
     fn truncate(&self) -> OperatorResult<()> {
-        let query = json!({"query": {"match_all": {}}}).to_string();
-        for _ in 0..MAX_DELETE_ROUNDS {
-            // Refresh first, because a query sees only the documents written before the last refresh.
-            self.post("_refresh", "")?;
-            if !self.has_rows()? {
-                return Ok(());
-            }
-            self.post("_delete_by_query?conflicts=proceed", &query)?;
-        }
-        Err(OperatorError::recoverable(format!(
-            "cannot delete all documents of index '{}': stop the other clients that write to it",
-            self.index
-        )))
+        self.delete_documents(&Lease::permanent())
     }
 }

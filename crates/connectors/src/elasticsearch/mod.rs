@@ -29,7 +29,9 @@ use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_diagnostics::secret_reference;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, only, secret, text};
 use streamkeeper_formats::json::{self, JsonOptions};
@@ -66,7 +68,9 @@ const CONNECTOR: Connector = Connector {
             false => ChangelogSupport::Upsert,
         },
         keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
-        ..SinkConnector::new(|table, request, options| table_sink(table, request, options, None))
+        ..SinkConnector::new(Fencing::Lease, |table, request, options| {
+            table_sink(table, request, options, None)
+        })
     }),
     ..Connector::new("")
 };
@@ -213,6 +217,7 @@ fn table_sink(
     let sender = BulkSender {
         servers: parse_servers(&table.name, options)?,
         next_server: 0,
+        lease: Lease::permanent(),
         backoff: parse_retry_policy(options)?,
         syntax: BulkSyntax {
             conflict_retries: options.number::<i32>("sink.retry-on-conflicts")?.unwrap_or(0).max(0),

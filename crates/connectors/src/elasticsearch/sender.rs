@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_dataflow::api::fencing::wait_for_lease;
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -93,6 +95,8 @@ pub(super) struct BulkSender {
     pub(super) next_server: usize,
     pub(super) backoff: RetryPolicy,
     pub(super) syntax: BulkSyntax,
+    /// Each request needs it, including a retry. The update API takes no external version that could fence a task.
+    pub(super) lease: Lease,
     pub(super) has_ids: bool,
     pub(super) has_index_per_row: bool,
 }
@@ -178,6 +182,7 @@ impl BulkSender {
     ) -> OperatorResult<BulkRemainder> {
         let fatal = |reason: String| write_error(server, &reason);
         let body = String::from_utf8(bulk.body(actions, &self.syntax)).map_err(|e| fatal(e.to_string()))?;
+        wait_for_lease(&self.lease)?;
         let response = match server.ask(Method::POST, BULK_PATH, "application/x-ndjson", body) {
             Ok(response) => response,
             Err(error) if server.service().is_transient(FailureKind::of_request(&error)) => {

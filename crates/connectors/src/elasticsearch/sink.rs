@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
-use streamkeeper_connector_api::contents::TableContents;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -74,7 +73,11 @@ impl Sink<RecordBatch> for SearchSink {
             bulk: Bulk::default(),
             input: BufferedRows::default(),
             screen: self.screen.reporting_to(context.bad_rows()),
-            sender: BulkSender { next_server: context.subtask, ..self.sender.clone() },
+            sender: BulkSender {
+                next_server: context.subtask,
+                lease: context.lease.clone(),
+                ..self.sender.clone()
+            },
             chunks,
             alias_checked_at: None,
             clock: Arc::clone(&context.clock),
@@ -113,7 +116,7 @@ impl Writer {
         self.flush_deadline = None;
         self.check_alias()?;
         if let Some(index) = self.index_to_truncate.take() {
-            index.truncate()?;
+            index.delete_documents(&self.sender.lease)?;
         }
         let actions =
             if self.sink.target.has_ids() { self.bulk.merged_actions() } else { self.bulk.actions.clone() };

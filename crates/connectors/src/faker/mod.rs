@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::{Connector, Lookup};
+use streamkeeper_connector_api::connector::{Connector, Lookup, SourceConnector};
 use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -35,7 +36,7 @@ use crate::datagen::{DataGenSource, MAX_BYTES, ValueGenerator};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],
-    source: Some(table_source),
+    source: Some(SourceConnector::new(Fencing::Unneeded, table_source)),
     lookup: Lookup::Follows(table_lookup),
     ..Connector::new("faker")
 };

@@ -9,11 +9,12 @@ use regex::Regex;
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{
-    Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
+    Connector, Lookup, MetadataKeys, SinkConnector, SourceConnector, by_primary_key, changes_by_format,
     takes_changes_by_format,
 };
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -44,14 +45,16 @@ use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, full_cache::OPTIONS, PARTITION_OPTIONS],
-    source: Some(|table, request, options| table_source(table, request, None, options)),
+    source: Some(SourceConnector::new(Fencing::Unneeded, |table, request, options| {
+        table_source(table, request, None, options)
+    })),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
         accepts: takes_changes_by_format,
         earlier_output,
         keys: shuffle_columns,
         overwrites: true,
-        ..SinkConnector::new(file_sink)
+        ..SinkConnector::new(Fencing::Commit, file_sink)
     }),
     metadata: Some(MetadataKeys {
         keys: file_columns::METADATA_KEYS,

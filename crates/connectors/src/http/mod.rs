@@ -20,6 +20,7 @@ use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_diagnostics::secret_reference::has_references;
 use streamkeeper_formats::declared::{OptionSpec, choice, secret, text};
@@ -40,7 +41,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector {
         accepts: |_| ChangelogSupport::InsertOnly,
         keys: |_| Some(Vec::new()),
-        ..SinkConnector::new(table_sink)
+        ..SinkConnector::new(Fencing::Lease, table_sink)
     }),
     ..Connector::new("http")
 };

@@ -25,7 +25,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::catalog::ADDED_COLUMNS;
-use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector};
+use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector, SourceConnector};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, text};
 use streamkeeper_iceberg_format as format;
@@ -37,7 +38,9 @@ use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[catalog::OPTIONS, OPTIONS, read::OPTIONS, write::OPTIONS, full_cache::OPTIONS],
-    source: Some(|table, request, options| table_source(table, request, None, options)),
+    source: Some(SourceConnector::new(Fencing::Unneeded, |table, request, options| {
+        table_source(table, request, None, options)
+    })),
     lookup: Lookup::Reads,
     metadata: Some(read::METADATA_KEYS),
     sink: Some(SinkConnector {
@@ -45,7 +48,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
         accepts: write::changelog_support,
         keys: write::key_columns,
         overwrites: true,
-        ..SinkConnector::new(write::table_sink)
+        ..SinkConnector::new(Fencing::Commit, write::table_sink)
     }),
     ..Connector::new("iceberg")
 };

@@ -7,10 +7,11 @@ use regex::Regex;
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::connector::{
-    Connector, OptionMap, SinkConnector, changes_by_format, takes_changes_by_format,
+    Connector, OptionMap, SinkConnector, SourceConnector, changes_by_format, takes_changes_by_format,
 };
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{ChangelogSupport, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
@@ -32,8 +33,11 @@ use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, PLAIN_OPTIONS, columns::OPTIONS],
-    source: Some(table_source),
-    sink: Some(SinkConnector { accepts: takes_changes_by_format, ..SinkConnector::new(table_sink) }),
+    source: Some(SourceConnector::new(Fencing::Unneeded, table_source)),
+    sink: Some(SinkConnector {
+        accepts: takes_changes_by_format,
+        ..SinkConnector::new(Fencing::Lease, table_sink)
+    }),
     metadata: Some(metadata::CONNECTOR_KEYS),
     gives_changes: changes_by_format,
     ..Connector::new("kafka")
@@ -85,11 +89,11 @@ pub(crate) const CAPABILITIES: Capabilities = {
 
 pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
     options: &[OPTIONS, UPSERT_OPTIONS, columns::OPTIONS],
-    source: Some(upsert_source),
+    source: Some(SourceConnector::new(Fencing::Unneeded, upsert_source)),
     sink: Some(SinkConnector {
         accepts: |_| ChangelogSupport::Upsert,
         keys: |table| Some(table.primary_key.clone()),
-        ..SinkConnector::new(upsert_sink)
+        ..SinkConnector::new(Fencing::Lease, upsert_sink)
     }),
     metadata: Some(metadata::CONNECTOR_KEYS),
     gives_changes: |_| true,

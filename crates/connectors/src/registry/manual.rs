@@ -1,9 +1,10 @@
-//! Checks the manual's tables of options against the declarations. `UPDATE_EXPECT=1` rewrites them.
+//! Checks the manual's tables of options and of fences against the declarations. `UPDATE_EXPECT=1` rewrites them.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
 use expect_test::expect_file;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
 
 const BEGIN: &str = "<!-- options: ";
@@ -91,4 +92,34 @@ fn the_manual_has_all_options() {
         .map(|(name, ..)| name.as_str())
         .collect();
     assert!(missing.is_empty(), "the manual lacks the options of {missing:?}");
+}
+
+#[test]
+fn the_guarantees_list_the_fence_of_each_connector() {
+    const BEGIN: &str = "<!-- fences -->\n";
+    const END: &str = "<!-- end of fences -->";
+    let fences = [
+        (Fencing::Commit, "rows are visible only after their checkpoint", "yes"),
+        (Fencing::Sessions, "the new task ends the old task's sessions", "yes"),
+        (Fencing::Lease, "the old task starts no write without its lease", "no"),
+    ];
+
+    let mut table = String::from("| fence | exact | sinks | sources |\n|---|---|---|---|\n");
+    for (fencing, description, is_exact) in fences {
+        let mut sinks = Vec::new();
+        let mut sources = Vec::new();
+        for (connector, _) in super::BUILT_IN {
+            let name = format!("`{}`", connector.name);
+            sinks.extend(connector.sink.filter(|sink| sink.fencing == fencing).map(|_| name.clone()));
+            sources.extend(connector.source.filter(|source| source.fencing == fencing).map(|_| name));
+        }
+        let _ =
+            writeln!(table, "| {description} | {is_exact} | {} | {} |", sinks.join(", "), sources.join(", "));
+    }
+
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/concepts/guarantees.md");
+    let old = std::fs::read_to_string(&page).expect("a page of the manual");
+    let (before, rest) = old.split_once(BEGIN).expect("the start of the table");
+    let (_, after) = rest.split_once(END).expect("the end of the table");
+    expect_file![page].assert_eq(&format!("{before}{BEGIN}{table}{END}{after}"));
 }

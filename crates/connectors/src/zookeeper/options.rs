@@ -8,10 +8,13 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
+use streamkeeper_connector_api::connector::{
+    Connector, Lookup, MetadataKeys, SinkConnector, SourceConnector,
+};
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::lookup::LookupSource;
 use streamkeeper_connector_api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -39,11 +42,11 @@ const SNAPSHOT: (&str, &str) = ("scan.mode", "snapshot");
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],
-    source: Some(table_source),
+    source: Some(SourceConnector::new(Fencing::Unneeded, table_source)),
     lookup: Lookup::Follows(table_lookup),
     sink: Some(SinkConnector {
         keys: |table| Some(table.primary_key.clone()),
-        ..SinkConnector::new(table_sink)
+        ..SinkConnector::new(Fencing::Commit, table_sink)
     }),
     metadata: Some(MetadataKeys { keys: METADATA_KEYS, type_of: metadata_type, written: &[] }),
     gives_changes: |options| options.get(SNAPSHOT.0).is_none_or(|mode| mode != SNAPSHOT.1),

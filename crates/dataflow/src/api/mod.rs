@@ -6,11 +6,13 @@
 //! - [`sink`], with its [`committer`]; [`results`]: the sink from which a client fetches rows
 //! - [`bad_rows`]: where all of them report rows that they cannot process
 //! - [`cleanup`]: ends what replaced tasks hold in an external system
+//! - [`fencing`]: how sources and sinks stop a replaced task
 //! - [`node`]: any of them with a uid and a name
 
 pub mod bad_rows;
 pub mod cleanup;
 pub(crate) mod committer;
+pub mod fencing;
 pub mod kafka_successor;
 pub mod node;
 pub mod operator;

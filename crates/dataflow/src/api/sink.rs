@@ -6,12 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_diagnostics::{Limit, WarningKind};
+
 pub use super::committer::{Committable, Committer};
+use super::fencing::{Fencing, wait_for_lease};
 use super::node::OperatorNode;
 use super::operator::{Operator, OperatorContext, OperatorFactory, Output};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fault;
+use crate::base::fencing::Lease;
 use crate::base::ids::CheckpointId;
+use crate::base::notice;
 use crate::base::time::{Clock, SystemClock, Timestamp};
 use crate::data::batch::Batch;
 use crate::monitoring::metrics::TaskMetrics;
@@ -151,21 +156,42 @@ pub fn restored_state(context: &OperatorContext) -> OperatorResult<Vec<Vec<u8>>>
 }
 
 /// Creates the last operator of a chain, which writes its input to `sink` and commits when a checkpoint
-/// completes.
+/// completes. The sink is fenced by the [lease](Fencing::Lease).
 pub fn node<B: Batch>(
     uid: impl Into<String>,
     name: impl Into<String>,
     sink: Arc<dyn Sink<B>>,
 ) -> OperatorNode<B, B> {
+    fenced_node(uid, name, sink, Fencing::Lease)
+}
+
+/// Like [`node`], for a sink whose connector declares how it is fenced.
+pub fn fenced_node<B: Batch>(
+    uid: impl Into<String>,
+    name: impl Into<String>,
+    sink: Arc<dyn Sink<B>>,
+    fencing: Fencing,
+) -> OperatorNode<B, B> {
     let committer = sink.committer();
     let factory: OperatorFactory<B, B> = Arc::new(move || {
-        Box::new(SinkOperator { sink: sink.clone(), writer: None, pending: BTreeMap::new(), metrics: None })
+        Box::new(SinkOperator {
+            sink: sink.clone(),
+            fencing,
+            lease: Lease::permanent(),
+            name: String::new(),
+            writer: None,
+            pending: BTreeMap::new(),
+            metrics: None,
+        })
     });
     OperatorNode { committer, ..OperatorNode::new(uid, name, factory) }
 }
 
 struct SinkOperator<B> {
     sink: Arc<dyn Sink<B>>,
+    fencing: Fencing,
+    lease: Lease,
+    name: String,
     writer: Option<Box<dyn SinkWriter<B>>>,
     /// Uncommitted output by checkpoint. The output of an aborted checkpoint is included in the next
     /// snapshot.
@@ -177,12 +203,45 @@ impl<B: Batch> SinkOperator<B> {
     fn writer(&mut self) -> OperatorResult<&mut Box<dyn SinkWriter<B>>> {
         self.writer.as_mut().ok_or_else(|| OperatorError::fatal("the sink was used before it was opened"))
     }
+
+    /// Makes a call that may write to the external system. Without the lease, the task waits.
+    fn write_fenced<T>(
+        &mut self,
+        call: impl FnOnce(&mut dyn SinkWriter<B>) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
+        if self.fencing.writes_need_lease() {
+            wait_for_lease(&self.lease)?;
+        }
+        let result = call(&mut **self.writer()?);
+
+        // A lease that is held again proves that no successor has written meanwhile.
+        if self.fencing == Fencing::Lease && !self.lease.is_held() {
+            wait_for_lease(&self.lease).inspect_err(|_| self.warn_of_late_write())?;
+        }
+        result
+    }
+
+    fn warn_of_late_write(&self) {
+        notice::warn(
+            WarningKind::Limit(Limit::UnfencedWrite),
+            format_args!(
+                "{}: this host lost its lease during a write, which may have arrived after those of the next \
+                 attempt. If the sink has a key, backfill it to rewrite its rows",
+                self.name
+            ),
+        );
+    }
 }
 
 impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     /// Creates the writer. Restored committables are ignored, because [`Committer::recover`] committed them
     /// before any task started.
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.lease = context.lease.clone();
+        self.name.clone_from(&context.name);
+        if self.fencing.writes_need_lease() {
+            wait_for_lease(&self.lease)?;
+        }
         self.writer = Some(self.sink.writer(context)?);
         self.metrics = Some(context.metrics.clone());
         Ok(())
@@ -196,7 +255,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             metrics.num_records_out.add(batch.num_rows() as u64);
             metrics.num_bytes_out.add(batch.num_bytes() as u64);
         }
-        self.writer()?.write(batch)
+        self.write_fenced(|writer| writer.write(batch))
     }
 
     fn on_watermark(&mut self, watermark: Timestamp, _out: &mut dyn Output<B>) -> OperatorResult<Timestamp> {
@@ -225,11 +284,11 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp, _out: &mut dyn Output<B>) -> OperatorResult<()> {
-        self.writer()?.on_processing_time(now_ms)
+        self.write_fenced(|writer| writer.on_processing_time(now_ms))
     }
 
     fn finish(&mut self, _out: &mut dyn Output<B>) -> OperatorResult<()> {
-        self.writer()?.before_finish()?;
+        self.write_fenced(|writer| writer.before_finish())?;
         self.writer()?.finish();
         Ok(())
     }
@@ -239,7 +298,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let committables = self.writer()?.prepare_commit(checkpoint)?;
+        let committables = self.write_fenced(|writer| writer.prepare_commit(checkpoint))?;
         if !committables.is_empty() {
             self.pending.insert(checkpoint, committables);
         }

@@ -379,8 +379,8 @@ impl Connection {
     /// Runs statements in one transaction, with a value for each `$1`, `$2`, …, and returns their affected
     /// row counts. It leaves no session state, so it works through a connection pooler.
     pub fn run_all(&mut self, statements: &[(String, Vec<Vec<u8>>)]) -> Result<Vec<u64>, DatabaseError> {
-        for (statement, values) in statements {
-            self.send(|out| {
+        self.send(|out| {
+            for (statement, values) in statements {
                 frontend::parse("", statement, [], out)?;
                 let write = |value: &Vec<u8>, out: &mut BytesMut| {
                     out.extend_from_slice(value);
@@ -389,10 +389,8 @@ impl Connection {
                 frontend::bind("", "", [], values.iter(), write, [], out).map_err(|_| {
                     io::Error::new(ErrorKind::InvalidInput, "the rows exceed the maximum message size")
                 })?;
-                frontend::execute("", 0, out)
-            })?;
-        }
-        self.send(|out| {
+                frontend::execute("", 0, out)?;
+            }
             frontend::sync(out);
             Ok(())
         })?;
@@ -438,11 +436,27 @@ impl Connection {
         statement: &str,
         pieces: impl Iterator<Item = &'a [u8]>,
     ) -> Result<u64, DatabaseError> {
-        self.send(|out| frontend::query(statement, out))?;
-        if !matches!(self.receive()?, Message::CopyInResponse(_)) {
-            return Err(protocol_error("did not start the COPY"));
-        }
+        self.start_copy_in(statement)?;
+        self.finish_copy_in(pieces)
+    }
 
+    /// Starts a `COPY … FROM STDIN`, which statements without rows may precede in its transaction.
+    pub fn start_copy_in(&mut self, statement: &str) -> Result<(), DatabaseError> {
+        self.send(|out| frontend::query(statement, out))?;
+        loop {
+            match self.receive()? {
+                Message::CopyInResponse(_) => return Ok(()),
+                Message::RowDescription(_) | Message::CommandComplete(_) => {}
+                _ => return Err(protocol_error("did not start the COPY")),
+            }
+        }
+    }
+
+    /// Sends the input of the started `COPY`, and returns the number of rows copied.
+    pub fn finish_copy_in<'a>(
+        &mut self,
+        pieces: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<u64, DatabaseError> {
         let mut buffer = BytesMut::with_capacity(2 * CHUNK_BYTES);
         let write = |buffer: &mut BytesMut, stream: &mut Stream| -> Result<(), DatabaseError> {
             for piece in buffer.chunks(MAX_MESSAGE_BYTES / 2) {

@@ -9,6 +9,7 @@ use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_connector_api::connector::{Connector, SinkConnector};
 use streamkeeper_connectors::registry::register;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink;
 use streamkeeper_dataflow::base::fencing::Writer;
 use streamkeeper_dataflow::base::random::new_chain_id;
@@ -39,7 +40,7 @@ impl RowConsumer for Changes {
 static TABLES: Mutex<BTreeMap<String, Arc<Changes>>> = Mutex::new(BTreeMap::new());
 
 const MEMORY: Connector = Connector {
-    sink: Some(SinkConnector::new(|table, _, _| {
+    sink: Some(SinkConnector::new(Fencing::Unneeded, |table, _, _| {
         let changes = TABLES.lock().unwrap()[table.name.rsplit('.').next().unwrap()].clone();
         Ok((Arc::new(CollectSink::new(changes)), "memory".into()))
     })),

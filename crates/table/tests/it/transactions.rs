@@ -5,12 +5,13 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_connector_api::connector::{Connector, SourceConnector};
 use streamkeeper_connector_api::sharing::Sharing;
 use streamkeeper_connector_api::table::ScanTable;
 use streamkeeper_connectors::registry::register_with;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::shared_source::{SharedReader, SharedSource, TableBatch};
 use streamkeeper_dataflow::api::source::{Poll, SourceReader, Split, SplitEnumerator};
@@ -28,10 +29,10 @@ use crate::support::{Job, SingleSplitEnumerator};
 const ENTRY_INTERVAL_MS: Timestamp = 20;
 
 const LEDGER: Connector = Connector {
-    source: Some(|_, _, _| {
+    source: Some(SourceConnector::new(Fencing::Unneeded, |_, _, _| {
         let source = Arc::new(TableRouter::of_single_table(Arc::new(Ledger::default())));
         Ok(ScanTable { source, description: "a ledger".to_owned() })
-    }),
+    })),
     ..Connector::new("ledger")
 };
 

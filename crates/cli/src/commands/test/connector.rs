@@ -10,6 +10,7 @@ use streamkeeper_connector_api::collect::{CollectSink, RowConsumer};
 use streamkeeper_connector_api::jar::{HostedSink, HostedSinkRequest, HostedTable};
 use streamkeeper_connector_api::lookup::{LookupSource, LookupTable};
 use streamkeeper_connector_api::table::{ChangelogSupport, ScanTable, SinkTable, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
@@ -139,6 +140,7 @@ impl HostedTable for FixtureConnector {
     fn create_sink(&self, _: &HostedSinkRequest) -> Result<HostedSink, ConnectorError> {
         let table = SinkTable {
             sink: Arc::new(CollectSink::new(self.output.clone())),
+            fencing: Fencing::Unneeded,
             writers: None,
             accepts: self.sink_accepts()?,
             description: "fixture".to_owned(),

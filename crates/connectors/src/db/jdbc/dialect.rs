@@ -1,5 +1,6 @@
 //! The JDBC dialect interface, which abstracts over the differences between databases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
@@ -9,6 +10,7 @@ use streamkeeper_types::schema::Field;
 
 use super::condition::{Constant, SqlBounds};
 use super::decoder::SelectedColumn;
+use super::fence::{Fence, SinkIdentity};
 use super::stored::{StoredColumn, StoredTable};
 use super::target::TargetDialect;
 use crate::db::DatabaseError;
@@ -40,6 +42,9 @@ pub(super) trait Dialect: Send + Sync {
 
     /// The name with which sessions log in.
     fn user(&self) -> &str;
+
+    /// The qualified name under which the quoted `table` is [fenced](super::fence).
+    fn fenced_name(&self, table: &str) -> String;
 
     /// Quotes and escapes an identifier.
     fn quoted(&self, name: &str) -> String;
@@ -135,9 +140,31 @@ pub(super) trait Session: Send {
     /// Runs a statement that returns no rows.
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError>;
 
+    /// Prepares the session for the writes of a sink. Afterwards, the sink's successors can find those writes.
+    fn register(&mut self, sink: &SinkIdentity) -> Result<(), DatabaseError>;
+
+    /// Selects the [registered](Session::register) sinks for which the next transactions write.
+    fn write_for(&mut self, _fences: &[Arc<Fence>]) {}
+
+    /// The ids of the sessions in which the attempts that `sink` has replaced may still write.
+    fn replaced_sessions(&mut self, sink: &SinkIdentity) -> Result<Vec<u64>, DatabaseError>;
+
+    /// Asks the server to end the [replaced sessions](Session::replaced_sessions) with these ids.
+    fn terminate(&mut self, sink: &SinkIdentity, ids: &[u64]) -> Result<(), DatabaseError>;
+
+    /// Starts a [fenced](super::fence) transaction. Each write to a sink's table must be in one.
+    fn begin(&mut self) -> Result<(), DatabaseError> {
+        self.begin_with("BEGIN")
+    }
+
+    /// Like [`Session::begin`], with the script that starts the transaction.
+    fn begin_with(&mut self, script: &str) -> Result<(), DatabaseError> {
+        self.execute_script(script)
+    }
+
     /// Runs statements in one transaction.
     fn execute_atomically(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
-        self.execute("BEGIN")?;
+        self.begin()?;
         statements.iter().try_for_each(|statement| self.execute(statement))?;
         self.execute("COMMIT")
     }
@@ -172,6 +199,11 @@ pub(super) trait Session: Send {
 
     /// Appends `count` encoded rows in the open transaction.
     fn append(&mut self, table: &JdbcWriteTarget, lines: &[u8], count: usize) -> Result<(), DatabaseError>;
+}
+
+/// Runs a query for the ids of sessions.
+pub(super) fn fetch_ids(session: &mut dyn Session, query: &str) -> Result<Vec<u64>, DatabaseError> {
+    Ok(session.fetch(query)?.into_iter().flatten().flatten().filter_map(|id| id.parse().ok()).collect())
 }
 
 /// A query that looks up the rows of a set of keys.

@@ -11,6 +11,7 @@
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
 //! - `sink`: writes rows, as upserts if there is a primary key; `pool`: the connections that sinks share
+//! - `fence`: keeps a replaced sink from writing
 //! - `target`: the constraints of a sink's table; `postgres_target`, `mysql_target`: their queries
 
 mod catalog;
@@ -21,6 +22,7 @@ mod copy_text;
 mod database;
 mod decoder;
 mod dialect;
+mod fence;
 mod key_form;
 mod legacy;
 mod lookup;
@@ -45,11 +47,12 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
 use streamkeeper_connector_api::catalog::ExternalTable;
-use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector};
+use streamkeeper_connector_api::connector::{Connector, Lookup, SinkConnector, SourceConnector};
 use streamkeeper_connector_api::contents::ContentsSupport;
 use streamkeeper_connector_api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor,
 };
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::table_identity::TableIdentity;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -71,7 +74,9 @@ use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, lookup::OPTIONS],
-    source: Some(|table, request, options| table_source(table, request, None, options)),
+    source: Some(SourceConnector::new(Fencing::Unneeded, |table, request, options| {
+        table_source(table, request, None, options)
+    })),
     lookup: Lookup::Follows(lookup::table_lookup),
     sink: Some(SinkConnector {
         accepts: |table| match table.primary_key.is_empty() {
@@ -79,7 +84,9 @@ pub(crate) const CONNECTOR: Connector = Connector {
             false => ChangelogSupport::Upsert,
         },
         keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
-        ..SinkConnector::new(|table, request, options| table_sink(table, request, options, false))
+        ..SinkConnector::new(Fencing::Sessions, |table, request, options| {
+            table_sink(table, request, options, false)
+        })
     }),
     ..Connector::new("jdbc")
 };

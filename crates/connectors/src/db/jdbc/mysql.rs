@@ -12,7 +12,8 @@ use streamkeeper_types::zone::Zone;
 
 use super::condition::{Constant, SqlBounds};
 use super::decoder::{Conversion, SelectedColumn};
-use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session, fetch_ids};
+use super::fence::SinkIdentity;
 use super::legacy;
 use super::mysql_lookup::lookup_query;
 use super::mysql_target::MySqlTarget;
@@ -56,7 +57,12 @@ impl MySql {
 
     fn open(&self, role: TargetServerType) -> Result<MySqlSession, DatabaseError> {
         let connection = Connection::open(&self.address, role)?;
-        let mut session = MySqlSession { connection, fixes_offset: self.fixes_offset, offset_minute: None };
+        let mut session = MySqlSession {
+            connection,
+            fixes_offset: self.fixes_offset,
+            offset_minute: None,
+            has_token_number: false,
+        };
         if self.fixes_offset {
             session.execute(&format!("SET {ZONE_VARIABLE} = @@time_zone"))?;
         }
@@ -125,6 +131,15 @@ impl Dialect for MySql {
 
     fn user(&self) -> &str {
         &self.address.user
+    }
+
+    fn fenced_name(&self, table: &str) -> String {
+        // The locks are global to the server.
+        if table.contains("`.`") {
+            table.to_owned()
+        } else {
+            format!("{}.{table}", quoted(&self.address.database))
+        }
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -281,6 +296,8 @@ struct MySqlSession {
     fixes_offset: bool,
     /// The minute since 1970 in which the offset was last fixed.
     offset_minute: Option<u64>,
+    /// Whether the session holds the locks of a token's number.
+    has_token_number: bool,
 }
 
 impl MySqlSession {
@@ -327,6 +344,20 @@ impl Session for MySqlSession {
 
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
         self.connection.run(statement.as_bytes(), &mut |_| true)
+    }
+
+    fn register(&mut self, sink: &SinkIdentity) -> Result<(), DatabaseError> {
+        self.execute(&sink.mysql_lock_sql(!self.has_token_number))?;
+        self.has_token_number = true;
+        Ok(())
+    }
+
+    fn replaced_sessions(&mut self, sink: &SinkIdentity) -> Result<Vec<u64>, DatabaseError> {
+        fetch_ids(self, &sink.mysql_replaced_query())
+    }
+
+    fn terminate(&mut self, _: &SinkIdentity, ids: &[u64]) -> Result<(), DatabaseError> {
+        ids.iter().try_for_each(|id| self.execute(&format!("KILL CONNECTION {id}")))
     }
 
     fn prepare_for_values(&mut self) -> Result<(), DatabaseError> {

@@ -1,7 +1,7 @@
 //! The JDBC dialect for PostgreSQL. Rows are read with `COPY`.
 
 use std::convert::Infallible;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use arrow::array::RecordBatch;
 use streamkeeper_db_client::AbortHandle;
@@ -11,12 +11,13 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use super::condition::{Constant, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::decoder::{Conversion, SelectedColumn};
-use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session, fetch_ids};
+use super::fence::{Fence, SinkIdentity};
 use super::key_form::{UUID_PATTERN, matches_pattern};
 use super::legacy;
 use super::postgres_lookup::lookup_query;
 use super::postgres_target::PostgresTarget;
-use super::postgres_writer;
+use super::postgres_writer::{self, TransactionFence};
 use super::stored::{StoredColumn, StoredTable};
 use super::target::TargetDialect;
 use crate::db::DatabaseError;
@@ -74,6 +75,7 @@ impl Postgres {
         Box::new(PostgresSession {
             connection,
             output_settings,
+            fence: TransactionFence::default(),
             tables_without_copy: Vec::new(),
             upserted_tables: Vec::new(),
         })
@@ -124,6 +126,14 @@ impl Dialect for Postgres {
 
     fn user(&self) -> &str {
         &self.address.user
+    }
+
+    fn fenced_name(&self, table: &str) -> String {
+        let search_path = self.address.settings.iter().find(|(name, _)| *name == "search_path");
+        match search_path {
+            Some((_, schemas)) if !table.contains("\".\"") => format!("{}.{table}", quoted(schemas)),
+            _ => table.to_owned(),
+        }
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -250,6 +260,7 @@ struct PostgresSession {
     connection: Connection,
     /// The statements that precede each query, in its transaction.
     output_settings: String,
+    fence: TransactionFence,
     /// The tables that have rejected `COPY`, so their rows are written with `INSERT`.
     tables_without_copy: Vec<String>,
     /// The keyed tables in which a load has failed, usually at an existing key. Further loads would fail too.
@@ -310,6 +321,34 @@ impl Session for PostgresSession {
         self.connection.query(statement).map(drop).map_err(postgres_writer::recognize_collision)
     }
 
+    fn register(&mut self, sink: &SinkIdentity) -> Result<(), DatabaseError> {
+        // This only tests the locks. Each transaction takes them again.
+        self.execute(&sink.postgres_lock_sql())?;
+        self.fence.has_locks = true;
+        Ok(())
+    }
+
+    fn write_for(&mut self, fences: &[Arc<Fence>]) {
+        self.fence.fences.clear();
+        self.fence.fences.extend_from_slice(fences);
+    }
+
+    fn replaced_sessions(&mut self, sink: &SinkIdentity) -> Result<Vec<u64>, DatabaseError> {
+        fetch_ids(self, &sink.postgres_replaced_query())
+    }
+
+    fn terminate(&mut self, sink: &SinkIdentity, _: &[u64]) -> Result<(), DatabaseError> {
+        // Find the sessions again, because a pooler may have passed them on. Only the login role may signal them.
+        let replaced = sink.postgres_replaced_query();
+        self.execute(&format!(
+            "SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM ({replaced}) AS replaced"
+        ))
+    }
+
+    fn begin_with(&mut self, script: &str) -> Result<(), DatabaseError> {
+        self.fence.begin(&mut self.connection, script).map(drop)
+    }
+
     fn roll_back(&mut self) -> Result<(), DatabaseError> {
         self.connection.roll_back()
     }
@@ -328,20 +367,20 @@ impl Session for PostgresSession {
             && postgres_writer::is_load(changes)
             && !self.upserted_tables.contains(&table.name)
         {
-            if postgres_writer::try_load(&mut self.connection, table, changes)? {
+            if postgres_writer::try_load(&mut self.connection, &self.fence, table, changes)? {
                 return Ok(());
             }
             self.upserted_tables.push(table.name.clone());
         }
 
         if let (Rows::Appends { lines, .. }, true) = (rows, self.tables_without_copy.contains(&table.name)) {
-            return postgres_writer::insert(&mut self.connection, table, lines);
+            return postgres_writer::insert(&mut self.connection, &self.fence, table, lines);
         }
-        match (postgres_writer::write(&mut self.connection, table, rows), rows) {
+        match (postgres_writer::write(&mut self.connection, &self.fence, table, rows), rows) {
             (Err(failure), Rows::Appends { lines, .. }) if postgres_writer::is_copy_unsupported(&failure) => {
                 self.tables_without_copy.push(table.name.clone());
                 self.connection.settle()?;
-                postgres_writer::insert(&mut self.connection, table, lines)
+                postgres_writer::insert(&mut self.connection, &self.fence, table, lines)
             }
             (written, _) => written,
         }
@@ -350,7 +389,12 @@ impl Session for PostgresSession {
     fn append(&mut self, table: &JdbcWriteTarget, lines: &[u8], count: usize) -> Result<(), DatabaseError> {
         if !self.tables_without_copy.contains(&table.name) {
             self.execute(&format!("SAVEPOINT {COPY_SAVEPOINT}"))?;
-            match postgres_writer::write(&mut self.connection, table, Rows::Appends { lines, count }) {
+            match postgres_writer::write(
+                &mut self.connection,
+                &TransactionFence::default(),
+                table,
+                Rows::Appends { lines, count },
+            ) {
                 Err(failure) if postgres_writer::is_copy_unsupported(&failure) => {
                     self.tables_without_copy.push(table.name.clone());
                     self.roll_back_to(COPY_SAVEPOINT)?;
@@ -364,8 +408,6 @@ impl Session for PostgresSession {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use arrow::array::{ArrayRef, StringArray};
 
     use super::super::condition::tests::{pushed_down_sql, values};

@@ -5,8 +5,11 @@
 //! among keys with equal values the last wins. This needs no temporary
 //! table and no session state, so it works through a pooler such as PgBouncer.
 
+use std::sync::Arc;
+
 use super::copy_text::{describe_row, text, write_element};
 use super::dialect::{Change, JdbcWriteTarget, Rows, key_collision};
+use super::fence::{Fence, confirm_leases};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
@@ -35,23 +38,53 @@ struct Layout {
     columns: Vec<String>,
 }
 
+/// The [fences](super::fence) of a session's next transactions. Their locks travel with a transaction's first request.
+#[derive(Default)]
+pub(super) struct TransactionFence {
+    pub(super) fences: Vec<Arc<Fence>>,
+    /// Whether the server grants advisory locks.
+    pub(super) has_locks: bool,
+}
+
+impl TransactionFence {
+    fn lock_script(&self) -> String {
+        let fences = self.fences.iter().filter(|_| self.has_locks);
+        fences.map(|fence| fence.identity.postgres_lock_sql() + ";").collect()
+    }
+
+    /// Runs a script that starts a transaction and writes nothing, and returns its rows.
+    pub(super) fn begin(
+        &self,
+        connection: &mut Connection,
+        script: &str,
+    ) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
+        let rows = connection.query(&format!("{script};{}", self.lock_script()))?;
+        confirm_leases(&self.fences)?;
+        Ok(rows)
+    }
+}
+
 /// Writes rows in one transaction.
 pub(super) fn write(
     connection: &mut Connection,
+    fence: &TransactionFence,
     table: &JdbcWriteTarget,
     rows: Rows<'_>,
 ) -> Result<(), DatabaseError> {
     match rows {
-        Rows::Appends { lines, count } => copy_rows(connection, table, lines, count),
+        Rows::Appends { lines, count } => copy_rows(connection, fence, table, lines, count),
         Rows::KeyedChanges(changes) => {
             // Query the layout for every write, because the table may have been altered.
-            let layout = query_layout(connection, table)?;
-            let written = match connection.run_all(&change_statements(table, &layout, changes)) {
+            let layout = parse_layout(fence.begin(connection, &format!("BEGIN; {}", layout_query(table)))?);
+            let mut statements = change_statements(table, &layout, changes);
+            statements.push(("COMMIT".to_owned(), Vec::new()));
+            let written = match connection.run_all(&statements) {
                 // Retry with one statement per change: a row literal has NULL in omitted columns, which a
                 // column's domain type may reject.
                 Err(failure) if CONSTRAINT_VIOLATIONS.iter().any(|code| failure.is(code)) => {
-                    connection.settle()?;
-                    connection.query(&statement_per_change(table, changes)).map(drop)
+                    connection.roll_back()?;
+                    fence.begin(connection, "BEGIN")?;
+                    connection.query(&(statement_per_change(table, changes) + "COMMIT")).map(drop)
                 }
                 written => written.map(drop),
             };
@@ -59,14 +92,14 @@ pub(super) fn write(
             if failure.is_transient {
                 return Err(failure);
             }
-            connection.settle()?;
+            connection.roll_back()?;
             if is_collision(&failure)
                 || (failure.is(CARDINALITY_VIOLATION) && !table.collated_keys.is_empty())
             {
                 return Err(with_key(key_collision(failure), table, changes));
             }
             let may_be_altered = LAYOUT_MISMATCHES.iter().any(|code| failure.is(code));
-            if may_be_altered && self::query_layout(connection, table)? != layout {
+            if may_be_altered && parse_layout(connection.query(&layout_query(table))?) != layout {
                 // A column was added or dropped concurrently, so retry with the new layout.
                 return Err(DatabaseError { is_transient: true, ..failure });
             }
@@ -84,6 +117,7 @@ pub(super) fn is_load(changes: &[Change<'_>]) -> bool {
 /// server rejects anything else.
 pub(super) fn try_load(
     connection: &mut Connection,
+    fence: &TransactionFence,
     table: &JdbcWriteTarget,
     changes: &[Change<'_>],
 ) -> Result<bool, DatabaseError> {
@@ -94,7 +128,7 @@ pub(super) fn try_load(
     let begin = format!("BEGIN; EXPLAIN {} SELECT {columns} FROM {name}{on_conflict}", table.insert_into());
 
     let mut load = || {
-        connection.query(&begin)?;
+        fence.begin(connection, &begin)?;
         connection.copy_in(&copy_statement(table), changes.iter().filter_map(|change| change.row))?;
         connection.query("COMMIT")
     };
@@ -133,10 +167,11 @@ pub(super) fn is_copy_unsupported(failure: &DatabaseError) -> bool {
 /// Appends rows with `INSERT`, for tables that reject `COPY`.
 pub(super) fn insert(
     connection: &mut Connection,
+    fence: &TransactionFence,
     table: &JdbcWriteTarget,
     lines: &[u8],
 ) -> Result<(), DatabaseError> {
-    write(connection, table, Rows::KeyedChanges(&appends(lines)))
+    write(connection, fence, table, Rows::KeyedChanges(&appends(lines)))
 }
 
 pub(super) fn appends(lines: &[u8]) -> Vec<Change<'_>> {
@@ -145,11 +180,14 @@ pub(super) fn appends(lines: &[u8]) -> Vec<Change<'_>> {
 
 fn copy_rows(
     connection: &mut Connection,
+    fence: &TransactionFence,
     table: &JdbcWriteTarget,
     lines: &[u8],
     count: usize,
 ) -> Result<(), DatabaseError> {
-    let accepted = connection.copy_in(&copy_statement(table), std::iter::once(lines)).map_err(|failure| {
+    connection.start_copy_in(&(fence.lock_script() + &copy_statement(table)))?;
+    confirm_leases(&fence.fences)?;
+    let accepted = connection.finish_copy_in(std::iter::once(lines)).map_err(|failure| {
         let row = |line: usize| lines.split_inclusive(|byte| *byte == b'\n').nth(line);
         with_copy_context(failure, table, row)
     })?;
@@ -169,19 +207,22 @@ fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> St
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
-fn query_layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
-    let query = format!(
+fn layout_query(table: &JdbcWriteTarget) -> String {
+    format!(
         "SELECT a.attname, format('%I.%I', n.nspname, c.relname) FROM pg_attribute AS a JOIN pg_class AS c ON c.oid = a.attrelid JOIN pg_namespace \
          AS n ON n.oid = c.relnamespace WHERE c.oid = {}::regclass AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
         literal(&table.name)
-    );
+    )
+}
+
+fn parse_layout(rows: Vec<Vec<Option<String>>>) -> Layout {
     let mut layout = Layout { row_type: String::new(), columns: Vec::new() };
-    for column in connection.query(&query)? {
+    for column in rows {
         let mut column = column.into_iter().flatten();
         layout.columns.extend(column.next().map(|name| quoted(&name)));
         layout.row_type = column.next().unwrap_or_default();
     }
-    Ok(layout)
+    layout
 }
 
 /// Converts the values of a `COPY` line to SQL literals.

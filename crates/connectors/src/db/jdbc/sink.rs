@@ -55,6 +55,7 @@ use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::fencing::FencingToken;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -73,6 +74,7 @@ pub(super) use self::trial::Trial;
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::JdbcWriteTarget;
+use super::fence::{Fence, SinkIdentity};
 use super::pool::{ConnectionPool, Purpose};
 use crate::flush_size::{FlushInterval, FlushSize};
 
@@ -81,6 +83,7 @@ pub(super) const DELIVERY_GUARANTEE: &str = "sink.delivery-guarantee";
 #[derive(Clone)]
 pub(super) struct JdbcSink {
     database: JdbcTable,
+    uid: String,
     columns: Vec<Field>,
     keys: Vec<usize>,
     /// The indices of the columns to write. The other columns keep their current values, or get their
@@ -161,6 +164,7 @@ impl JdbcSink {
         let keys = table.primary_key.clone();
         Ok(Self {
             database,
+            uid: request.uid.clone(),
             columns,
             keys,
             written,
@@ -184,11 +188,16 @@ impl JdbcSink {
         columns.iter().map(|at| self.columns[*at].clone()).collect()
     }
 
+    fn identity(&self, token: &FencingToken) -> SinkIdentity {
+        SinkIdentity::new(token, &self.database.dialect.fenced_name(&self.database.table), &self.uid)
+    }
+
     fn connect(&self, context: &OperatorContext, purpose: Purpose) -> OperatorResult<SinkConnection> {
         let shared = ConnectionPool::new(&self.database, context).connect(purpose);
         Ok(SinkConnection {
             database: self.database.clone(),
             shared: shared.map_err(|failure| self.database.operation_error("cannot connect", failure))?,
+            fences: vec![Fence::new(self.identity(&context.token), context.lease.clone())],
             max_retries: if purpose == Purpose::Staging { 0 } else { self.retries },
             is_idempotent: !self.keys.is_empty(),
         })
@@ -197,7 +206,7 @@ impl JdbcSink {
     fn create_staging(&self, context: &OperatorContext) -> OperatorResult<Staging> {
         let connection = self.connect(context, Purpose::Staging)?;
         let created =
-            connection.shared.run(|session| create_staging(&*self.database.dialect, session, &self.target));
+            connection.run(|session| create_staging(&*self.database.dialect, session, &self.target));
         let table = created.map_err(|failure| {
             self.database.operation_error("cannot create a temporary table for the resnapshot", failure)
         })?;
@@ -270,6 +279,11 @@ impl JdbcSink {
 impl Sink<RecordBatch> for JdbcSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let connection = self.connect(context, Purpose::Writing)?;
+        // Each change of a replaced task was in the undo log while its lease was held. So the log may be read first.
+        let identity = self.identity(&context.token);
+        SinkConnection { is_idempotent: true, ..connection.clone() }
+            .write(|session| identity.end_replaced_sessions(session))?;
+
         if !self.database.is_replica {
             return Ok(Box::new(self.open_writer(context, connection)?));
         }

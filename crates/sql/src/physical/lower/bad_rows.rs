@@ -290,7 +290,12 @@ impl Lowering<'_> {
         let sink_id = fingerprint(&format!("dead letters {:?}", table.target()));
         let what = format!("Sink(table=[{}])", table.name());
         let semantics = StateSemantics { ids: vec![sink_id.clone()], what, ..StateSemantics::default() };
-        let sink = streamkeeper_dataflow::api::sink::node(uid, format!("{name}[Sink]"), created.sink);
+        let sink = streamkeeper_dataflow::api::sink::fenced_node(
+            uid,
+            format!("{name}[Sink]"),
+            created.sink,
+            created.fencing,
+        );
         let mut sink =
             PhysicalNode::connector(OperatorKind::Sink, sink).described(&format!("table=[{}]", table.name()));
         if sink.has_committer() {

@@ -8,6 +8,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::jar::HostedSinkRequest;
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_connectors::table::sink_keys;
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
@@ -362,6 +363,7 @@ impl Lowering<'_> {
         let uid = self.uid(OperatorKind::Sink, &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;
         let mut is_gathered = false;
+        let mut fencing = Fencing::Unneeded;
         let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
             Some(ResultDestination::Consumer(sink) | ResultDestination::Reader(sink)) => {
                 Arc::new(sink.clone())
@@ -391,13 +393,18 @@ impl Lowering<'_> {
                     None => self.built_in_sink(sink, &descriptor, &request).map_err(invalid)?,
                 };
                 writers = created.writers;
+                fencing = created.fencing;
                 created.sink
             }
         };
 
         let attributes = format!("table=[{}]", sink.table.name());
-        let operator =
-            streamkeeper_dataflow::api::sink::node(uid, format!("{}[Sink]", sink.table.path[2]), connector);
+        let operator = streamkeeper_dataflow::api::sink::fenced_node(
+            uid,
+            format!("{}[Sink]", sink.table.path[2]),
+            connector,
+            fencing,
+        );
         let mut node = PhysicalNode::connector(OperatorKind::Sink, operator).described(&attributes);
         if node.has_committer() {
             node = node.with_state(meaning::of_sink(&sink.table, &sink.plan));

@@ -7,13 +7,16 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::api::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::database::JdbcTable;
+use super::super::fence::Fence;
 use super::super::pool::{ConnectionPool, Purpose};
 use super::connection::SinkConnection;
 use super::pending_table::{ChunkId, ChunkState, PendingTable, RejectedRow};
@@ -48,6 +51,8 @@ pub(super) struct JdbcCommitter {
     rejected_chunk_count: AtomicU64,
     /// The time that the table needs for a row, or 0 if it is not measured yet.
     nanos_per_row: AtomicU64,
+    /// The fences of the subtasks in this process.
+    fences: Mutex<Vec<Weak<Fence>>>,
 }
 
 impl JdbcCommitter {
@@ -61,7 +66,15 @@ impl JdbcCommitter {
             max_retries,
             rejected_chunk_count: AtomicU64::new(0),
             nanos_per_row: AtomicU64::new(0),
+            fences: Mutex::default(),
         }
+    }
+
+    /// Fences the commits of a subtask, so that its successor can end them.
+    pub(super) fn add_fences(&self, added: &[Arc<Fence>]) {
+        let mut fences = self.fences.lock();
+        fences.retain(|fence| fence.strong_count() > 0);
+        fences.extend(added.iter().map(Arc::downgrade));
     }
 
     pub(super) fn rejected_chunk_count(&self) -> u64 {
@@ -82,7 +95,10 @@ impl JdbcCommitter {
     }
 
     fn connect(&self, chain_id: &str) -> SinkConnection {
+        let mut fences = Vec::from_iter(self.fences.lock().iter().filter_map(Weak::upgrade));
+        fences.retain(|fence| fence.is_of_current_task());
         SinkConnection {
+            fences,
             database: self.database.clone(),
             shared: ConnectionPool::of_job(&self.database, chain_id).choose_connection(Purpose::Writing),
             max_retries: self.max_retries,

@@ -9,6 +9,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::super::database::JdbcTable;
 use super::super::dialect::{RETRY_DELAY, Session};
+use super::super::fence::Fence;
 use super::super::pool::SharedConnection;
 use super::rejection::is_rejection;
 use crate::db::DatabaseError;
@@ -24,6 +25,8 @@ const DEADLOCK_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct SinkConnection {
     pub(super) database: JdbcTable,
     pub(super) shared: Arc<SharedConnection>,
+    /// The sinks for which the connection writes. The job master has none.
+    pub(super) fences: Vec<Arc<Fence>>,
     pub(super) max_retries: u32,
     /// Whether a write may be repeated although its outcome is unknown.
     pub(super) is_idempotent: bool,
@@ -34,13 +37,21 @@ pub(super) fn is_deadlock(failure: &DatabaseError) -> bool {
 }
 
 impl SinkConnection {
+    /// Makes one call, without retries.
+    pub(super) fn run<T>(
+        &self,
+        call: impl FnOnce(&mut dyn Session) -> Result<T, DatabaseError>,
+    ) -> Result<T, DatabaseError> {
+        self.shared.run(&self.fences, call)
+    }
+
     /// Calls `read` once. An error closes the connection, which may have unread rows.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&mut dyn Session) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
         let mut read_error = None;
-        let result = self.shared.run(|session| {
+        let result = self.run(|session| {
             read(session).map_err(|error| DatabaseError::settings(read_error.insert(error).to_string()))
         });
         result.map_err(|failure| {
@@ -56,11 +67,11 @@ impl SinkConnection {
         let mut retries = 0;
         let mut deadlocks = 0;
         loop {
-            let failure =
-                match self.shared.run(|session| session.prepare_for_values().and_then(|()| write(session))) {
-                    Ok(result) => return Ok(result),
-                    Err(failure) => failure,
-                };
+            let failure = match self.run(|session| session.prepare_for_values().and_then(|()| write(session)))
+            {
+                Ok(result) => return Ok(result),
+                Err(failure) => failure,
+            };
             if is_rejection(&failure) {
                 return Err(self.database.operation_error("cannot write", failure).of_bad_row());
             }

@@ -211,7 +211,7 @@ pub(super) fn write_atomically<'a>(
             break;
         }
 
-        session.execute("BEGIN")?;
+        session.begin()?;
         if let Some(statement) = check_mode {
             session.execute(statement)?;
         }

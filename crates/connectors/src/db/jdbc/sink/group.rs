@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::MutexGuard;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::connection::SinkConnection;
 use super::cycles::{Resolver, TableChanges, release_values, write_atomically};
 use super::registry::{Member, MemberState};
 use super::rejection::violates_foreign_key;
@@ -226,7 +227,11 @@ impl<'a> Group<'a> {
             uids.push(member.uid.as_str());
         }
 
-        let connection = &sinks[0][0].state.writer.connection;
+        let fences = sinks.iter().flat_map(|subtasks| &subtasks[0].state.writer.connection.fences);
+        let connection = SinkConnection {
+            fences: fences.cloned().collect(),
+            ..sinks[0][0].state.writer.connection.clone()
+        };
         let written = cancellation.run(|| connection.write(|session| resolver(session, &tables)))?;
         let keys =
             written.iter().map(|table| table.changes.iter().map(|change| change.key.to_vec()).collect());

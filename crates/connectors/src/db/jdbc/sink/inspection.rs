@@ -42,7 +42,7 @@ impl JdbcSink {
         registry: &Registry,
         is_staged: bool,
     ) -> OperatorResult<Inspection> {
-        let kind = match connection.shared.run(|session| self.query_kind(session)) {
+        let kind = match connection.run(|session| self.query_kind(session)) {
             // Other databases speak the same protocols, but have other catalogs. Only upserts depend on the keys.
             Err(failure)
                 if self.keys.is_empty()

@@ -302,7 +302,7 @@ impl PendingTable {
         let name = &self.name;
         let is_chunk = id.condition();
         let (begin, commit) = self.dialect.expiring_transaction_sql();
-        session.execute_script(begin)?;
+        session.begin_with(begin)?;
         let query =
             format!("SELECT data FROM {name} WHERE {is_chunk} AND state = '{}' FOR UPDATE", state.name());
         let Some(data) = session.fetch(&query)?.into_iter().flatten().flatten().next() else {
@@ -353,7 +353,7 @@ impl PendingTable {
         session: &mut dyn Session,
         batch: &ChangeBatch<'_>,
     ) -> Result<Rejections, DatabaseError> {
-        session.execute("BEGIN")?;
+        session.begin()?;
         match self.append_accepted(session, batch) {
             // The pool closes the connection.
             Err(failure) if !is_statement_error(&failure) => Err(failure),

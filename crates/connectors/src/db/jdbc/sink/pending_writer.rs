@@ -82,6 +82,7 @@ impl PendingWriter {
         context: &OperatorContext,
     ) -> OperatorResult<Self> {
         let connection = SinkConnection { is_idempotent: true, ..connection.clone() };
+        committer.add_fences(&connection.fences);
         let table = &committer.table;
         connection.write(|session| {
             table.prepare(session).map_err(|mut failure| {

@@ -125,7 +125,10 @@ impl<'a> Steps<'a> {
     pub(super) fn execute(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
         let commits = !self.is_in_transaction;
         self.attempt(|session| {
-            let mut script = String::from(if commits { "BEGIN;" } else { "" });
+            if commits {
+                session.begin()?;
+            }
+            let mut script = String::new();
             for statement in statements {
                 if script.len() >= SCRIPT_BYTES {
                     session.execute_script(&std::mem::take(&mut script))?;
@@ -247,7 +250,7 @@ impl<'a> ChangeBatch<'a> {
             return Ok(rejections);
         }
         if !steps.is_in_transaction {
-            steps.session.execute("BEGIN")?;
+            steps.session.begin()?;
             if let Some(statement) = sql.checked.dialect.immediate_constraints_sql() {
                 steps.session.execute(statement)?;
             }

@@ -44,7 +44,7 @@ fn execute_guarded(
         return session.execute_atomically(statements).map(|()| true);
     }
 
-    session.execute("BEGIN")?;
+    session.begin()?;
     for Guard { rows, would_cascade } in guards {
         session
             .select(&format!("SELECT 1 FROM {rows} FOR UPDATE"), &mut |_| true)
@@ -81,8 +81,7 @@ impl TableWriter {
         }
 
         if target.keys.is_empty() {
-            let deleted =
-                staging.connection.shared.run(|session| execute_guarded(session, &delete, &delete_guards));
+            let deleted = staging.connection.run(|session| execute_guarded(session, &delete, &delete_guards));
             if !deleted.map_err(|failure| self.replacement_error(failure))? {
                 return Err(self.replacement_error(DatabaseError::settings(format!(
                     "without a key, all rows are deleted first, which would cascade to other tables. Declare a \
@@ -150,7 +149,7 @@ impl TableWriter {
         guards: &[Guard],
     ) -> OperatorResult<bool> {
         let bad_rows = self.screen.bad_rows();
-        match staging.connection.shared.run(|session| execute_guarded(session, statements, guards)) {
+        match staging.connection.run(|session| execute_guarded(session, statements, guards)) {
             Ok(is_executed) => Ok(is_executed),
             Err(failure) if !is_rejection(&failure) => Err(self.replacement_error(failure)),
             Err(failure) if is_conflict(&failure) && !self.sink.keys.is_empty() => Ok(false),

@@ -75,9 +75,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap};
+use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap, SourceConnector};
 use streamkeeper_connector_api::sharing::Sharing;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::form::encode_component;
@@ -102,7 +103,7 @@ use crate::db::values::{LEGACY_CONVERSIONS, ReadRules, VERBATIM_TIMESTAMPS};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(cdc::table_source::<BinlogReader>),
+    source: Some(SourceConnector::new(Fencing::Sessions, cdc::table_source::<BinlogReader>)),
     metadata: Some(MetadataKeys {
         keys: "'table_name', 'database_name', 'op_ts' and 'row_kind'",
         type_of: |key| if key == "schema_name" { None } else { metadata_type(key) },

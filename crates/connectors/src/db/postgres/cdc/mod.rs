@@ -72,9 +72,10 @@ use std::time::Duration;
 
 use streamkeeper_connector_api::backfill::Rereading;
 use streamkeeper_connector_api::capabilities::Capabilities;
-use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap};
+use streamkeeper_connector_api::connector::{Connector, MetadataKeys, OptionMap, SourceConnector};
 use streamkeeper_connector_api::sharing::Sharing;
 use streamkeeper_connector_api::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -93,7 +94,7 @@ use crate::db::values::{LEGACY_CONVERSIONS, ReadRules, VERBATIM_TIMESTAMPS};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(cdc::table_source::<WalReader>),
+    source: Some(SourceConnector::new(Fencing::Sessions, cdc::table_source::<WalReader>)),
     metadata: Some(MetadataKeys { keys: METADATA_KEYS, type_of: metadata_type, written: &[] }),
     gives_changes: |options| !is_append_only(options),
     gives_upserts: |options| is_upsert(options) && !is_append_only(options),
