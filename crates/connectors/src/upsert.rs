@@ -12,6 +12,7 @@ use arrow::row::{RowConverter, SortField};
 use foldhash::{HashSet, HashSetExt};
 use streamkeeper_connector_api::table::SinkRequest;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
@@ -38,6 +39,7 @@ struct UpsertSink {
     primary_key: Vec<usize>,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Sink<RecordBatch> for UpsertSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         Ok(Box::new(UpsertWriter {
@@ -51,6 +53,10 @@ impl Sink<RecordBatch> for UpsertSink {
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         self.inner.committer()
+    }
+
+    fn session_cleanup(&self) -> Option<Cleanup> {
+        self.inner.session_cleanup()
     }
 }
 

@@ -104,7 +104,7 @@ fn the_guarantees_list_the_fence_of_each_connector() {
         (Fencing::Lease, "the old task starts no write without its lease", "no"),
     ];
 
-    let mut table = String::from("| fence | exact | sinks | sources |\n|---|---|---|---|\n");
+    let mut table = String::from("| fence | stops a started write | sinks | sources |\n|---|---|---|---|\n");
     for (fencing, description, is_exact) in fences {
         let mut sinks = Vec::new();
         let mut sources = Vec::new();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::cleanup::Cleanup;
 use super::committer::Committer;
 use super::operator::OperatorFactory;
 use super::source::{Source, WatermarkAlignment, WatermarkStrategy};
@@ -19,12 +20,21 @@ pub struct OperatorNode<I, O> {
     pub factory: OperatorFactory<I, O>,
     /// The committer of a sink.
     pub committer: Option<Arc<dyn Committer>>,
+    /// Ends the sessions of a sink's replaced tasks.
+    pub session_cleanup: Option<Cleanup>,
 }
 
 impl<I, O> OperatorNode<I, O> {
     /// Creates the node of an operator that is not a sink.
     pub fn new(uid: impl Into<String>, name: impl Into<String>, factory: OperatorFactory<I, O>) -> Self {
-        Self { uid: uid.into(), parts: Vec::new(), name: name.into(), factory, committer: None }
+        Self {
+            uid: uid.into(),
+            parts: Vec::new(),
+            name: name.into(),
+            factory,
+            committer: None,
+            session_cleanup: None,
+        }
     }
 }
 
@@ -36,6 +46,7 @@ impl<I, O> Clone for OperatorNode<I, O> {
             name: self.name.clone(),
             factory: self.factory.clone(),
             committer: self.committer.clone(),
+            session_cleanup: self.session_cleanup.clone(),
         }
     }
 }

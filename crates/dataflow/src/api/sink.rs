@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use streamkeeper_diagnostics::{Limit, WarningKind};
 
+use super::cleanup::Cleanup;
 pub use super::committer::{Committable, Committer};
 use super::fencing::{Fencing, wait_for_lease};
 use super::node::OperatorNode;
@@ -139,6 +140,12 @@ pub trait Sink<B>: Send + Sync {
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         None
     }
+
+    /// Ends the sessions of replaced tasks, for a sink that is fenced by its [sessions](Fencing::Sessions). Each
+    /// writer must do so itself before it writes. The job master runs this when no writer can, as after a cancellation.
+    fn session_cleanup(&self) -> Option<Cleanup> {
+        None
+    }
 }
 
 /// Name and fingerprint of the list state that holds a sink's committables.
@@ -173,6 +180,8 @@ pub fn fenced_node<B: Batch>(
     fencing: Fencing,
 ) -> OperatorNode<B, B> {
     let committer = sink.committer();
+    let session_cleanup = sink.session_cleanup();
+    debug_assert_eq!(session_cleanup.is_some(), fencing == Fencing::Sessions);
     let factory: OperatorFactory<B, B> = Arc::new(move || {
         Box::new(SinkOperator {
             sink: sink.clone(),
@@ -184,7 +193,7 @@ pub fn fenced_node<B: Batch>(
             metrics: None,
         })
     });
-    OperatorNode { committer, ..OperatorNode::new(uid, name, factory) }
+    OperatorNode { committer, session_cleanup, ..OperatorNode::new(uid, name, factory) }
 }
 
 struct SinkOperator<B> {
@@ -226,7 +235,7 @@ impl<B: Batch> SinkOperator<B> {
             WarningKind::Limit(Limit::UnfencedWrite),
             format_args!(
                 "{}: this host lost its lease during a write, which may have arrived after those of the next \
-                 attempt. If the sink has a key, backfill it to rewrite its rows",
+                 attempt. To rewrite the rows of a keyed sink, upgrade the job with --reread",
                 self.name
             ),
         );
@@ -325,10 +334,78 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             committer.commit(&due)?;
             fault::point("after-commit");
         }
-        if let Some(writer) = &mut self.writer {
-            writer.deliver(checkpoint)?;
-            writer.on_committed(checkpoint);
+        if self.writer.is_some() {
+            self.write_fenced(|writer| writer.deliver(checkpoint))?;
+            self.writer()?.on_committed(checkpoint);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::{Duration, Instant};
+
+    use arrow::array::RecordBatch;
+    use arrow::datatypes::Schema;
+
+    use super::*;
+
+    /// Reports whether the lease was held at each write.
+    #[derive(Clone)]
+    struct LeaseProbe {
+        lease: Lease,
+        writes: mpsc::Sender<bool>,
+    }
+
+    impl Sink<RecordBatch> for LeaseProbe {
+        fn writer(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+            Ok(Box::new(self.clone()))
+        }
+    }
+
+    impl SinkWriter<RecordBatch> for LeaseProbe {
+        fn write(&mut self, _: RecordBatch) -> OperatorResult<()> {
+            self.writes.send(self.lease.is_held()).map_err(OperatorError::fatal)
+        }
+
+        fn prepare_commit(&mut self, _: CheckpointId) -> OperatorResult<Vec<Committable>> {
+            Ok(Vec::new())
+        }
+    }
+
+    /// Starts a write with an expired lease, which the caller can renew.
+    fn write_without_lease(fencing: Fencing) -> (Lease, mpsc::Receiver<bool>) {
+        let lease = Lease::expired();
+        let (writes, written) = mpsc::channel();
+        let probe = LeaseProbe { lease: lease.clone(), writes };
+        std::thread::spawn(move || {
+            let mut operator = SinkOperator::<RecordBatch> {
+                sink: Arc::new(probe.clone()),
+                fencing,
+                lease: probe.lease.clone(),
+                name: String::new(),
+                writer: Some(Box::new(probe)),
+                pending: BTreeMap::new(),
+                metrics: None,
+            };
+            operator.on_batch(0, RecordBatch::new_empty(Arc::new(Schema::empty())), &mut Vec::new())
+        });
+        (lease, written)
+    }
+
+    #[test]
+    fn write_waits_until_the_lease_is_renewed() {
+        let (lease, written) = write_without_lease(Fencing::Lease);
+        assert!(written.recv_timeout(Duration::from_millis(100)).is_err());
+        lease.renew_until(Instant::now() + Duration::from_hours(1));
+        assert_eq!(written.recv(), Ok(true));
+    }
+
+    #[test]
+    fn write_that_waits_for_a_commit_needs_no_lease() {
+        let (_lease, written) = write_without_lease(Fencing::Commit);
+        assert_eq!(written.recv(), Ok(false));
     }
 }

@@ -21,6 +21,7 @@ use self::latency::LatencyBudget;
 pub use self::scaling::Scaling;
 use self::serving::{ProgressListener, ServedTable};
 use crate::api::bad_rows::BadRowPolicy;
+use crate::api::cleanup::Cleanup;
 use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
 use crate::api::node::{OperatorNode, SourceNode};
@@ -216,6 +217,8 @@ pub struct Vertex {
     /// Whether the vertex is a source with an idle timeout.
     can_idle: bool,
     pub(crate) committers: Vec<(String, Arc<dyn Committer>)>,
+    /// These end the sessions of its sinks' replaced tasks.
+    pub(crate) session_cleanups: Vec<Cleanup>,
     pub(crate) ports: Vec<VertexPort>,
     /// The index of the port for dead letters.
     pub(crate) dead_letter_port: Option<usize>,
@@ -264,6 +267,7 @@ impl Vertex {
             unbounded: false,
             alignment: None,
             committers: Vec::new(),
+            session_cleanups: Vec::new(),
             ports: vec![VertexPort::default()],
             dead_letter_port: None,
             bad_row_policies: Vec::new(),
@@ -286,6 +290,7 @@ impl Vertex {
         self.operators.push(node.uid.clone());
         self.operators.extend(node.parts.iter().cloned());
         self.committers.extend(node.committer.clone().map(|committer| (node.uid.clone(), committer)));
+        self.session_cleanups.extend(node.session_cleanup.clone());
     }
 
     /// The uids of an operator of its chain: its own, and those of operators that are fused into it.
@@ -483,6 +488,7 @@ impl JobGraph {
         let mut vertex = Vertex::new(head.uid.clone(), head.name.clone(), parallelism);
         vertex.operators.extend(head.parts.iter().cloned());
         vertex.committers.extend(head.committer.clone().map(|committer| (head.uid.clone(), committer)));
+        vertex.session_cleanups.extend(head.session_cleanup.clone());
         rest.iter().for_each(|node| vertex.append(node));
 
         let edges: usize = self.vertices.iter().map(|vertex| vertex.inputs.len()).sum();

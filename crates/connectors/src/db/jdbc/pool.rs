@@ -155,11 +155,11 @@ impl OpenConnection {
             if !self.registered.iter().any(|known| known.as_ptr() == Arc::as_ptr(fence)) {
                 match self.session.register(&fence.identity) {
                     Err(failure) if is_unsupported(&failure) => {
-                        continue_unfenced(&mut *self.session, &failure)?
+                        continue_unfenced(&mut *self.session, &failure)?;
                     }
                     // Nothing was written.
                     registered => {
-                        registered.map_err(|failure| DatabaseError { is_certain: true, ..failure })?
+                        registered.map_err(|failure| DatabaseError { is_certain: true, ..failure })?;
                     }
                 }
                 self.registered.push(Arc::downgrade(fence));
@@ -213,7 +213,8 @@ impl SharedConnection {
         Ok(OpenConnection { abort: session.detach_from_task(), session, registered: Vec::new() })
     }
 
-    /// Makes one call on the connection, for the sinks with these `fences`. After a failure, the connection is rolled back or closed.
+    /// Makes one call on the connection, for the sinks with these `fences`. After a failure, the connection is
+    /// rolled back or closed.
     pub(super) fn run<T>(
         &self,
         fences: &[Arc<Fence>],

@@ -53,6 +53,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_connector_api::bad_rows::RowScreen;
 use streamkeeper_connector_api::table::{SinkRequest, TableDescriptor};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::cleanup::Cleanup;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::base::fencing::FencingToken;
@@ -293,5 +294,17 @@ impl Sink<RecordBatch> for JdbcSink {
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         self.committer.clone().map(|committer| committer as _)
+    }
+
+    fn session_cleanup(&self) -> Option<Cleanup> {
+        let JdbcTable { redacted_url, table, .. } = &self.database;
+        let resource = format!("the sessions of {redacted_url}, table {table} ({})", self.uid);
+        let sink = self.clone();
+        Some(Cleanup::new(resource, move |token| {
+            let session = sink.database.connect_to_write();
+            let ended =
+                session.and_then(|mut session| sink.identity(token).end_replaced_sessions(&mut *session));
+            ended.map_err(|failure| sink.database.operation_error("cannot fence a replaced task", failure))
+        }))
     }
 }

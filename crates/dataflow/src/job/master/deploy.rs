@@ -142,6 +142,7 @@ impl Master {
         if let Some(recorder) = &self.log_archive {
             recorder.lock().on_restore(latest.as_ref().map(|latest| &latest.manifest))?;
         }
+        self.schedule_session_cleanups(starting.clone());
         let splits = self.prepare_all(vertices, latest.as_ref())?;
         self.abort_stale_output(vertices)?;
         self.schedule_cleanups(vertices);

@@ -74,6 +74,9 @@ impl Master {
         let is_replaced =
             matches!(result, Ok(JobStatus::Suspended)) || self.storage.fencing_error().is_some();
         let is_leader = !is_replaced && self.drain_inbox(inbox);
+        if is_leader {
+            self.schedule_session_cleanups(self.attempts.iter().map(|(v, attempt)| (*v, attempt + 1)));
+        }
         if is_leader && needs_sink_cleanup && self.confirm_before_end() {
             self.clean_up_sinks();
         }

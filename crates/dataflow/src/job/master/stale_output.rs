@@ -82,6 +82,25 @@ impl Master {
         });
     }
 
+    /// Schedules the termination of the sessions that sinks have left on a lost worker, before the attempts in
+    /// `next_attempts`. Their locks could block the sinks' recovery, and their writes could follow the job's end.
+    pub(super) fn schedule_session_cleanups(&self, next_attempts: impl IntoIterator<Item = (VertexId, u32)>) {
+        self.update_cleanups(|schedule, now| {
+            if !schedule.is_repeating() {
+                return;
+            }
+            for (v, attempt) in next_attempts {
+                for cleanup in &self.graph.vertices[v].session_cleanups {
+                    schedule.add(
+                        cleanup.clone(),
+                        self.config.writer.token(attempt, self.oldest_attempt()),
+                        now,
+                    );
+                }
+            }
+        });
+    }
+
     /// The cleanups of a vertex's source and sinks.
     fn cleanups_of(&self, v: VertexId) -> Vec<Cleanup> {
         let committers = self.graph.vertices[v].committers.iter();
