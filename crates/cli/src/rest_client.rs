@@ -112,9 +112,8 @@ impl RestClient {
 
         let settings = ClientSettings {
             patience: CONNECT_TIMEOUT.min(timeout),
-            idleness: timeout,
-            tls,
             proxy: Proxy::of_environment(),
+            ..ClientSettings::new(timeout, tls)
         };
         let scheme = if is_secure { "https" } else { "http" };
         let client_with = |idleness| Client::new(ClientSettings { idleness, ..settings.clone() }, max_bytes);

@@ -24,6 +24,9 @@ use crate::failure::ServiceId;
 use crate::response::BufferedResponse;
 use crate::transfer::Reader;
 
+/// How often a [conditional](Server::with_condition) request checks its condition.
+const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The shared background runtime for HTTP requests.
 fn runtime() -> io::Result<&'static Runtime> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
@@ -89,6 +92,25 @@ impl Client {
         self.block_on(async move { client.ask(request, max_bytes).await })
     }
 
+    /// Like [`Self::ask`], but abandons the request once `condition` is false.
+    fn ask_while(
+        &self,
+        request: Request<Body>,
+        condition: Condition,
+    ) -> Result<BufferedResponse, RequestError> {
+        let client = self.shared.clone();
+        let max_bytes = self.max_bytes;
+        self.block_on(async move {
+            let mut response = std::pin::pin!(client.ask(request, max_bytes));
+            while condition() {
+                if let Ok(result) = tokio::time::timeout(CONDITION_POLL_INTERVAL, &mut response).await {
+                    return result;
+                }
+            }
+            Err(RequestError::after_sending(io::Error::other("the request was abandoned")))
+        })
+    }
+
     /// Sends a request with an absolute URL. Returns the response's head, and a reader for a body of any
     /// size.
     ///
@@ -128,7 +150,10 @@ pub struct Server {
     /// `USER:PASSWORD`, before it is resolved.
     login: Option<String>,
     resolve_login: LoginResolver,
+    condition: Option<Condition>,
 }
+
+type Condition = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Replaces the secret references in a login with their current values.
 pub type LoginResolver = fn(&str) -> io::Result<Cow<'_, str>>;
@@ -164,12 +189,19 @@ impl Server {
         }
 
         let login = login.or(url_credentials).map(str::to_owned);
-        Some(Self { client, url, login, resolve_login: |login| Ok(Cow::Borrowed(login)) })
+        Some(Self { client, url, login, resolve_login: |login| Ok(Cow::Borrowed(login)), condition: None })
     }
 
     /// Passes the login through `resolve_login` before each request.
     pub fn with_login_resolver(self, resolve_login: LoginResolver) -> Self {
         Self { resolve_login, ..self }
+    }
+
+    /// Abandons each request once `condition` is false, with a transient error. A request that still waits for its
+    /// connection is then never sent.
+    #[must_use]
+    pub fn with_condition(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { condition: Some(Arc::new(condition)), ..self }
     }
 
     /// The base URL, without credentials.
@@ -210,7 +242,11 @@ impl Server {
         }
 
         let request = request.body(Body::from(body));
-        self.client.ask(request.map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?)
+        let request = request.map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?;
+        match &self.condition {
+            Some(condition) => self.client.ask_while(request, Arc::clone(condition)),
+            None => self.client.ask(request),
+        }
     }
 }
 
@@ -278,6 +314,17 @@ mod tests {
         for wrong in ["", "a:1", "ftp://a", "http://", "http://:1", "http://a b", "http://a/\nb"] {
             assert!(Server::new(wrong, None, client(Duration::ZERO)).is_none(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn request_is_abandoned_when_its_condition_fails() {
+        let (url, _server_thread) = start_mock_server(&[""]);
+        let deadline = std::time::Instant::now() + Duration::from_millis(100);
+        let server = Server::new(&url, None, client(Duration::from_secs(20))).expect("a URL");
+        let server = server.with_condition(move || std::time::Instant::now() < deadline);
+
+        let error = server.ask(Method::GET, "", "text/plain", String::new()).expect_err("no response");
+        assert!(error.is_transient() && error.reason.kind() != ErrorKind::TimedOut, "{error}");
     }
 
     #[test]

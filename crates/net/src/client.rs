@@ -37,6 +37,8 @@ pub struct ClientSettings {
     pub patience: Duration,
     /// The idle timeout of a connection.
     pub idleness: Duration,
+    /// How long the kernel retransmits unacknowledged data, before it discards the data and the connection.
+    pub ack_timeout: Duration,
     /// The TLS configuration for `https` URLs.
     pub tls: Tls,
     /// The proxy to connect through, if any.
@@ -46,7 +48,7 @@ pub struct ClientSettings {
 impl ClientSettings {
     /// Settings without a proxy, in which `patience` is both the connect timeout and the idle timeout.
     pub fn new(patience: Duration, tls: Tls) -> Self {
-        Self { patience, idleness: patience, tls, proxy: None }
+        Self { patience, idleness: patience, ack_timeout: crate::liveness::ACK_TIMEOUT, tls, proxy: None }
     }
 }
 

@@ -54,6 +54,7 @@ async fn connect(settings: &ClientSettings, server: Uri) -> io::Result<Box<dyn T
         None => connect_directly(tcp, server).await?,
     };
     crate::liveness::monitor(&stream)?;
+    crate::liveness::set_ack_timeout(&stream, Some(settings.ack_timeout));
     let stream = IdleTimeoutStream::new(stream, Some(settings.idleness));
 
     if !is_secure {

@@ -19,7 +19,7 @@ pub(super) fn identify(
     _: TableUsage,
     options: &Options<'_>,
 ) -> OperatorResult<Option<TableIdentity>> {
-    let servers = parse_servers(&table.name, options).map_err(OperatorError::fatal)?;
+    let servers = parse_servers(table, options).map_err(OperatorError::fatal)?;
     let name = options.required("index").map_err(OperatorError::fatal)?;
 
     let cluster = get(&servers, "/")?;

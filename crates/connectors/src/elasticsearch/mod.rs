@@ -38,6 +38,7 @@ use streamkeeper_formats::json::{self, JsonOptions};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::blocking::{Client, Server};
 use streamkeeper_net::client::{ClientSettings, Tls};
+use streamkeeper_net::liveness::ACK_TIMEOUT;
 use streamkeeper_types::ConnectorError;
 
 use self::bulk::BulkSyntax;
@@ -49,6 +50,10 @@ use self::target::{DocumentTarget, has_merged_map};
 use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
+
+/// The kernel must discard a keyed request that a partition holds up, before a successor writes. It does so even if the
+/// process is frozen. This is less than the default time between the expiry of a lease and the replacement of its tasks.
+const KEYED_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Defines the connector under the given name. All Elasticsearch versions use the same `_bulk` API.
 pub(crate) const fn named(name: &'static str) -> Connector {
@@ -215,7 +220,7 @@ fn table_sink(
     let target = DocumentTarget::new(table, request, options)?;
     let ambiguous_columns = target.ambiguous_columns.iter().map(|at| table.columns[*at].name.as_str());
     let sender = BulkSender {
-        servers: parse_servers(&table.name, options)?,
+        servers: parse_servers(table, options)?,
         next_server: 0,
         lease: Lease::permanent(),
         backoff: parse_retry_policy(options)?,
@@ -304,7 +309,7 @@ fn index_contents(table: &TableDescriptor, options: &Options<'_>) -> Result<Inde
             table.name
         )));
     }
-    Ok(IndexContents { servers: parse_servers(&table.name, options)?, index: index.to_owned() })
+    Ok(IndexContents { servers: parse_servers(table, options)?, index: index.to_owned() })
 }
 
 fn parse_retry_policy(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {
@@ -319,7 +324,9 @@ fn parse_retry_policy(options: &Options<'_>) -> Result<RetryPolicy, ConnectorErr
     }
 }
 
-fn parse_servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorError> {
+fn parse_servers(table: &TableDescriptor, options: &Options<'_>) -> Result<Vec<Server>, ConnectorError> {
+    let ack_timeout = if table.primary_key.is_empty() { ACK_TIMEOUT } else { KEYED_ACK_TIMEOUT };
+    let table = &table.name;
     options.refuse(
         "ssl.certificate-fingerprint",
         "set 'ssl.certificate-authorities' to the certificate's file instead",
@@ -341,6 +348,7 @@ fn parse_servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, Conn
     };
     let settings = ClientSettings {
         idleness: timeout("socket.timeout", 120)?,
+        ack_timeout,
         ..ClientSettings::new(timeout("connection.timeout", 30)?, tls)
     };
     let client = Client::new(settings, MAX_BULK_RESPONSE_BYTES);

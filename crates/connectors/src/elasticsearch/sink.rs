@@ -13,10 +13,12 @@ use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::bad_rows::{RowScreen, encode_rows};
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
+use streamkeeper_net::blocking::Server;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
@@ -67,29 +69,46 @@ impl Sink<RecordBatch> for SearchSink {
             // Report a missing privilege now, although only a restore needs it.
             self.sender.backoff.run(|| index.find_in_any_index(&["0"])).map_err(with_target_remedy)?;
         }
+
+        let mut sender =
+            BulkSender { next_server: context.subtask, lease: context.lease.clone(), ..self.sender.clone() };
+        // An append is not abandoned, because its retry could duplicate it.
+        if self.target.has_ids() {
+            sender.servers = while_leased(&sender.servers, &context.lease);
+        }
+        let replaced = self.replaced.as_ref().filter(|_| context.is_fresh_start());
+        let index_to_truncate = replaced.map(|replaced| IndexContents {
+            servers: while_leased(&replaced.servers, &context.lease),
+            index: replaced.index.clone(),
+        });
         Ok(Box::new(Writer {
             sink: Arc::new(self.clone()),
             encoder: JsonEncoder::new(self.json.clone(), &self.columns),
             bulk: Bulk::default(),
             input: BufferedRows::default(),
             screen: self.screen.reporting_to(context.bad_rows()),
-            sender: BulkSender {
-                next_server: context.subtask,
-                lease: context.lease.clone(),
-                ..self.sender.clone()
-            },
+            sender,
             chunks,
             alias_checked_at: None,
             clock: Arc::clone(&context.clock),
             flush_deadline: None,
             flush_size: FlushSize::new(),
-            index_to_truncate: if context.is_fresh_start() { self.replaced.clone() } else { None },
+            index_to_truncate,
         }))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         Some(self.staging.clone()?)
     }
+}
+
+/// The same servers, whose requests are abandoned when the lease expires.
+fn while_leased(servers: &[Server], lease: &Lease) -> Vec<Server> {
+    let bind = |server: &Server| {
+        let lease = lease.clone();
+        server.clone().with_condition(move || lease.is_held())
+    };
+    servers.iter().map(bind).collect()
 }
 
 struct Writer {

@@ -291,8 +291,7 @@ fn client_arguments(entry_point: &EntryPoint, settings: &Settings) -> Vec<OsStri
 
 /// Executes the supervisor's effects until the run ends. All JVMs have exited when it returns.
 fn supervise(mut jvms: Jvms, rest_port: u16, is_interrupted: &AtomicBool) -> Result<Outcome, Failure> {
-    let http =
-        ClientSettings { patience: POLL_TIMEOUT, idleness: POLL_TIMEOUT, tls: trusting(None), proxy: None };
+    let http = ClientSettings::new(POLL_TIMEOUT, trusting(None));
     let http = Client::new(http, MAX_JOB_LIST_BYTES);
     let started = Instant::now();
     let (mut supervisor, mut effects) = Supervisor::start();
