@@ -285,7 +285,7 @@ def test_partitioned_scan_is_consistent(runner):
         mover.kill()
     # The server goes on without its client.
     ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'DO %'")
-    check(ask("SELECT COUNT(*) FROM pg_stat_activity WHERE application_name = 'streamkeeper' AND state = 'idle in transaction'") == ["0"], "a transaction is left")
+    check(ask("SELECT COUNT(*) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper') AND state = 'idle in transaction'") == ["0"], "a transaction is left")
 
 
 def test_scan_resumes_after_restart(runner):
@@ -307,7 +307,7 @@ def test_scan_resumes_after_restart(runner):
                 check(time.monotonic() < end and job.poll() is None, "no rows are written")
                 time.sleep(0.05)
             ask("DELETE FROM read WHERE id <= 20000")
-            ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'streamkeeper'")
+            ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper')")
             check(int(ask("SELECT COUNT(*) FROM written")[0]) < 250000, "the table was read before the job had to start again")
             check(job.wait(60) == 0, "the job failed")
         finally:
