@@ -90,6 +90,9 @@ pub(crate) fn backup(args: &BackupArgs) -> Result<(), Failure> {
             if *failure_count == MAX_FAILURES_PER_JOB || client.is_interrupted() {
                 return Err(failure);
             }
+            // No job has this version. The entry shows the leader that this backup has written to the directory.
+            let failed = TakenSavepoint { version: -1, attempts: None, name: String::new() };
+            request.savepoints.entry(job.jobid.clone()).or_insert(failed);
         }
     }
     Err(Failure::job(

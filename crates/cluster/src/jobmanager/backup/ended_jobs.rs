@@ -20,7 +20,7 @@ use super::manifest::SavedJob;
 use super::save::SourceJob;
 use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
 use crate::jobmanager::documents::successors::{direct_successor, live_successor, superseding_job};
-use crate::jobmanager::documents::{expiry, is_shadow_result, retained_spec, writers};
+use crate::jobmanager::documents::{QUERY_KEY, expiry, is_shadow_result, retained_spec, writers};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::submission::ended_claims::resumable_state;
 use crate::tables::plain::is_table_job;
@@ -42,7 +42,8 @@ pub(super) fn resumable_jobs(
     for (id, documents, result) in ended {
         let is_latest_of_name = later_names.insert(&result.name);
         let Ok(job) = id.parse::<JobId>() else { continue };
-        if result.kind != JobKind::Sql || is_shadow_result(result) || is_table_job(documents) {
+        let is_query = result.details[QUERY_KEY] == true;
+        if result.kind != JobKind::Sql || is_query || is_shadow_result(result) || is_table_job(documents) {
             continue;
         }
 

@@ -249,10 +249,19 @@ impl JobManagerHandle {
     fn save_job(
         &self,
         directory: &Path,
-        job: SourceJob,
+        mut job: SourceJob,
         savepoint: Option<PathBuf>,
         warnings: &mut Vec<String>,
     ) -> BackupResult<SavedJob> {
+        // A job that was restarting may have replaced its checkpoint since it was listed.
+        if savepoint.is_none()
+            && job.documents.spec.is_some()
+            && let Some(current) = self.read_job_documents(job.id)?
+            && current.spec == job.documents.spec
+        {
+            job.documents = Arc::new(current);
+        }
+
         let mut spec = self.portable_spec(&job);
         if savepoint.is_some() || job.has_progressed() {
             spec.configuration.remove(RESET_EVENT_TIME);

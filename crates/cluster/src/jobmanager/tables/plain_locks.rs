@@ -51,7 +51,9 @@ impl JobManagerHandle {
         host: &dyn TableHost,
     ) -> Result<TableLocks> {
         let mut discarded = BTreeSet::new();
-        for (table, content) in changes.iter().filter_map(changed_table) {
+        let is_of_existing =
+            |change: &&Change| !matches!(change, Change::Object { content: Some(_), version: None, .. });
+        for (table, content) in changes.iter().filter(is_of_existing).filter_map(changed_table) {
             let is_replaced = match spared {
                 Some(spared) => !spared.contains(&table),
                 None => content.is_none_or(|content| RefreshRequest::of(content).is_some()),

@@ -374,7 +374,10 @@ impl WriteSession for ShardWriteSession {
         let response = self.execute(request).map_err(transient_error)?;
 
         // A commit needs a checkpoint, which a replaced shard cannot complete. These responses may need none.
-        let reflects_state = matches!(response, WriteResponse::Finished(Err(_)) | WriteResponse::Reserved(_));
+        let reflects_state = matches!(
+            response,
+            WriteResponse::Finished(Err(_)) | WriteResponse::Reserved(_) | WriteResponse::Quiet(_)
+        );
         if reflects_state && self.shard.is_unleased() {
             return Err(ShardError::Passing(ShardError::unleased().into()));
         }
