@@ -49,12 +49,6 @@ fn read_all(file: ListedFile) -> OperatorResult<()> {
         Ok(())
     })?;
 
-    let mut positions: Vec<u64> = keys.iter().map(|key| key.position).collect();
-    positions.sort_unstable();
-    positions.dedup();
     store.retain(&(0..2))?;
-    store.get_positions(&positions, |entry| {
-        assert!(positions.contains(&entry.key.position));
-        Ok(())
-    })
+    store.get(&Vec::from_iter(keys.iter().map(OwnedKey::as_key)), |_, _| Ok(()))
 }

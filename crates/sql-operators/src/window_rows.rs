@@ -95,7 +95,7 @@ impl WindowSpillContext {
 
     /// Creates an empty window buffer.
     pub(crate) fn new_window(&self) -> WindowRows {
-        let spilled = SpilledRows::new(self.share.memory().directory(), false);
+        let spilled = SpilledRows::new(self.share.memory().directory());
         let disk =
             SpilledWindowRows { share: self.share.beside(), spilled, next_sequence: 0, next_spill_at: None };
         WindowRows {
@@ -126,7 +126,7 @@ impl WindowSpillContext {
             for window in windows.clone() {
                 // Spilled rows are older, so they are written first.
                 readers.push(
-                    self.format.clone().spilled_rows_reader(input_index, window.disk.spilled.snapshot(None)),
+                    self.format.clone().spilled_rows_reader(input_index, window.disk.spilled.snapshot()),
                 );
                 readers.push(in_memory_reader(window.batches[input_index].clone()));
             }
@@ -342,7 +342,7 @@ impl WindowRows {
 
         let mut buffered: Vec<RowBytes> = self.batches.iter().map(|_| RowBytes::default()).collect();
         let mut previous_place = None;
-        self.disk.spilled.snapshot(None).read(|place, row| {
+        self.disk.spilled.snapshot().read(|place, row| {
             let is_full = || {
                 buffered.iter().map(RowBytes::len).sum::<usize>() >= DECODE_CHUNK_ROWS
                     || buffered.iter().map(RowBytes::bytes).sum::<usize>() >= DECODE_CHUNK_BYTES

@@ -66,7 +66,7 @@ mod tests {
     use crate::jobmanager::view::view_from_documents;
 
     fn failure() -> String {
-        let mut spilled = SpilledRows::new(Path::new("/dev/null/spill"), false);
+        let mut spilled = SpilledRows::new(Path::new("/dev/null/spill"));
         spilled
             .add(0, 1, 0, |rows| rows.push(1, b"a"))
             .expect_err("the spill path is not a directory")

@@ -41,7 +41,7 @@ impl KeyMap {
         Self {
             slots: HashMap::default(),
             key_bytes: Vec::new(),
-            spilled: SpilledRows::new(memory.directory(), false),
+            spilled: SpilledRows::new(memory.directory()),
             memory_share: MemoryShare::new(memory),
             max_bytes,
         }

@@ -22,22 +22,16 @@ const READS_PER_CACHE_CHECK: usize = 8;
 pub(super) struct LiveRun {
     pub(super) run: Arc<Run>,
     pub(super) removed_rows: RowBitmap,
-    /// The highest [turn](super) (the caller's checkpoint counter) in which any of the run's rows was
-    /// written.
+    /// The highest [turn](super) in which any of the run's rows was written.
     pub(super) turn: u32,
-    /// The run's sequence number. All inputs of a merge get the highest of their numbers. They are then
-    /// searched together, so a position is removed from all of them or from none.
-    pub(super) number: u64,
-    /// The block and position at which [`LiveRun::take_before`] resumes.
-    scan_cursor: (usize, u64),
     /// Whether the last lookup found its blocks in the page cache.
     is_cached: bool,
 }
 
 impl LiveRun {
-    pub(super) fn new(run: Run, turn: u32, number: u64) -> Self {
+    pub(super) fn new(run: Run, turn: u32) -> Self {
         let removed_rows = RowBitmap::new(run.rows());
-        Self { run: Arc::new(run), removed_rows, turn, number, scan_cursor: (0, 0), is_cached: true }
+        Self { run: Arc::new(run), removed_rows, turn, is_cached: true }
     }
 
     /// The number of rows that are not removed.
@@ -98,38 +92,6 @@ impl LiveRun {
                     .rows_at(*position)
                     .filter(|row| !self.removed_rows.contains(block.preceding_row_count + *row as u64));
                 rows.for_each(|row| each(*position, block.row(row)));
-            }
-        }
-        Ok(())
-    }
-
-    /// The first position of the block that lies `blocks` blocks after the scan cursor, if that block exists.
-    pub(super) fn position_after_cursor(&self, blocks: usize) -> Option<u64> {
-        self.run.first_position_of(self.scan_cursor.0 + blocks)
-    }
-
-    /// Removes the rows with positions below `end`, and passes them to `each`.
-    pub(super) fn take_before(
-        &mut self,
-        end: u64,
-        buffer: &mut Vec<u8>,
-        mut each: impl FnMut(u64, &[u8]),
-    ) -> io::Result<()> {
-        let Self { run, removed_rows, scan_cursor, .. } = self;
-        while scan_cursor.1 < end && scan_cursor.0 < run.blocks() {
-            run.read(scan_cursor.0..scan_cursor.0 + 1, buffer)?;
-            let block = run.parse_block(buffer, scan_cursor.0, scan_cursor.0);
-            let due_row_count = block.rows_before(end);
-            for row in
-                (0..due_row_count).filter(|row| removed_rows.set(block.preceding_row_count + *row as u64))
-            {
-                each(block.place(row), block.row(row));
-            }
-            if due_row_count < block.len() {
-                scan_cursor.1 = block.place(due_row_count);
-            } else {
-                *scan_cursor =
-                    (scan_cursor.0 + 1, run.first_position_of(scan_cursor.0 + 1).unwrap_or(u64::MAX));
             }
         }
         Ok(())

@@ -16,8 +16,8 @@
 //! a later merge            -           one run: a  b  c  d
 //! ```
 //!
-//! Each run carries a *turn*: a number that the caller increases with each checkpoint. An incremental
-//! checkpoint writes only the runs of later turns than its base.
+//! Each run carries a *turn*: a number that the caller increases with each spill. An incremental checkpoint of a
+//! wide key skips the runs of earlier turns.
 //!
 //! Invariants: a key's rows are either in memory or in exactly one run. Nothing remains on disk after the
 //! process exits.
@@ -67,10 +67,9 @@ use self::filter::BloomFilter;
 use self::live_run::{LiveRun, read_page};
 use self::merge::MergedRuns;
 pub use self::row_bytes::RowBytes;
-use self::run::{INDEX_ENTRY_BYTES, Run, RunWriter, expiry_of};
+use self::run::{INDEX_ENTRY_BYTES, Run, RunWriter};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice;
-use crate::base::time::Timestamp;
 use crate::data::key_group::key_group;
 
 /// Number of similarly sized runs that are merged together.
@@ -96,9 +95,6 @@ const BLOCK_BYTES: RangeInclusive<usize> = 1 << 10..=16 << 10;
 /// The block size of a store that is only read sequentially, and therefore has a memory budget of 0.
 const ORDERED_BLOCK_BYTES: usize = 4 << 10;
 
-/// Number of blocks per run that [`SpilledRows::take_before`] reads at a time.
-const SCAN_BLOCKS: usize = 64;
-
 /// Maximum number of rows that are marked as removed at a time. If more rows were removed during a merge,
 /// they are marked in the background, so that the stream does not pause.
 const MAX_MARKED_ROWS: usize = 1 << 16;
@@ -122,16 +118,9 @@ fn places(key_groups: &Range<u16>) -> Range<u64> {
 #[derive(Debug)]
 pub struct SpilledRows {
     directory: PathBuf,
-    /// Whether each row starts with its expiry time, a little-endian `i64`.
-    has_ttl: bool,
-    now: Timestamp,
     /// The memory budget, of which Bloom filters and indexes get fixed fractions.
     memory: usize,
     runs: Vec<LiveRun>,
-    /// The number of runs added so far.
-    added_run_count: u64,
-    /// The estimated memory of a merge that is due but has not started.
-    planned_merge_bytes: Option<usize>,
     merging: Option<PendingMerge>,
     next_merge_at: Option<Instant>,
     buffer: Vec<u8>,
@@ -165,23 +154,15 @@ impl PendingMerge {
 }
 
 impl SpilledRows {
-    /// Creates an empty store in `directory`. With `has_ttl`, each row starts with its expiry time, a
-    /// little-endian `i64`.
-    pub fn new(directory: &Path, has_ttl: bool) -> Self {
-        let directory = directory.to_owned();
-        let runs = Vec::new();
-        let buffer = Vec::new();
+    /// Creates an empty store in `directory`.
+    pub fn new(directory: &Path) -> Self {
         Self {
-            directory,
-            has_ttl,
-            now: Timestamp::MIN,
+            directory: directory.to_owned(),
             memory: 0,
-            runs,
-            added_run_count: 0,
-            planned_merge_bytes: None,
+            runs: Vec::new(),
             merging: None,
             next_merge_at: None,
-            buffer,
+            buffer: Vec::new(),
         }
     }
 
@@ -202,9 +183,7 @@ impl SpilledRows {
             |merging: &PendingMerge| merging.bytes + merging.reloaded_positions.capacity() * size_of::<u64>();
         let run_bytes =
             self.runs.iter().map(|live| live.run.memory_bytes() + 2 * live.removed_rows.memory_bytes());
-        self.planned_merge_bytes.unwrap_or(0)
-            + self.merging.as_ref().map_or(0, merge_bytes)
-            + run_bytes.sum::<usize>()
+        self.merging.as_ref().map_or(0, merge_bytes) + run_bytes.sum::<usize>()
     }
 
     /// The size of the run files in bytes.
@@ -213,29 +192,11 @@ impl SpilledRows {
     }
 
     /// Adds a run of `rows` rows, which `write` must push in position order. `turn` increases with each
-    /// checkpoint. Filters and indexes may use a fraction of `memory` bytes.
+    /// spill. Filters and indexes may use a fraction of `memory` bytes.
     ///
     /// # Errors
     /// When `write` fails, or the disk is full. No rows are added in that case.
     pub fn add(
-        &mut self,
-        memory: usize,
-        rows: u64,
-        turn: u32,
-        write: impl FnOnce(&mut SpillWriter<'_>) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        self.add_unmerged(memory, rows, turn, write)?;
-        self.merge();
-        Ok(())
-    }
-
-    /// Like [`SpilledRows::add`], but does not start a merge, so that the caller can free memory first.
-    /// [`SpilledRows::bytes`] includes the memory that the merge needs. [`SpilledRows::merge`] starts the
-    /// merge.
-    ///
-    /// # Errors
-    /// As [`SpilledRows::add`].
-    pub(crate) fn add_unmerged(
         &mut self,
         memory: usize,
         rows: u64,
@@ -248,14 +209,12 @@ impl SpilledRows {
         let mut rows = SpillWriter { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.spill_error(&error))?;
-        self.insert_run(LiveRun::new(run, turn, self.added_run_count));
-        self.added_run_count += 1;
+        self.insert_run(LiveRun::new(run, turn));
 
         let merge_result = self.finish_merge(self.runs.len() >= MAX_SPILL_RUNS);
         self.back_off_on_error(merge_result);
-        self.planned_merge_bytes = self.runs_due_for_merge().map(|runs| {
-            runs.iter().map(|live| live.run.memory_bytes() + live.removed_rows.memory_bytes()).sum()
-        });
+        let started = self.start_merge_if_due();
+        self.back_off_on_error(started);
         Ok(())
     }
 
@@ -266,7 +225,7 @@ impl SpilledRows {
         let proportional_bytes = (filter_budget as f64 * rows as f64 / total_rows.max(1) as f64) as usize;
         let bytes =
             BloomFilter::preferred_bytes(rows).min(proportional_bytes.max(filter_budget / MAX_SPILL_RUNS));
-        RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ttl)
+        RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()))
     }
 
     /// Adds a run, and folds Bloom filters until all fit their budget. The filters that lose the least
@@ -304,30 +263,20 @@ impl SpilledRows {
     }
 
     /// Like [`SpilledRows::take`], but also passes each row's position.
-    fn take_with_positions(&mut self, positions: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
-        let taken = take(&mut self.runs, &mut self.merging, positions, &mut self.buffer, each);
-        self.finish_take(taken)
-    }
-
-    /// Removes the next chunk of rows with positions below `end`. Returns true if none remain.
-    ///
-    /// # Errors
-    /// As [`SpilledRows::take`].
-    pub fn take_before(&mut self, end: u64, mut each: impl FnMut(&[u8])) -> OperatorResult<bool> {
-        // Scan all runs up to one bound, because a pending merge assumes that a position is removed entirely
-        // or not at all.
-        let scan_end = self.runs.iter().filter_map(|live| live.position_after_cursor(SCAN_BLOCKS)).min();
-        let until = scan_end.map_or(end, |scan_end| scan_end.min(end));
+    fn take_with_positions(
+        &mut self,
+        positions: &[u64],
+        mut each: impl FnMut(u64, &[u8]),
+    ) -> OperatorResult<()> {
         let Self { runs, merging, buffer, .. } = self;
         let taken = runs.iter_mut().try_for_each(|live| {
             let mut merging = merging.as_mut().filter(|merging| merging.has_input(live));
-            live.take_before(until, buffer, |position, row| {
+            live.take(positions, buffer, |position, row| {
                 merging.iter_mut().for_each(|merging| merging.record_removal(position));
-                each(row);
+                each(position, row);
             })
         });
-        self.finish_take(taken)?;
-        Ok(until == end)
+        self.finish_take(taken)
     }
 
     /// Passes the first page of rows in `positions` to `take`, in order, and advances the range past them.
@@ -374,10 +323,9 @@ impl SpilledRows {
         Ok(())
     }
 
-    /// Takes a snapshot for another thread, of all runs or of those written after the [turn](self) `since`.
-    pub fn snapshot(&self, since: Option<u32>) -> Snapshot {
-        let runs = self.runs.iter().filter(|live| since.is_none_or(|since| live.turn > since));
-        Snapshot { runs: runs.cloned().collect(), directory: self.directory.clone() }
+    /// Takes a snapshot for another thread.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot { runs: self.runs.clone(), directory: self.directory.clone() }
     }
 
     fn spill_error(&self, error: &io::Error) -> OperatorError {
@@ -388,14 +336,6 @@ impl SpilledRows {
     fn cancel_merge(&mut self) {
         if let Some(merging) = self.merging.take() {
             merging.is_cancelled.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Starts a merge, if one became due when the last run was added.
-    pub fn merge(&mut self) {
-        if self.planned_merge_bytes.take().is_some() {
-            let started = self.start_merge_if_due();
-            self.back_off_on_error(started);
         }
     }
 
@@ -412,18 +352,15 @@ impl SpilledRows {
         }
     }
 
-    /// The runs that are to be merged now.
-    fn runs_due_for_merge(&mut self) -> Option<&[LiveRun]> {
+    fn start_merge_if_due(&mut self) -> io::Result<()> {
         if self.merging.is_some() || self.next_merge_at.is_some_and(|retry_at| Instant::now() < retry_at) {
-            return None;
+            return Ok(());
         }
         self.runs.sort_by_key(LiveRun::live_row_count);
         let sizes: Vec<u64> = self.runs.iter().map(LiveRun::live_row_count).collect();
-        select_runs_to_merge(&sizes).map(|chosen| &self.runs[chosen])
-    }
+        let Some(chosen) = select_runs_to_merge(&sizes) else { return Ok(()) };
 
-    fn start_merge_if_due(&mut self) -> io::Result<()> {
-        let Some(runs) = self.runs_due_for_merge().map(<[LiveRun]>::to_vec) else { return Ok(()) };
+        let runs = self.runs[chosen].to_vec();
         let rows = runs.iter().map(LiveRun::live_row_count).sum();
         let mut writer = self.create_run_writer(rows, self.rows())?;
         let is_cancelled = Arc::new(AtomicBool::new(false));
@@ -431,13 +368,8 @@ impl SpilledRows {
             + runs.iter().map(|live| live.removed_rows.memory_bytes()).sum::<usize>();
         let input_runs = runs.iter().map(|live| live.run.clone()).collect();
         let cancel_flag = is_cancelled.clone();
-        let expiry_cutoff = self.has_ttl.then_some(self.now);
-        let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
-        let is_merged = |live: &&mut LiveRun| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &live.run));
-        self.runs.iter_mut().filter(is_merged).for_each(|live| live.number = number);
 
-        let work = spawn(move || merge_runs(runs, writer, expiry_cutoff, &cancel_flag))?;
-        debug_assert!(self.merging.is_none(), "concurrent merges would duplicate rows");
+        let work = spawn(move || merge_runs(runs, writer, &cancel_flag))?;
         self.merging = Some(PendingMerge {
             input_runs,
             bytes,
@@ -494,24 +426,6 @@ impl Drop for SpilledRows {
     }
 }
 
-/// Removes the rows at these positions from `runs`, which must include all inputs of the pending merge or
-/// none.
-fn take(
-    runs: &mut [LiveRun],
-    merging: &mut Option<PendingMerge>,
-    positions: &[u64],
-    buffer: &mut Vec<u8>,
-    mut each: impl FnMut(u64, &[u8]),
-) -> io::Result<()> {
-    runs.iter_mut().try_for_each(|live| {
-        let mut merging = merging.as_mut().filter(|merging| merging.has_input(live));
-        live.take(positions, buffer, |position, row| {
-            merging.iter_mut().for_each(|merging| merging.record_removal(position));
-            each(position, row);
-        })
-    })
-}
-
 /// The block size at which the indexes for `disk_bytes` fit their share of `memory`.
 fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
     if memory == 0 {
@@ -544,27 +458,21 @@ fn select_runs_to_merge(sizes: &[u64]) -> Option<Range<usize>> {
     similar_runs.or_else(|| (sizes.len() >= MAX_SPILL_RUNS).then_some(0..MAX_SPILL_RUNS / 2))
 }
 
-/// Merges runs, dropping the rows that have expired by `expiry_cutoff`. Returns `None` if cancelled.
+/// Merges runs. Returns `None` if cancelled.
 fn merge_runs(
     runs: Vec<LiveRun>,
     mut writer: RunWriter,
-    expiry_cutoff: Option<Timestamp>,
     is_cancelled: &AtomicBool,
 ) -> io::Result<Option<LiveRun>> {
     let turn = runs.iter().map(|live| live.turn).max().unwrap_or_default();
-    let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
     let mut rows = MergedRuns::new(runs)?;
-    let mut write = |position, row: &[u8]| {
-        let is_expired = expiry_cutoff.is_some_and(|now| expiry_of(row) <= now);
-        if is_expired { Ok(()) } else { writer.push(position, row) }
-    };
-    while let Some(written) = rows.next(&mut write)? {
+    while let Some(written) = rows.next(|position, row| writer.push(position, row))? {
         written?;
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(None);
         }
     }
-    writer.finish().map(|run| Some(LiveRun::new(run, turn, number)))
+    writer.finish().map(|run| Some(LiveRun::new(run, turn)))
 }
 
 /// Receives the rows of a new spill run.
@@ -590,11 +498,6 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Whether there are no rows.
-    pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
-    }
-
     /// Reads the next page of rows, like [`SpilledRows::read_page`], from the runs that start with
     /// `first_run`.
     fn read_page_from(

@@ -16,7 +16,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::directory::{RunFile, SLOT_BYTES};
 use super::filter::BloomFilter;
-use crate::base::time::Timestamp;
 
 const BLOCK_HEADER_BYTES: usize = 16;
 /// Size of a block's index entry.
@@ -35,8 +34,6 @@ pub(super) struct Run {
     rows: u64,
     /// The run's Bloom filter. It needs a lock, because it can be folded while other threads share the run.
     filter: Mutex<BloomFilter>,
-    /// The latest expiry time of any row.
-    latest_expiry: Timestamp,
 }
 
 impl Run {
@@ -153,11 +150,6 @@ impl Run {
     }
 }
 
-/// The expiry time at the start of a row.
-pub(super) fn expiry_of(row: &[u8]) -> Timestamp {
-    row.first_chunk().map_or(Timestamp::MAX, |end| Timestamp::from_le_bytes(*end))
-}
-
 /// The rows of a block that was read.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'a> {
@@ -227,29 +219,21 @@ pub(super) struct RunWriter {
     rows: Vec<u8>,
     /// The target block size. A block is finished once it reaches this size.
     block_bytes: usize,
-    has_ttl: bool,
 }
 
 impl RunWriter {
-    /// Creates a run in `directory`. With `has_ttl`, each row starts with its expiry time.
-    pub(super) fn new(
-        directory: &Path,
-        filter_bytes: usize,
-        block_bytes: usize,
-        has_ttl: bool,
-    ) -> io::Result<Self> {
+    /// Creates a run in `directory`.
+    pub(super) fn new(directory: &Path, filter_bytes: usize, block_bytes: usize) -> io::Result<Self> {
         let file = RunFile::create(directory)?;
         let filter = Mutex::new(BloomFilter::new(filter_bytes));
-        let latest_expiry = if has_ttl { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
-            run: Run { file, blocks: Vec::new(), last_position: 0, end: 0, rows: 0, filter, latest_expiry },
+            run: Run { file, blocks: Vec::new(), last_position: 0, end: 0, rows: 0, filter },
             unwritten_blocks: Vec::new(),
             positions_pending_filter: Vec::new(),
             positions: Vec::new(),
             ends: Vec::new(),
             rows: Vec::new(),
             block_bytes,
-            has_ttl,
         })
     }
 
@@ -265,10 +249,6 @@ impl RunWriter {
         let buffered_bytes = self.rows.len() + self.positions.len() * 12;
         if buffered_bytes >= self.block_bytes && self.positions.last() != Some(&position) {
             self.end_block()?;
-        }
-
-        if self.has_ttl {
-            self.run.latest_expiry = self.run.latest_expiry.max(expiry_of(row));
         }
 
         self.rows.extend_from_slice(row);

@@ -18,7 +18,7 @@ struct RowsWithModel {
 
 impl RowsWithModel {
     fn new(memory: usize) -> Self {
-        Self { spilled: SpilledRows::new(&std::env::temp_dir(), false), expected: BTreeMap::new(), memory }
+        Self { spilled: SpilledRows::new(&std::env::temp_dir()), expected: BTreeMap::new(), memory }
     }
 
     fn add(&mut self, keys: impl IntoIterator<Item = i64>, text: &str) {
@@ -59,7 +59,7 @@ impl RowsWithModel {
             found.push(row.to_vec());
             Ok(())
         };
-        self.spilled.snapshot(None).read(each).expect("the data is readable");
+        self.spilled.snapshot().read(each).expect("the data is readable");
         found.sort_unstable();
         let mut expected: Vec<_> = self.expected.values().cloned().collect();
         expected.sort_unstable();
@@ -110,7 +110,7 @@ fn dropping_key_groups_removes_their_rows() {
 
 #[test]
 fn spill_failure_is_reported_with_a_remedy() {
-    let mut spilled = SpilledRows::new(Path::new("/nowhere/at/all"), false);
+    let mut spilled = SpilledRows::new(Path::new("/nowhere/at/all"));
     let refused = spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("there is no such directory");
     assert!(refused.is_recoverable() && refused.to_string().contains("io.tmp.dirs"), "{refused}");
     assert!(refused.is_spill_failure());
@@ -175,7 +175,7 @@ fn merge_accounts_its_memory_and_frees_bloom_filters_of_runs_held_by_a_snapshot(
     };
     (1..MERGE_FAN_IN).for_each(|run| add(&mut store, run));
     let before = store.spilled.bytes();
-    let snapshot = store.spilled.snapshot(None);
+    let snapshot = store.spilled.snapshot();
 
     add(&mut store, MERGE_FAN_IN);
     let during = store.spilled.bytes();
@@ -192,20 +192,6 @@ fn merge_accounts_its_memory_and_frees_bloom_filters_of_runs_held_by_a_snapshot(
     };
     snapshot.read(count).expect("the data is readable");
     assert_eq!(rows, (MERGE_FAN_IN - 1) * 5_000);
-}
-
-#[test]
-fn merge_memory_is_accounted_before_the_merge_starts() {
-    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
-    let mut bytes = Vec::new();
-    for run in 0..MERGE_FAN_IN as u64 {
-        let write = |out: &mut SpillWriter<'_>| (0..5_000).try_for_each(|row| out.push(row << 8 | run, b"a"));
-        spilled.add_unmerged(1 << 30, 5_000, 0, write).expect("the disk has space");
-        bytes.push(spilled.bytes());
-    }
-    assert!(spilled.merging.is_none() && bytes[MERGE_FAN_IN - 1] > 2 * bytes[MERGE_FAN_IN - 2], "{bytes:?}");
-    spilled.merge();
-    assert!(spilled.merging.is_some() && spilled.bytes() < bytes[MERGE_FAN_IN - 1] * 9 / 8);
 }
 
 #[test]
@@ -248,58 +234,22 @@ fn corrupt_block_is_detected_on_read() {
     store.add(0..5_000, "a");
     let run = &store.spilled.runs[0].run;
     run.file().corrupt(run.file_bytes() / 2);
-    let read = store.spilled.snapshot(None).read(|_, _| Ok(())).expect_err("the data is corrupt");
+    let read = store.spilled.snapshot().read(|_, _| Ok(())).expect_err("the data is corrupt");
     assert!(read.to_string().contains("is corrupt"), "{read}");
-}
-
-#[test]
-fn rows_are_read_in_position_order_despite_merges() {
-    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
-    let mut random = 3u64;
-    let mut pending = BTreeMap::<u64, Vec<u64>>::new();
-    let mut taken = Vec::new();
-    let mut next = 0u64;
-    for round in 0..60 {
-        let now = round * 500;
-        let mut rows = Vec::new();
-        for _ in 0..2000 {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            rows.push((now + (random >> 33) % 4000, next));
-            next += 1;
-        }
-        rows.sort_unstable();
-        let write = |out: &mut SpillWriter<'_>| {
-            rows.iter().try_for_each(|(place, number)| out.push(*place, &number.to_le_bytes()))
-        };
-        spilled.add(0, rows.len() as u64, 0, write).expect("the disk has space");
-        rows.iter().for_each(|(place, number)| pending.entry(*place).or_default().push(*number));
-        let end = if round == 59 { u64::MAX } else { now };
-        let mut each =
-            |row: &[u8]| taken.push(row.first_chunk().map(|row| u64::from_le_bytes(*row)).expect("a number"));
-        while !spilled.take_before(end, &mut each).expect("the spill files are readable") {}
-        let later = pending.split_off(&end);
-        let mut due: Vec<u64> = std::mem::replace(&mut pending, later).into_values().flatten().collect();
-        due.sort_unstable();
-        taken.sort_unstable();
-        assert!(taken == due, "round {round}: {} rows instead of {}", taken.len(), due.len());
-        taken.clear();
-    }
-    assert!(spilled.is_empty());
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors() {
     let directory = tempfile::tempdir().expect("a directory");
-    let pane =
-        |_| RowsWithModel { spilled: SpilledRows::new(directory.path(), false), ..RowsWithModel::new(0) };
+    let pane = |_| RowsWithModel { spilled: SpilledRows::new(directory.path()), ..RowsWithModel::new(0) };
     let mut panes: Vec<RowsWithModel> = (0..300).map(pane).collect();
     let mut snapshots = Vec::new();
 
     for run in 0..=MERGE_FAN_IN as i64 {
         for (number, pane) in panes.iter_mut().enumerate() {
             pane.add(run * 5..(run + 1) * 5, &number.to_string());
-            snapshots.push(pane.spilled.snapshot(None));
+            snapshots.push(pane.spilled.snapshot());
         }
     }
 

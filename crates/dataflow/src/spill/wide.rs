@@ -193,7 +193,7 @@ impl WideKeyStore {
 
     /// Sets the spill directory and the budget for [`WideKeyStore::put`].
     pub fn prepare(&mut self, budget: &WideKeyBudget<'_>) {
-        self.disk.get_or_insert_with(|| (SpilledRows::new(budget.directory, false), 0)).1 = budget.bytes;
+        self.disk.get_or_insert_with(|| (SpilledRows::new(budget.directory), 0)).1 = budget.bytes;
     }
 
     /// Spills entries, given as (key, hash, handle). `encode` appends the bytes for a slice of handles, in
@@ -366,7 +366,7 @@ impl WideKeyStore {
         let mut numbers: Vec<(u64, u32)> = numbers.collect();
         numbers.sort_unstable();
         let (spilled, _) = self.disk.as_ref().filter(|_| !numbers.is_empty())?;
-        Some(WideSnapshot { rows: spilled.snapshot(None), numbers })
+        Some(WideSnapshot { rows: spilled.snapshot(), numbers })
     }
 }
 

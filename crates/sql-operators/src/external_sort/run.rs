@@ -46,7 +46,7 @@ impl Run {
         directory: &Path,
         level: u32,
     ) -> OperatorResult<Self> {
-        let mut pages = Box::new(SpilledRows::new(directory, false));
+        let mut pages = Box::new(SpilledRows::new(directory));
         // Pages are read sequentially, so they need no Bloom filter.
         pages.add(0, 0, 0, |file| {
             let mut page = Vec::new();
@@ -95,7 +95,7 @@ impl Run {
     /// on disk.
     pub(super) fn snapshot(&self) -> Option<RunSnapshot> {
         let Source::Disk { pages, .. } = &self.source else { return None };
-        Some(RunSnapshot { page: self.page[self.offset..].to_vec(), pages: pages.snapshot(None) })
+        Some(RunSnapshot { page: self.page[self.offset..].to_vec(), pages: pages.snapshot() })
     }
 
     #[inline]
@@ -118,8 +118,8 @@ impl Run {
                 }
             }
             Source::Disk { pages, next } => {
+                pages.take(&[*next], |page| self.page.extend_from_slice(page))?;
                 *next += 1;
-                pages.take_before(*next, |page| self.page.extend_from_slice(page))?;
             }
         }
         Ok(!self.page.is_empty())

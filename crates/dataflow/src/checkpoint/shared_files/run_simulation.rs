@@ -101,11 +101,6 @@ impl Worker {
         result.unwrap();
         found.sort_by(|a, b| a.0.cmp(&b.0));
         assert_eq!(found, self.expected(model, |key| keys.contains(key)));
-
-        let positions = Vec::from_iter(BTreeSet::from_iter(keys.iter().map(|key| key.position)));
-        found.clear();
-        self.runs.get_positions(&positions, |entry| push_entry(entry, &mut found)).unwrap();
-        assert_eq!(found, self.expected(model, |key| positions.contains(&key.position)));
     }
 }
 

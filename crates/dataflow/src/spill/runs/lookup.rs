@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::batch::WriteBatch;
 use super::file::resize_buffer;
 use super::key::{Entry, Key};
 use super::run::{Run, Slice, prefetch_trailers};
@@ -27,17 +26,13 @@ const READS_PER_CACHE_CHECK: usize = 8;
 /// The keys to look up, in order.
 struct Targets<'a> {
     positions: &'a [u64],
-    /// The suffix at each position. `None` selects all entries at the positions.
-    suffixes: Option<&'a [&'a [u8]]>,
+    /// The suffix at each position.
+    suffixes: &'a [&'a [u8]],
 }
 
 impl Targets<'_> {
-    /// The lowest key that a target selects.
     fn key(&self, target: usize) -> Key<'_> {
-        Key {
-            position: self.positions[target],
-            suffix: self.suffixes.map_or(&[], |suffixes| suffixes[target]),
-        }
+        Key { position: self.positions[target], suffix: self.suffixes[target] }
     }
 }
 
@@ -75,7 +70,7 @@ pub(super) fn get(
     let mut appends: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
     let mut found = Vec::new();
     for run in runs.iter().rev() {
-        search(run, &Targets { positions: &positions, suffixes: Some(&suffixes) }, &mut |target, entry| {
+        search(run, &Targets { positions: &positions, suffixes: &suffixes }, &mut |target, entry| {
             // Only a malformed file has keys twice or out of order.
             if found.last().is_some_and(|last| *last >= target) {
                 return Ok(());
@@ -99,20 +94,6 @@ pub(super) fn get(
         found.clear();
     }
     Ok(())
-}
-
-/// Collects all versions of the entries at sorted, distinct positions, from the oldest.
-pub(super) fn collect_positions(runs: &[Run], positions: &[u64]) -> OperatorResult<WriteBatch> {
-    debug_assert!(positions.is_sorted_by(|a, b| a < b));
-    prefetch_indexes(runs, positions)?;
-    let mut versions = WriteBatch::default();
-    for run in runs {
-        search(run, &Targets { positions, suffixes: None }, &mut |_, entry| {
-            versions.push(entry);
-            Ok(())
-        })?;
-    }
-    Ok(versions)
 }
 
 /// Removes the items at increasing indexes.
@@ -175,17 +156,16 @@ fn search(
             read.slice.file.parse_blocks(bytes, start, |block| {
                 for probe in probes {
                     let key = targets.key(probe.target);
-                    let first = block.count_before(key)?;
-                    let end = if targets.suffixes.is_some() { first + 1 } else { block.len() };
-                    for index in (first..end).take_while(|index| block.has_position_at(*index, key.position))
+                    let index = block.count_before(key)?;
+                    if !block.has_position_at(index, key.position) {
+                        continue;
+                    }
+                    let entry = block.entry(index)?;
+                    if entry.key == key
+                        && read.slice.range.contains(key)
+                        && let Err(error) = each(probe.target, entry)
                     {
-                        let entry = block.entry(index)?;
-                        if (targets.suffixes.is_none() || entry.key == key)
-                            && read.slice.range.contains(entry.key)
-                            && let Err(error) = each(probe.target, entry)
-                        {
-                            return Some(Err(error));
-                        }
+                        return Some(Err(error));
                     }
                 }
                 Some(Ok(()))
@@ -204,15 +184,8 @@ fn add_probes(slice: &Slice, targets: &Targets<'_>, probes: &mut Vec<Probe>) -> 
     let trailer = slice.file.lookup_index()?;
     let matches = trailer.filter.lock().matching_indexes(&targets.positions[candidates.clone()]);
     for target in matches.into_iter().map(|index| candidates.start + index) {
-        let key = targets.key(target);
-        let blocks = if targets.suffixes.is_some() {
-            let block = trailer.index.block_of(key);
-            block..block + 1
-        } else {
-            trailer.index.blocks_between(key, Key::first_after(key.position))
-        };
-        probes
-            .extend(blocks.map(|block| Probe { block: trailer.index.byte_range(block..block + 1), target }));
+        let block = trailer.index.block_of(targets.key(target));
+        probes.push(Probe { block: trailer.index.byte_range(block..block + 1), target });
     }
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::batch::for_each_sorted;
 use super::buffer::{LazyBatch, SealedBuffer};
 use super::key::{Entry, Key, KeyRange};
 use super::maintenance::SharedStore;
@@ -34,11 +33,6 @@ impl RunReader {
             expired_until: tree.expired_until,
             content_version: tree.content_version,
         }
-    }
-
-    /// Whether there is nothing to read. A view with only deleted entries may not count as empty.
-    pub fn is_empty(&self) -> bool {
-        self.runs.is_empty() && self.sealed.is_empty() && self.open.is_empty()
     }
 
     fn on_read(&self) {
@@ -79,28 +73,6 @@ impl RunReader {
         Ok(())
     }
 
-    /// Passes all entries at sorted, distinct positions to `each`, in key order. Unlike [`RunReader::get`], it
-    /// also reads their superseded versions, and buffers all of them.
-    ///
-    /// # Errors
-    /// As [`RunReader::get`].
-    pub(crate) fn get_positions(
-        &self,
-        positions: &[u64],
-        mut each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        if positions.is_empty() {
-            return Ok(());
-        }
-        self.on_read();
-        let versions = lookup::collect_positions(&self.all_runs()?, positions)?;
-        self.store.lock().head_start.on_lookup_end();
-        for_each_sorted(
-            &[&versions],
-            |entry| if entry.is_live_at(self.expired_until) { each(entry) } else { Ok(()) },
-        )
-    }
-
     /// Passes the entries in about the first `page_bytes` of `range` to `each`, in key order, and advances
     /// the range. A page can be empty before the range is.
     ///
@@ -133,11 +105,6 @@ impl RunReader {
 pub struct RunSnapshot(pub(super) RunReader);
 
 impl RunSnapshot {
-    /// Whether the snapshot certainly has no files.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Flushes the writes before the barrier, and lists all files. Call it off the task's thread.
     ///
     /// # Errors

@@ -277,18 +277,6 @@ impl RunStore {
         self.reader().get(keys, each)
     }
 
-    /// Reads all entries at some positions, like [`RunReader::get_positions`].
-    ///
-    /// # Errors
-    /// As [`RunStore::get`].
-    pub fn get_positions(
-        &self,
-        positions: &[u64],
-        each: impl FnMut(Entry<'_>) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        self.reader().get_positions(positions, each)
-    }
-
     /// Reads one page of a range, like [`RunReader::scan`].
     ///
     /// # Errors

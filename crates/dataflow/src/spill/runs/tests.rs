@@ -452,7 +452,7 @@ fn disk_limit_covers_all_live_files_of_one_job() {
     fill(&process).unwrap();
 
     crate::spill::limits::DiskQuota::set_current(job.disk_quota());
-    let scratch = SpilledRows::new(job.directory(), false).add(0, 1, 0, |out| out.push(0, &[0; 100_000]));
+    let scratch = SpilledRows::new(job.directory()).add(0, 1, 0, |out| out.push(0, &[0; 100_000]));
     crate::spill::limits::DiskQuota::set_current(None);
     assert_eq!(scratch, Err(error));
 }

@@ -187,7 +187,7 @@ impl WideKeyStore {
             return None;
         }
 
-        let mut rows = self.disk.as_ref()?.0.snapshot(None);
+        let mut rows = self.disk.as_ref()?.0.snapshot();
         rows.runs.sort_by_key(|live| live.turn);
         Some((ChunkSnapshot { rows }, deltas))
     }

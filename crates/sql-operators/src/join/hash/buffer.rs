@@ -95,7 +95,7 @@ impl RowBuffer {
             warn_about_spilling(self.share.memory());
         }
 
-        let mut run = SpilledRows::new(self.share.memory().directory(), false);
+        let mut run = SpilledRows::new(self.share.memory().directory());
         // Write the run without a Bloom filter, because its pages are only read sequentially.
         let written = run.add(0, 0, 0, |file| {
             let mut bytes = Vec::new();
@@ -126,7 +126,7 @@ impl RowBuffer {
 
     /// A snapshot of the rows, which another thread can read.
     pub(super) fn reader(&self) -> ChunkReader<RecordBatch> {
-        let runs: Vec<_> = self.runs.iter().map(|run| run.snapshot(None)).collect();
+        let runs: Vec<_> = self.runs.iter().map(SpilledRows::snapshot).collect();
         let batches = self.batches.clone();
         Box::new(move |emit| {
             for run in runs {

@@ -111,7 +111,7 @@ impl KeyIndex {
     pub(super) fn new(memory: Arc<StateMemory>) -> Self {
         Self {
             table: MemoryTable::default(),
-            spilled: SpilledRows::new(memory.directory(), false),
+            spilled: SpilledRows::new(memory.directory()),
             memory_share: MemoryShare::new(memory),
         }
     }
