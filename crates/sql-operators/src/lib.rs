@@ -56,6 +56,7 @@ mod unmatched;
 pub mod unnest;
 pub mod upserts;
 pub mod window;
+mod window_buffer;
 pub mod window_rank;
 mod window_rows;
 pub mod write_ahead;

@@ -18,8 +18,9 @@ use streamkeeper_dataflow::data::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, place};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::join::retain_rows;
+use super::join::{fingerprint, retain_rows};
 use super::keyed::{AppendedRows, BufferedState, warn_about_spilling};
 use super::keys::HashKeys;
 use super::parts::{coalescing_reader, in_memory_reader};
@@ -49,9 +50,24 @@ pub(crate) struct Input {
     pub(crate) fingerprint: String,
     pub(crate) schema: SchemaRef,
     pub(crate) keys: Vec<usize>,
+    /// The position of the `window_end` column.
+    pub(crate) window_end: usize,
 }
 
 impl Input {
+    /// Describes rows with these `window_start` and `window_end` columns. Without `keys`, they are partitioned
+    /// by window.
+    pub(crate) fn new(
+        state: &'static str,
+        columns: &[Field],
+        keys: &[usize],
+        (window_start, window_end): (usize, usize),
+    ) -> Self {
+        let keys = if keys.is_empty() { vec![window_start, window_end] } else { keys.to_vec() };
+        let fingerprint = fingerprint(columns, &keys);
+        Self { state, fingerprint, schema: to_arrow_schema(columns), keys, window_end }
+    }
+
     fn buffered_state(&self) -> BufferedState {
         BufferedState::by_key(self.state, self.fingerprint.clone(), &self.keys)
     }

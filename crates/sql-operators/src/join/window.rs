@@ -1,61 +1,36 @@
 //! Window join: joins rows with equal windows and keys when the window closes.
-//!
-//! Invariant: a window's rows are buffered while it is [open](crate::open_windows), then joined
-//! once and released. Rows that arrive later are dropped and counted as late.
 
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
-use arrow::datatypes::SchemaRef;
+use arrow::datatypes::{DataType, SchemaRef};
 use streamkeeper_dataflow::api::bad_rows::BadRows;
-use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::backend::store::{CapturedState, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::base::ids::CheckpointId;
-use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::data::key_group::KeptKeyGroups;
-use streamkeeper_dataflow::monitoring::metrics::TaskMetrics;
-use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::spec::{JoinKind, WindowJoinSpec};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, key_types, rows_with_null, take_rows};
 use super::rekey::StoredKeys;
 use super::row_store::NO_ROW;
-use super::state::fingerprint;
-use crate::account::{Footprint, SqlOperator};
-use crate::keyed::AppendedRows;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::open_windows::OpenWindows;
-use crate::window_rows::{Input, WindowRows, WindowSpillContext, not_open_error, total_row_count};
+use crate::window_buffer::{WindowBuffer, WindowLogic};
+use crate::window_rows::{Input, total_row_count};
 
 /// Joins two inputs whose rows carry their windows.
-pub struct WindowJoin {
+pub type WindowJoin = WindowBuffer<WindowJoinLogic>;
+
+/// Joins the rows of a closed window.
+pub struct WindowJoinLogic {
     kind: JoinKind,
     output_builder: JoinOutputBuilder,
     sides: [Side; 2],
-    time_zone: Option<String>,
-    windows: OpenWindows<WindowRows>,
-    appended: AppendedRows,
-    /// The spill format and memory budget. Set when the operator is opened.
-    spill_context: Option<WindowSpillContext>,
-    share: KeyedShare,
-    metrics: Arc<TaskMetrics>,
-    stored_keys: Option<Arc<StoredKeys>>,
+    key_types: Vec<DataType>,
 }
 
 struct Side {
-    name: &'static str,
-    columns: Vec<Field>,
     schema: SchemaRef,
     keys: Vec<usize>,
-    /// The checkpoint fingerprint of the rows and their keys.
-    fingerprint: String,
-    /// The positions of the `window_start` and `window_end` columns.
-    window: (usize, usize),
-    /// The watermark of this input alone.
-    watermark: Timestamp,
 }
 
 /// One input's rows in a window that is firing.
@@ -70,83 +45,33 @@ impl WindowJoin {
     /// Creates a window join.
     pub fn new(spec: WindowJoinSpec) -> Self {
         let join = &spec.join;
-        let side = |name, columns: &[Field], keys: &[usize], window| Side {
-            name,
-            columns: columns.to_vec(),
-            schema: to_arrow_schema(columns),
-            keys: keys.to_vec(),
-            fingerprint: fingerprint(columns, &state_keys(keys, window)),
-            window,
-            watermark: MIN_WATERMARK,
-        };
-        Self {
+        let left = Input::new("left", &join.left, &join.left_keys, spec.left_window);
+        let right = Input::new("right", &join.right, &join.right_keys, spec.right_window);
+        let side =
+            |input: &Input, keys: &[usize]| Side { schema: Arc::clone(&input.schema), keys: keys.to_vec() };
+        let logic = WindowJoinLogic {
             kind: join.kind,
             output_builder: JoinOutputBuilder::new(join, false),
-            sides: [
-                side("left", &join.left, &join.left_keys, spec.left_window),
-                side("right", &join.right, &join.right_keys, spec.right_window),
-            ],
-            time_zone: None,
-            windows: OpenWindows::default(),
-            appended: AppendedRows::default(),
-            spill_context: None,
-            share: KeyedShare::default(),
-            metrics: Arc::default(),
-            stored_keys: None,
-        }
-    }
-
-    /// Sets the IANA time zone of window columns that were derived from a TIMESTAMP_LTZ column.
-    #[must_use]
-    pub fn with_time_zone(mut self, time_zone: Option<String>) -> Self {
-        self.time_zone = time_zone;
-        self
+            sides: [side(&left, &join.left_keys), side(&right, &join.right_keys)],
+            key_types: key_types(&join.left, &join.left_keys),
+        };
+        Self::with_logic(logic, vec![left, right], !join.left_keys.is_empty())
     }
 
     /// Sets how checkpoints describe the join keys, so that rows that were stored under other keys can be
     /// restored.
     pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
-        for (input, side) in self.sides.iter_mut().enumerate() {
+        for (input, side) in self.inputs.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);
         }
         self.stored_keys = Some(Arc::clone(keys));
         self
     }
+}
 
-    /// Adds rows to their windows. Returns the number of rows that are dropped as late, by the operator's
-    /// watermark or by `watermark`.
-    fn add(&mut self, input: usize, batch: RecordBatch, watermark: Timestamp) -> OperatorResult<u64> {
-        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        let end = self.sides[input].window.1;
-        self.windows.add(
-            end,
-            watermark,
-            batch,
-            || spill_context.new_window(),
-            |window, batch| {
-                self.appended.push(input, &batch)?;
-                if self.appended.is_deferred() {
-                    return Ok(());
-                }
-                window.add(spill_context, input, batch)?;
-                window.make_room(spill_context)
-            },
-        )
-    }
-
-    /// Buffers the rows that a restore has deferred.
-    fn replay(&mut self) -> OperatorResult<()> {
-        let Some(mut replay) = self.appended.begin_replay() else { return Ok(()) };
-        for input in 0..2 {
-            replay.read(input, |batch| self.add(input, batch, MIN_WATERMARK).map(drop))?;
-        }
-        self.appended.end_replay(replay);
-        Ok(())
-    }
-
-    fn adopt(&mut self, context: &OperatorContext) -> OperatorResult<bool> {
-        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        self.windows.adopt(context, spill_context, &mut self.appended)
+impl WindowLogic for WindowJoinLogic {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
     }
 
     fn fire(&self, window: &[Vec<RecordBatch>], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -161,8 +86,7 @@ impl WindowJoin {
             return Ok(());
         }
 
-        let types = key_types(&self.sides[0].columns, &self.sides[0].keys);
-        let mut table = GroupTable::new(&types)?;
+        let mut table = GroupTable::new(&self.key_types)?;
         let mut left = self.firing_side(0, &window[0], &mut table)?;
         let mut right = self.firing_side(1, &window[1], &mut table)?;
         self.join(&mut left, &mut right, table.capacity(), out)?;
@@ -179,7 +103,9 @@ impl WindowJoin {
             }
         }
     }
+}
 
+impl WindowJoinLogic {
     fn firing_side(
         &self,
         input: usize,
@@ -323,145 +249,5 @@ impl FiringSide {
     fn rows_where_matched_is(&self, matched: bool) -> Vec<u32> {
         let rows = (0u32..).zip(&self.matched).filter(|(_, m)| **m == matched);
         rows.map(|(row, _)| row).collect()
-    }
-}
-
-/// The columns by which the state is partitioned. A join without keys is partitioned by window.
-fn state_keys(keys: &[usize], (start, end): (usize, usize)) -> Vec<usize> {
-    if keys.is_empty() { vec![start, end] } else { keys.to_vec() }
-}
-
-impl Side {
-    fn window_input(&self) -> Input {
-        let keys = state_keys(&self.keys, self.window);
-        let fingerprint = self.fingerprint.clone();
-        Input { state: self.name, fingerprint, schema: self.schema.clone(), keys }
-    }
-}
-
-impl KeyedStore for WindowJoin {
-    fn share(&mut self) -> &mut KeyedShare {
-        &mut self.share
-    }
-
-    fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        self.sides.iter_mut().for_each(|side| side.watermark = MIN_WATERMARK);
-        if self.appended.is_deferred() {
-            return Ok(());
-        }
-        for input in 0..2 {
-            let Input { state, fingerprint, .. } = self.sides[input].window_input();
-            AppendedRows::restore(restored, state, &fingerprint, |batch, watermark| {
-                self.add(input, batch, watermark).map(drop)
-            })?;
-        }
-        Ok(())
-    }
-
-    fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        if self.appended.is_deferred() {
-            return Ok(());
-        }
-        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        self.windows.retain(|window| window.retain(spill_context, kept))
-    }
-
-    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        if !self.appended.may_list_runs {
-            self.replay()?;
-        }
-        let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-        self.windows.capture(spill_context, &mut self.appended)
-    }
-
-    fn watermark(&mut self) -> Option<&mut Timestamp> {
-        Some(&mut self.windows.watermark)
-    }
-}
-
-impl SqlOperator for WindowJoin {
-    fn set_bad_rows(&mut self, bad_rows: BadRows) {
-        self.output_builder.bad_rows = bad_rows;
-    }
-
-    fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
-    }
-}
-
-impl Operator<RecordBatch, RecordBatch> for WindowJoin {
-    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.appended.open(context);
-        self.metrics = Arc::clone(&context.metrics);
-        self.windows = OpenWindows::new(self.time_zone.as_deref())?;
-        let inputs = self.sides.iter().map(Side::window_input).collect();
-        self.spill_context = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
-        let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from_checkpoint(context)) else {
-            self.adopt(context)?;
-            return KeyedShare::open(self, context);
-        };
-        KeyedShare::open(self, &context.without_state())?;
-        self.windows.watermark = keys
-            .rekey_appended(context, |input, rows, watermark| self.add(input, rows, watermark).map(drop))?;
-        Ok(())
-    }
-
-    fn is_reassignable(&self) -> bool {
-        true
-    }
-
-    fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.metrics = Arc::clone(&context.metrics);
-        if !self.adopt(context)? {
-            self.replay()?;
-            self.appended.open(context);
-        }
-        KeyedShare::reassign(self, context)
-    }
-
-    fn on_batch(
-        &mut self,
-        input: usize,
-        batch: RecordBatch,
-        _out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
-        let late_rows = self.add(input, batch, self.sides[input].watermark)?;
-        if late_rows > 0 {
-            self.metrics.num_late_records_dropped.add(late_rows);
-        }
-        if self.appended.is_logging() {
-            self.appended.on_buffered_size(self.windows.iter().map(WindowRows::data_bytes).sum());
-        }
-        self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open_error)?)
-    }
-
-    /// Lateness is determined by the watermark of a row's own input, regardless of the other input's
-    /// progress.
-    fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
-        self.sides[input].watermark = watermark;
-    }
-
-    fn on_watermark(
-        &mut self,
-        watermark: Timestamp,
-        out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<Timestamp> {
-        if self.appended.is_deferred() && self.windows.closes_any(watermark) {
-            self.replay()?;
-        }
-        self.windows.advance(watermark);
-        while let Some(window) = self.windows.pop_closed() {
-            let spill_context = self.spill_context.as_ref().ok_or_else(not_open_error)?;
-            window.close(spill_context, |rows| self.fire(rows, out))?;
-        }
-        Ok(watermark)
-    }
-
-    fn builds_on(&mut self, _checkpoint: CheckpointId) {
-        self.appended.may_list_runs = true;
-    }
-
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        KeyedShare::snapshot(self)
     }
 }
