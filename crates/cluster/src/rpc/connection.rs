@@ -16,7 +16,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::frame;
 use super::stream::Stream;
-use super::version::{Message, PROTOCOL};
+use super::version::Message;
 
 /// Maximum number of frames in the send queue.
 const MAX_QUEUED_FRAMES: usize = 16_384;
@@ -57,7 +57,6 @@ pub(crate) struct Connection {
     queue: SyncSender<Vec<u8>>,
     queued_bytes: Arc<AtomicUsize>,
     transport: Arc<Transport>,
-    protocol: u32,
 }
 
 enum Transport {
@@ -107,20 +106,12 @@ impl Connection {
             stream.shutdown();
             return Err(error);
         }
-        Ok(Self { queue, queued_bytes, transport: Arc::new(Transport::Stream(stream)), protocol: PROTOCOL })
-    }
-
-    /// Sets the protocol version that the handshake agreed on.
-    pub(crate) fn with_protocol(self, protocol: u32) -> Self {
-        Self { protocol, ..self }
+        Ok(Self { queue, queued_bytes, transport: Arc::new(Transport::Stream(stream)) })
     }
 
     /// Sends a message, or closes the connection if the peer is not reading. The reader thread reports the
-    /// closure. A message that is newer than the connection's protocol version is dropped.
+    /// closure.
     pub(crate) fn send(&self, message: &impl Message) {
-        if message.min_protocol() > self.protocol {
-            return;
-        }
         let encoded = frame::encode_up_to(message, frame::MAX_MESSAGE_BYTES).or_else(|reason| {
             warn!(Retry, "cannot send an RPC message: {reason}");
             frame::encode(&message.substitute(&reason).ok_or(reason)?)
@@ -160,7 +151,7 @@ impl Connection {
     pub(crate) fn simulated() -> (Self, Receiver<Vec<u8>>) {
         let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
         let transport = Arc::new(Transport::Simulated(Default::default()));
-        (Self { queue, queued_bytes: Arc::default(), transport, protocol: PROTOCOL }, frames)
+        (Self { queue, queued_bytes: Arc::default(), transport }, frames)
     }
 
     /// Whether this side has closed a simulated connection.
@@ -227,18 +218,9 @@ mod tests {
 
     use super::*;
 
-    /// Numbers from 10,000 are messages of the next protocol version.
-    impl Message for u64 {
-        fn min_protocol(&self) -> u32 {
-            PROTOCOL + u32::from(*self >= 10_000)
-        }
-    }
+    impl Message for u64 {}
 
-    impl Message for String {
-        fn min_protocol(&self) -> u32 {
-            0
-        }
-    }
+    impl Message for String {}
 
     /// A message whose encoding fails, like that of an oversized one.
     #[derive(Serialize)]
@@ -250,10 +232,6 @@ mod tests {
     }
 
     impl Message for Unencodable {
-        fn min_protocol(&self) -> u32 {
-            0
-        }
-
         fn substitute(&self, _: &str) -> Option<Self> {
             Some(Self::Substitute("substitute".to_owned()))
         }
@@ -275,16 +253,6 @@ mod tests {
         assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == "substitute"));
         assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == large));
         assert!(matches!(inbox.recv(), Ok(Event::Message(text)) if text == "small"));
-    }
-
-    #[test]
-    fn messages_newer_than_the_peers_protocol_version_are_dropped() {
-        let (a, b) = pair();
-        let (a, _) = open(a, Heartbeat::default());
-        let (_b, inbox) = open(b, Heartbeat::default());
-        a.send(&10_000u64);
-        a.clone().with_protocol(PROTOCOL + 1).send(&10_001u64);
-        assert!(matches!(inbox.recv(), Ok(Event::Message(10_001))));
     }
 
     fn pair() -> (TcpStream, TcpStream) {

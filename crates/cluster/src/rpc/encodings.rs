@@ -1,9 +1,8 @@
-//! Pins the encoding of every message of the previous release's protocol.
+//! Pins the encoding of the handshake, which processes of different releases must be able to exchange.
 //!
 //! The samples are derived from the types, so they cover every field and variant at any depth. A rename
-//! changes only the text of the snapshot. If the bytes of a line change, or a line is added, the previous
-//! release cannot read that message: append a variant to `Command` or `FromTaskManager` instead. Regenerate
-//! the snapshot only for renames, and when `PROTOCOL` rises.
+//! changes only the text of the snapshot. If the bytes of a line change, other releases cannot read that
+//! message. Regenerate the snapshot only for renames and appended variants.
 
 use std::fmt::{Debug, Write};
 
@@ -15,8 +14,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::message::{FromLeader, FromTaskManager, Hello, Welcome};
-use super::version::{Message, PROTOCOL};
+use super::message::{Hello, Welcome};
 
 /// A deserializer that generates sample values. Numbers count up, so that swapped fields change the snapshot.
 #[derive(Default)]
@@ -173,13 +171,13 @@ impl<'de> MapAccess<'de> for Elements<'_> {
     }
 }
 
-/// Returns one line, with the bytes and the value, per sample of `T` that the previous release must read.
-pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>(is_released: impl Fn(&T) -> bool) -> String {
+/// Returns one line, with the bytes and the value, per sample of `T`.
+pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>() -> String {
     let mut sampler = Sampler::default();
     let mut lines = String::new();
     loop {
         // A released message that cannot be sampled is missing from the snapshot, which fails the test.
-        if let Some(value) = T::deserialize(&mut sampler).ok().filter(&is_released) {
+        if let Ok(value) = T::deserialize(&mut sampler) {
             let bytes = postcard::to_vec(&value).expect("encodable");
             writeln!(lines, "{} {value:?}", hex::encode(bytes)).expect("in memory");
         }
@@ -190,12 +188,6 @@ pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>(is_released: impl
 }
 
 #[test]
-fn messages_of_the_previous_release_keep_their_encoding() {
-    let all = [
-        samples::<Hello>(|_| true),
-        samples::<Welcome>(|_| true),
-        samples::<FromLeader>(|message| message.min_protocol() < PROTOCOL),
-        samples::<FromTaskManager>(|message| message.min_protocol() < PROTOCOL),
-    ];
-    expect_file!["encodings.txt"].assert_eq(&all.join("\n"));
+fn handshake_keeps_its_encoding() {
+    expect_file!["encodings.txt"].assert_eq(&[samples::<Hello>(), samples::<Welcome>()].join("\n"));
 }

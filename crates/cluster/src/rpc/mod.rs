@@ -5,7 +5,7 @@
 //! message stream. An RPC framework would only add a build step and a second definition of every message, so
 //! none is used.
 //!
-//! - [`frame`]: framing; [`message`]: the messages; [`version`]: which peers understand them
+//! - [`frame`]: framing; [`message`]: the messages; [`version`]: their version
 //! - [`rejections`]: peers without a common protocol version
 //! - [`stream`]: the byte stream, with optional TLS
 //! - [`server`]: the listener and the handshake; [`connection`]: an established connection, with heartbeats

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::version::{MIN_PROTOCOL, PROTOCOL};
+use super::version::PROTOCOL;
 
 const MAX_PEERS: usize = 64;
 
@@ -18,11 +18,8 @@ pub(crate) const REMEDY: &str = "run the same release on both processes";
 
 /// Describes the mismatch to the operator of this process.
 pub(crate) fn describe_mismatch(protocol: u32) -> String {
-    let age = if protocol < MIN_PROTOCOL { "an older" } else { "a newer" };
-    format!(
-        "it is of {age} release with RPC protocol {protocol}, and this JobManager supports {MIN_PROTOCOL} to \
-         {PROTOCOL}"
-    )
+    let age = if protocol < PROTOCOL { "an older" } else { "a newer" };
+    format!("it is of {age} release with RPC protocol {protocol}, and this JobManager supports {PROTOCOL}")
 }
 
 /// The recently rejected peers by id, each with its protocol version and the time of its last attempt.
@@ -38,8 +35,7 @@ impl RejectedPeers {
         }
     }
 
-    /// Removes a peer that has offered a supported version. A peer of the next release does so on its second
-    /// attempt.
+    /// Removes a peer that has offered the supported version.
     pub(crate) fn accept(&self, peer: &str) {
         self.0.lock().remove(peer);
     }

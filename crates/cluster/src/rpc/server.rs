@@ -20,7 +20,7 @@ use super::frame;
 use super::message::{Hello, PeerRole, Welcome};
 use super::rejections::{self, REMEDY, RejectedPeers};
 use super::stream::{RpcTls, Stream};
-use super::version::{MIN_PROTOCOL, PROTOCOL};
+use super::version::PROTOCOL;
 
 /// Timeout of the first frame, in either direction.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -220,17 +220,14 @@ fn accept_handshake(
     let (protocol, _) = postcard::take_from_bytes::<u32>(&payload).map_err(io::Error::other)?;
     let hello = frame::decode::<Hello>(&payload);
     let peer = hello.as_ref().map_or_else(|_| peer_address.ip().to_canonical().to_string(), peer_id);
-    if !(MIN_PROTOCOL..=PROTOCOL).contains(&protocol) {
+    if protocol != PROTOCOL {
         rejected.reject(&peer, protocol, monotonic_ms());
-        // A peer of the next release retries with this release's version, so do not log it.
-        if protocol != PROTOCOL + 1 {
-            let peer_description = format!("{peer} at {}", peer_address.ip().to_canonical());
-            tls_mismatch::warn(
-                peer_description,
-                &format!("{}; {REMEDY}", rejections::describe_mismatch(protocol)),
-            );
-        }
-        return send_welcome(&mut stream, &Welcome::UnsupportedProtocol { min: MIN_PROTOCOL, max: PROTOCOL });
+        let peer_description = format!("{peer} at {}", peer_address.ip().to_canonical());
+        tls_mismatch::warn(
+            peer_description,
+            &format!("{}; {REMEDY}", rejections::describe_mismatch(protocol)),
+        );
+        return send_welcome(&mut stream, &Welcome::UnsupportedProtocol { min: PROTOCOL, max: PROTOCOL });
     }
 
     let hello = hello?;
@@ -283,10 +280,7 @@ pub(crate) enum ConnectError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Refused(String),
-    #[error(
-        "the JobManager supports RPC protocols {min} to {max}, and this process {MIN_PROTOCOL} to {PROTOCOL}; \
-         {REMEDY}"
-    )]
+    #[error("the JobManager supports RPC protocols {min} to {max}, and this process {PROTOCOL}; {REMEDY}")]
     UnsupportedProtocol { min: u32, max: u32 },
     #[error(
         "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one \
@@ -297,24 +291,17 @@ pub(crate) enum ConnectError {
     TlsRequired,
 }
 
-/// Connects to a JobManager, and lowers the protocol version in `hello` to the newest that both support.
-/// Returns the stream and the leader's epoch.
+/// Connects to a JobManager, and logs a mismatch of releases or TLS settings. Returns the stream and the leader's
+/// epoch.
 ///
 /// # Errors
 /// When the JobManager does not respond, or rejects the connection.
-pub(crate) fn negotiate(
+pub(crate) fn connect_to_job_manager(
     address: &str,
     tls: &RpcTls,
-    hello: &mut Hello,
+    hello: &Hello,
 ) -> Result<(Stream, u64), ConnectError> {
-    let mut result = connect(address, tls, hello);
-    if let Err(ConnectError::UnsupportedProtocol { max, .. }) = result
-        && (MIN_PROTOCOL..hello.protocol).contains(&max)
-    {
-        hello.protocol = max;
-        result = connect(address, tls, hello);
-    }
-
+    let result = connect(address, tls, hello);
     let misconfiguration = match &result {
         Err(ConnectError::Io(error)) => tls_mismatch::explain(error),
         Err(error @ (ConnectError::UnsupportedProtocol { .. } | ConnectError::TlsRequired)) => {
@@ -331,7 +318,7 @@ pub(crate) fn negotiate(
 /// Whether a JobManager responds to a handshake. The handshake names no cluster, so even a leader rejects it.
 pub(crate) fn responds_to_handshake(address: &str, tls: &RpcTls) -> bool {
     let role = PeerRole::Standby { id: "probe".into() };
-    handshake(address, tls, &Hello { protocol: MIN_PROTOCOL, cluster: String::new(), role }).is_ok()
+    handshake(address, tls, &Hello { protocol: PROTOCOL, cluster: String::new(), role }).is_ok()
 }
 
 fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
@@ -411,7 +398,7 @@ mod tests {
                 .1,
             3
         );
-        for (hello, reason) in [(hello(MIN_PROTOCOL - 1, "/c"), REMEDY), (hello(PROTOCOL, "/d"), "not /d")] {
+        for (hello, reason) in [(hello(PROTOCOL - 1, "/c"), REMEDY), (hello(PROTOCOL, "/d"), "not /d")] {
             let error = connect(&address, &RpcTls::default(), &hello).err().expect("refused").to_string();
             assert!(error.contains(reason), "{error}");
         }
@@ -425,25 +412,10 @@ mod tests {
             let mut socket = TcpStream::connect(server.address()).expect("connected");
             socket.write_all(&greeting.expect("short")).expect("sent");
             let welcome: Welcome = frame::read(&mut socket, &mut Vec::new()).expect("a response");
-            assert_eq!(welcome, Welcome::UnsupportedProtocol { min: MIN_PROTOCOL, max: PROTOCOL });
+            assert_eq!(welcome, Welcome::UnsupportedProtocol { min: PROTOCOL, max: PROTOCOL });
         }
         let rejected = BTreeMap::from([("127.0.0.1".to_owned(), 3), ("b".to_owned(), 5)]);
         assert_eq!(server.rejected().current(monotonic_ms()), rejected);
-    }
-
-    #[test]
-    fn newer_peer_falls_back_to_a_supported_protocol_version() {
-        let welcome =
-            |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
-        let server =
-            Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
-        for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 2, PROTOCOL)] {
-            let mut hello = hello(offered, "/c");
-            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello)
-                .expect("the handshake should succeed");
-            assert_eq!(hello.protocol, agreed);
-            assert!(server.rejected().current(monotonic_ms()).is_empty());
-        }
     }
 
     #[test]

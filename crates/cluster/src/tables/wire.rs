@@ -169,6 +169,6 @@ mod tests {
     #[test]
     fn messages_keep_their_encoding() {
         // A release may append variants, which adds lines at the end. The bytes of a line never change.
-        expect_test::expect_file!["encodings.txt"].assert_eq(&samples::<Message>(|_| true));
+        expect_test::expect_file!["encodings.txt"].assert_eq(&samples::<Message>());
     }
 }

@@ -407,9 +407,7 @@ impl MainThread {
                 let on_event =
                     move |event| drop(events.send(Event::Rpc(epoch, worker.clone(), number, event)));
                 match Connection::open(stream, heartbeat_settings, &heartbeat, on_event) {
-                    Ok(connection) => {
-                        leader.add_connection(id, number, connection.with_protocol(hello.protocol))
-                    }
+                    Ok(connection) => leader.add_connection(id, number, connection),
                     Err(error) => {
                         warn!(Retry, "cannot set up the connection of TaskManager {id}: {error}")
                     }

@@ -13,7 +13,7 @@ use super::event::Event;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, PeerRole};
-use crate::rpc::server::{ConnectError, negotiate};
+use crate::rpc::server::{ConnectError, connect_to_job_manager};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::PROTOCOL;
 
@@ -112,7 +112,7 @@ impl Standby {
         let tls = self.tls.clone();
         let connect = move || {
             while watched.load(Ordering::Acquire) == epoch {
-                match negotiate(&address, &tls, &mut hello.clone()) {
+                match connect_to_job_manager(&address, &tls, &hello) {
                     Ok((stream, _)) => {
                         let _ = events.send(Event::ConnectedToLeader(epoch, address, stream));
                         return;

@@ -43,7 +43,7 @@ use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, Hello, OpenJob, PeerRole, Registration};
-use crate::rpc::server::{ConnectError, negotiate};
+use crate::rpc::server::{ConnectError, connect_to_job_manager};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::PROTOCOL;
 
@@ -63,8 +63,8 @@ const SWEEP_INTERVAL_MS: u64 = 600_000;
 pub(super) enum Event {
     /// An input for the [`LeaderLink`].
     Link(link::Event),
-    /// A connection attempt's number and result: the stream, the leader's epoch, and the protocol version.
-    ConnectResult(u64, Result<(Stream, u64, u32), ConnectError>),
+    /// A connection attempt's number and result: the stream and the leader's epoch.
+    ConnectResult(u64, Result<(Stream, u64), ConnectError>),
     /// An event on the leader connection with this attempt number.
     Rpc(u64, connection::Event<FromLeader>),
     /// An event from a hosted job.
@@ -124,8 +124,8 @@ pub(super) struct TaskManagerThread {
     lease_stamp_read: Option<SpawnedTask>,
     /// The epoch of the latest registration, for task logs.
     epoch: Arc<AtomicU64>,
-    /// The stream and protocol version of a successful attempt, until `register` takes them.
-    pending_stream: Option<(Stream, u32)>,
+    /// The stream of a successful attempt, until `register` takes it.
+    pending_stream: Option<Stream>,
     connection: Option<(u64, Connection)>,
     jobs: BTreeMap<JobId, HostedJob>,
     /// Jobs that are being planned, or whose tasks are being stopped.
@@ -213,9 +213,9 @@ impl TaskManagerThread {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Link(event) => self.step_link(event),
-            Event::ConnectResult(attempt, Ok((stream, epoch, protocol))) => {
+            Event::ConnectResult(attempt, Ok((stream, epoch))) => {
                 self.publish_rejection(None);
-                self.pending_stream = Some((stream, protocol));
+                self.pending_stream = Some(stream);
                 self.step_link(link::Event::Connected(attempt, epoch));
                 self.pending_stream = None;
             }
@@ -379,18 +379,15 @@ impl TaskManagerThread {
         let connect_to_leader = move || {
             let proof =
                 block_on(key.for_signing()).map_or_else(String::new, |key| sign_message(&key, id.as_bytes()));
-            let mut hello =
+            let hello =
                 Hello { protocol: PROTOCOL, cluster, role: PeerRole::TaskManager { id, epoch, proof } };
-            let result = negotiate(&address, &tls, &mut hello);
+            let result = connect_to_job_manager(&address, &tls, &hello);
             if let Err(rejection @ ConnectError::Unauthenticated) = &result
                 && block_on(key.mark_suspect())
             {
                 tls_mismatch::warn(format!("the JobManager at {address}"), &rejection.to_string());
             }
-            let _ = events.send(Event::ConnectResult(
-                attempt,
-                result.map(|(stream, epoch)| (stream, epoch, hello.protocol)),
-            ));
+            let _ = events.send(Event::ConnectResult(attempt, result));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(connect_to_leader) {
             let _ = failure_sender.send(Event::ConnectResult(attempt, Err(error.into())));
@@ -423,13 +420,13 @@ impl TaskManagerThread {
 
     /// Opens the new connection, and sends the registration and the task inventories.
     fn register(&mut self) {
-        let Some((stream, protocol)) = self.pending_stream.take() else { return };
+        let Some(stream) = self.pending_stream.take() else { return };
         let attempt = self.link.attempt();
         let events = self.events.clone();
         let on_event = move |event| drop(events.send(Event::Rpc(attempt, event)));
         let heartbeat = FromTaskManager::Heartbeat;
         match Connection::open(stream, self.setup.heartbeat, &heartbeat, on_event) {
-            Ok(connection) => self.connection = Some((attempt, connection.with_protocol(protocol))),
+            Ok(connection) => self.connection = Some((attempt, connection)),
             Err(error) => {
                 warn!(Retry, "cannot set up the connection to the leader: {error}");
                 let _ = self.events.send(Event::Link(link::Event::Closed(attempt)));

@@ -112,7 +112,7 @@ impl Dispatcher {
     }
 
     fn on_report(&mut self, worker: &WorkerId, id: JobId, mut report: Report) {
-        let incompatibility = self.incompatibility(worker, id, &report);
+        let incompatibility = self.incompatibility(id, &report);
         if incompatibility.is_none() {
             self.count_failure(worker, id, &report);
         }
