@@ -39,7 +39,7 @@ pub(crate) fn connect_by(
 
 /// Sends a four-letter word and returns the server's response.
 pub(crate) fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Result<String> {
-    streamkeeper_zookeeper::four_letter_word_by(server, word, REQUEST_TIMEOUT, tls)
+    streamkeeper_zookeeper::four_letter_word(server, word, REQUEST_TIMEOUT, tls)
 }
 
 /// The sorted latencies, in milliseconds, of [`SAMPLES`] sequential `setData` calls on an ephemeral znode

@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Ok(());
     };
 
-    let inferred = infer_table(&file, Path::new(""), &Default::default())?;
+    let inferred = infer_table(&file, Path::new(""), &Default::default(), &Default::default())?;
     println!("{}", inferred.summary);
 
     let columns = inferred.columns;

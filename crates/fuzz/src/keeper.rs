@@ -235,7 +235,6 @@ pub(crate) fn snapshot(data: &[u8]) {
     disk.put(path, data);
     if let Ok(snapshot) = snapshot_reader::read(&disk, path, selector & 0x10 == 0) {
         let _ = snapshot.tree.removable(i64::MAX, 1);
-        let _ = snapshot.tree.quotas().count();
         let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
         let frozen = snapshot.tree.freeze();
         let dir = Path::new("/");

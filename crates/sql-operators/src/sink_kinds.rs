@@ -228,12 +228,6 @@ impl ConstraintEnforcer {
         Self { screen: RowScreen::new(&self.columns, key, true).with_key_only_retractions(key_only), ..self }
     }
 
-    /// Whether a sink with these columns has constraints to enforce. The query's types are ignored, because
-    /// source data can violate them.
-    pub fn is_needed(sink: &[Field], type_length: TypeLengthEnforcer) -> bool {
-        NestedEnforcer::Ignore.has_constraints(sink, type_length)
-    }
-
     /// The first value of a batch that violates a constraint.
     fn first_violation(&self, batch: &RecordBatch, check: Check) -> Option<Violation<'_>> {
         self.columns.iter().zip(batch.columns()).find_map(|(Field { name, data_type }, array)| {

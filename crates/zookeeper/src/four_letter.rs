@@ -13,16 +13,8 @@ const MAX_RESPONSE_BYTES: u64 = 256 << 10;
 /// step may take up to `timeout`. A word that is not whitelisted gets a response that says so.
 ///
 /// # Errors
-/// When no address of the server can be reached, or it does not answer in time.
-pub fn four_letter_word(server: &str, word: &str, timeout: Duration) -> io::Result<String> {
-    four_letter_word_by(server, word, timeout, None)
-}
-
-/// Like [`four_letter_word`], optionally over TLS.
-///
-/// # Errors
-/// As [`four_letter_word`], and when the TLS handshake fails.
-pub fn four_letter_word_by(
+/// When no address of the server can be reached, it does not answer in time, or the TLS handshake fails.
+pub fn four_letter_word(
     server: &str,
     word: &str,
     timeout: Duration,

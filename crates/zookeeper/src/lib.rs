@@ -55,7 +55,7 @@ mod watch;
 mod watchers;
 
 pub use error::Error;
-pub use four_letter::{four_letter_word, four_letter_word_by};
+pub use four_letter::four_letter_word;
 pub use guest::set_guest_login;
 pub use metrics::Metrics;
 pub use multi::{Multi, Outcome};

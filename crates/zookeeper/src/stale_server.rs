@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use streamkeeper_zk_client::client::{Servers, Tls};
 
-use crate::four_letter::four_letter_word_by;
+use crate::four_letter::four_letter_word;
 
 /// Timeout for querying a server's last zxid.
 const ZXID_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub(crate) fn find_stale_server(servers: &Servers, seen: i64, tls: Option<&Tls>)
     }
     let mut found = None;
     for server in servers.hosts() {
-        let Ok(response) = four_letter_word_by(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
+        let Ok(response) = four_letter_word(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
         match parse_last_zxid(&response) {
             Some(zxid) if zxid < seen => found = Some(StaleServer { server: server.clone(), zxid, seen }),
             Some(_) => return None,

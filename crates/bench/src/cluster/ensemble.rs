@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_zk_client::client::Wire;
-use streamkeeper_zookeeper::read_digests;
+use streamkeeper_zookeeper::{four_letter_word, read_digests};
 
 use super::consistency::{self, ReplicaConsistency};
 
@@ -39,14 +38,7 @@ pub(super) fn check_replicas(servers: &str) -> ReplicaConsistency {
 }
 
 fn send_four_letter_word(server: &str, word: &str) -> Result<String, String> {
-    let exchange = || {
-        let mut wire = Wire::connect(server, REQUEST_TIMEOUT)?;
-        wire.send_bytes(word.as_bytes())?;
-        wire.read_to_end(REQUEST_TIMEOUT)
-    };
-    let response = exchange()
-        .map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {server}: {e}"))?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+    four_letter_word(server, word, REQUEST_TIMEOUT, None).map_err(|e| format!("ZooKeeper at {server}: {e}"))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_zookeeper::{Options, four_letter_word_by};
+use streamkeeper_zookeeper::{Options, four_letter_word};
 
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{ZOOKEEPER_DISK, ZOOKEEPER_QUORUM};
@@ -32,7 +32,7 @@ pub(super) fn sample_servers(options: &Options) -> Vec<ServerSample> {
 }
 
 fn sample_server(address: String, options: &Options) -> ServerSample {
-    let send = |word| four_letter_word_by(&address, word, REQUEST_TIMEOUT, options.security.tls.as_ref());
+    let send = |word| four_letter_word(&address, word, REQUEST_TIMEOUT, options.security.tls.as_ref());
 
     let is_serving = match send("srvr") {
         // A server responds even if the command is disabled. An empty response means that only a proxy was

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use streamkeeper_coordination::tree::look;
-use streamkeeper_zookeeper::{Options, block_on, compare_digests, four_letter_word_by, read_digests};
+use streamkeeper_zookeeper::{Options, block_on, compare_digests, four_letter_word, read_digests};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::sealed;
@@ -67,7 +67,7 @@ fn replica_consistency(addresses: &[String], options: &Options) -> Value {
 }
 
 fn send_command(address: &str, word: &str, options: &Options) -> std::io::Result<String> {
-    four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
+    four_letter_word(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
 }
 
 fn server_status(address: &str, options: &Options) -> Value {

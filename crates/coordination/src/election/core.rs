@@ -94,7 +94,7 @@ pub(super) struct HeldLeadership {
 }
 
 /// The state machine of one candidate.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Candidate {
     /// The candidate's leader document, without the epoch and the latch node.
     template: LeaderDocument,
@@ -123,20 +123,7 @@ pub(super) struct Candidate {
 impl Candidate {
     /// Creates a candidate. `guid` must be unique among all candidates.
     pub(super) fn new(template: LeaderDocument, guid: String) -> Self {
-        Self {
-            template,
-            guid,
-            session: None,
-            connected: false,
-            action_pending: false,
-            read_on_current_connection: false,
-            needs_read: false,
-            held_leadership: None,
-            confirmed: false,
-            highest_epoch: 0,
-            leader_to_depose: None,
-            watched_latch: None,
-        }
+        Self { template, guid, ..Self::default() }
     }
 
     pub(super) fn role(&self) -> CandidateRole {

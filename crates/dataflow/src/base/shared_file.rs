@@ -36,14 +36,6 @@ pub trait FileContent: Debug + Send + Sync {
         Ok(bytes.into())
     }
 
-    /// Reads several ranges, concurrently if that is faster.
-    ///
-    /// # Errors
-    /// As [`Self::read_at`].
-    fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
-        ranges.iter().map(|range| self.read_range(range)).collect()
-    }
-
     /// Makes this copy durable under a new path, without copying it. Returns its CRC-32.
     ///
     /// # Errors

@@ -1,12 +1,10 @@
 //! Reads a large [shared file](crate::base::shared_file) by range from checkpoint storage, or from its local copy.
 
 use std::fs::File;
-use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use bytes::Bytes;
 use streamkeeper_files::object::read_into;
 use streamkeeper_files::path::is_remote;
 
@@ -55,10 +53,6 @@ impl FileContent for StoredFile {
         }
         let (store, path) = self.storage.resolve_object(&self.object).map_err(io::Error::other)?;
         self.storage.runtime.block_on(read_into(&*store, &path, offset, into))
-    }
-
-    fn read_ranges(&self, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
-        self.storage.request_all(ranges, |range| self.read_range(range))
     }
 }
 

@@ -82,11 +82,6 @@ pub trait Batch: Rows + Clone + Send {
     /// Partitions the rows in order: row `i` goes to part `targets[i]` (`< parts`). Empty parts are `None`.
     fn partition(self, targets: &[u32], parts: usize) -> Vec<Option<Self>>;
 
-    /// Iterates over the parts of [`Batch::partition`].
-    fn each_part(self, targets: Vec<u32>, parts: usize) -> impl Iterator<Item = Option<Self>> {
-        self.partition(&targets, parts).into_iter()
-    }
-
     /// Gathers `rows`, given as (batch index, row index), into one batch. `rows` must not be empty.
     ///
     /// # Errors

@@ -136,28 +136,11 @@ struct InferredFormat {
 }
 
 /// Infers the table for `path`: a file, directory or glob, relative to `base_dir`. Options set in
-/// `user_options` are not inferred. The summary ends with any warnings.
+/// `user_options` are not inferred. Warnings are added to `warnings`.
 ///
 /// # Errors
 /// When the file is missing or unreadable, or has no supported format.
 pub fn infer_table(
-    path: &str,
-    base_dir: &Path,
-    user_options: &BTreeMap<String, String>,
-) -> Result<InferredTable, ConnectorError> {
-    let warnings = Warnings::default();
-    let mut table = infer_table_with_warnings(path, base_dir, user_options, &warnings)?;
-    for warning in warnings.take() {
-        table.summary = format!("{}. {warning}", table.summary);
-    }
-    Ok(table)
-}
-
-/// Like [`infer_table`], but adds the warnings to `warnings` instead of the summary.
-///
-/// # Errors
-/// As [`infer_table`].
-pub fn infer_table_with_warnings(
     path: &str,
     base_dir: &Path,
     user_options: &BTreeMap<String, String>,

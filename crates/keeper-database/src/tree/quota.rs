@@ -99,17 +99,6 @@ impl Tree {
         }
     }
 
-    /// All quotas, each as its path, limits and usage.
-    pub fn quotas(&self) -> impl Iterator<Item = (&str, StatsTrack, StatsTrack)> {
-        self.quotas.iter().filter_map(|path| {
-            Some((
-                &**path,
-                self.read_stats_track(path, LIMIT_NODE)?,
-                self.read_stats_track(path, STAT_NODE).unwrap_or_default(),
-            ))
-        })
-    }
-
     fn read_stats_track(&self, subject_path: &str, node: &str) -> Option<StatsTrack> {
         self.get(&format!("{QUOTA_ROOT}{subject_path}/{node}"))
             .map(|node| StatsTrack::parse(node.data().unwrap_or_default()))

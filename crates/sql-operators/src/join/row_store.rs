@@ -68,7 +68,7 @@ impl Chunk {
 }
 
 /// Stores rows in Arrow batches, and addresses them by stable slots.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RowStore {
     /// A one-element NULL array for each column, used for padding.
     nulls: Vec<ArrayRef>,
@@ -113,23 +113,10 @@ pub struct CapturedChunk {
 }
 
 impl RowStore {
-    /// An empty store for rows of `schema`.
+    /// Creates an empty store for rows of this schema.
     pub(crate) fn new(schema: &Schema) -> Self {
         let nulls = schema.fields().iter().map(|f| new_null_array(f.data_type(), 1)).collect();
-        Self {
-            nulls,
-            chunks: Vec::new(),
-            free_chunks: Vec::new(),
-            small_chunks: Vec::new(),
-            positions: Vec::new(),
-            free_slots: Vec::new(),
-            rows: 0,
-            live_rows: 0,
-            bytes: 0,
-            max_row_bytes: 0,
-            has_short_pauses: false,
-            write_times: None,
-        }
+        Self { nulls, ..Self::default() }
     }
 
     /// Spreads compaction over the calls of [`RowStore::add`], to shorten the pauses in which readers are

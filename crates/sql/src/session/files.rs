@@ -9,7 +9,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_formats::infer::{InferredTable, infer_table_with_warnings};
+use streamkeeper_formats::infer::{InferredTable, infer_table};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
 use streamkeeper_sql_parser::parser::{Watermark, parse_expression};
 use streamkeeper_sql_planner::binder::quoted;
@@ -56,7 +56,7 @@ pub(super) fn find(
     }
 
     let warnings = lookups.lock().warnings.clone();
-    let inferred = infer_table_with_warnings(path, base_dir, hints, &warnings).map_err(|error| {
+    let inferred = infer_table(path, base_dir, hints, &warnings).map_err(|error| {
         let missing = matches!(&error, ConnectorError::Io { reason, .. } if reason.kind() == std::io::ErrorKind::NotFound);
         let message = if missing { file_not_found_message(catalog, &name, path, base_dir) } else { error.to_string() };
         SqlError::new(ErrorKind::Validation, message).at(span)

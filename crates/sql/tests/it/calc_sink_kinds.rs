@@ -1,5 +1,7 @@
 use streamkeeper_sql_operators::harness::{Harness, batch};
-use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_sql_operators::sink_kinds::{
+    ConstraintEnforcer, NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer,
+};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{bigint, string};
@@ -55,8 +57,8 @@ fn length_violations_are_ignored_trimmed_and_padded_or_rejected() {
 fn enforcer_is_omitted_if_no_constraint_can_be_violated() {
     let unconstrained = vec![bigint("id"), string("c")];
     let not_null = vec![Field::new("id", bigint("").data_type.not_null()), string("c")];
-    assert!(!ConstraintEnforcer::is_needed(&unconstrained, TypeLengthEnforcer::Error));
-    assert!(ConstraintEnforcer::is_needed(&not_null, TypeLengthEnforcer::Ignore));
-    assert!(!ConstraintEnforcer::is_needed(&columns()[1..], TypeLengthEnforcer::Ignore));
-    assert!(ConstraintEnforcer::is_needed(&columns()[1..], TypeLengthEnforcer::TrimPad));
+    assert!(!NestedEnforcer::Ignore.has_constraints(&unconstrained, TypeLengthEnforcer::Error));
+    assert!(NestedEnforcer::Ignore.has_constraints(&not_null, TypeLengthEnforcer::Ignore));
+    assert!(!NestedEnforcer::Ignore.has_constraints(&columns()[1..], TypeLengthEnforcer::Ignore));
+    assert!(NestedEnforcer::Ignore.has_constraints(&columns()[1..], TypeLengthEnforcer::TrimPad));
 }

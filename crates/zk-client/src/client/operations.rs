@@ -89,18 +89,6 @@ impl Client {
         request_and_extract!(self, request, path, ResponseBody::Path(path) | ResponseBody::Created(path, _) => path, "path")
     }
 
-    /// Creates a znode; returns its path and stat.
-    pub fn create2(
-        &mut self,
-        path: &str,
-        data: Option<&[u8]>,
-        acl: Acls,
-        create: Create,
-    ) -> Result<(String, Stat)> {
-        let request = create_request(path, data, acl, create, true);
-        request_and_extract!(self, request, path, ResponseBody::Created(path, stat) => (path, stat), "path and stat")
-    }
-
     /// Deletes a znode. Version -1 matches any version.
     pub fn delete(&mut self, path: &str, version: i32) -> Result<()> {
         let request = Request::Delete { path: path.into(), version };
@@ -180,11 +168,6 @@ impl Client {
         request_and_extract!(self, Request::Multi(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
-    /// Executes several reads (`getData`, `getChildren`) in one request.
-    pub fn multi_read(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
-        request_and_extract!(self, Request::MultiRead(parts), "", ResponseBody::Parts(parts) => parts, "parts")
-    }
-
     /// Re-registers watches after a reconnect.
     pub fn set_watches(&mut self, watches: SetWatches<'_>) -> Result<()> {
         self.request(&Request::SetWatches(watches))?.done("")?;
@@ -194,12 +177,6 @@ impl Client {
     /// Sets a persistent watch.
     pub fn add_watch(&mut self, path: &str, mode: AddWatchMode) -> Result<()> {
         self.request(&Request::AddWatch { path: path.into(), mode: mode as i32 })?.done(path)?;
-        Ok(())
-    }
-
-    /// Checks that a watch of type `kind` is set on `path`. Fails with [`Code::NoWatcher`] otherwise.
-    pub fn check_watches(&mut self, path: &str, kind: WatcherType) -> Result<()> {
-        self.request(&Request::CheckWatches { path: path.into(), kind: kind as i32 })?.done(path)?;
         Ok(())
     }
 

@@ -10,8 +10,7 @@ use streamkeeper_tls::Secret;
 use streamkeeper_zk_client::client::{Login, Security};
 use streamkeeper_zk_client::config::ClientSettings;
 use streamkeeper_zookeeper::{
-    Access, CreateMode, Error, Options, State, WatchEvent, WatchMode, ZooKeeper, block_on,
-    four_letter_word_by,
+    Access, CreateMode, Error, Options, State, WatchEvent, WatchMode, ZooKeeper, block_on, four_letter_word,
 };
 
 use super::{is_connected, wait_for};
@@ -108,7 +107,7 @@ fn tls_session_has_the_identity_of_its_certificate() {
     let renewed = wait_for(&client, |status| is_connected(status) && status.generation == 2);
     assert_eq!(block_on(client.exists("/here")).unwrap(), None);
 
-    let word = four_letter_word_by(
+    let word = four_letter_word(
         &format!("localhost:{port}"),
         "srvr",
         Duration::from_secs(20),

@@ -140,7 +140,7 @@ fn watches_of_one_path_share_the_servers_watch_until_the_last_is_dropped() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let is_watched = || {
-        let watches = four_letter_word(&address(&keeper).to_string(), "wchp", Duration::from_secs(30));
+        let watches = four_letter_word(&address(&keeper).to_string(), "wchp", Duration::from_secs(30), None);
         watches.unwrap().contains("/shared")
     };
     create(&zookeeper, "/shared");

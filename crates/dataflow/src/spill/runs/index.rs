@@ -97,15 +97,11 @@ impl BlockIndex {
         high.saturating_sub(1)
     }
 
-    /// The blocks that can hold keys from `start` up to, but excluding, `end`.
-    pub(super) fn blocks_between(&self, start: Key<'_>, end: Key<'_>) -> Range<usize> {
-        debug_assert!(start < end);
-        let last = self.block_of(end);
-        self.block_of(start)..last + usize::from(self.separator(last) < end)
-    }
-
     pub(super) fn blocks_in(&self, range: &KeyRange) -> Range<usize> {
-        self.blocks_between(range.start.as_key(), range.end.as_key())
+        debug_assert!(!range.is_empty());
+        let end = range.end.as_key();
+        let last = self.block_of(end);
+        self.block_of(range.start.as_key())..last + usize::from(self.separator(last) < end)
     }
 
     /// The block that holds a byte of the file, or the block count for a byte after the last block.
