@@ -2,8 +2,10 @@
 //! state. Nothing here changes either.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::path::Path;
 
+use streamkeeper_dataflow::base::concurrent::map_concurrently;
 use streamkeeper_dataflow::base::error::{Error, OperatorResult};
 use streamkeeper_dataflow::checkpoint::backfill::{resnapshotted_sinks, sinks_with_new_operators};
 use streamkeeper_dataflow::checkpoint::inherit::state_mapping;
@@ -29,18 +31,10 @@ fn ask<'a, T: Send>(
 ) -> BTreeMap<&'a String, OperatorResult<Option<T>>> {
     let probes = Vec::from_iter(names.into_iter().filter_map(|name| plan.probes.0.get_key_value(name)));
 
-    let mut responses = BTreeMap::new();
-    for group in probes.chunks(MAX_CONCURRENT_PROBES) {
-        std::thread::scope(|scope| {
-            let threads =
-                Vec::from_iter(group.iter().map(|(_, probe)| scope.spawn(|| question(probe.as_ref()))));
-            for ((name, _), thread) in group.iter().zip(threads) {
-                responses
-                    .insert(*name, thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-            }
-        });
-    }
-    responses
+    let Ok(responses) = map_concurrently("table-probe", MAX_CONCURRENT_PROBES, &probes, |(name, probe)| {
+        Ok::<_, Infallible>((*name, question(probe.as_ref())))
+    });
+    responses.into_iter().collect()
 }
 
 /// The identities of the tables of these sinks, by name, as far as their servers respond.

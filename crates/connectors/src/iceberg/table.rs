@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use streamkeeper_dataflow::base::concurrent::map_concurrently;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
@@ -176,20 +177,7 @@ impl Table {
         items: &[T],
         work: impl Fn(&T) -> OperatorResult<R> + Sync,
     ) -> OperatorResult<Vec<R>> {
-        let run = |items: &[T]| items.iter().map(&work).collect::<OperatorResult<Vec<R>>>();
-        if items.len() < 2 || !is_remote(&self.metadata.location) {
-            return run(items);
-        }
-        std::thread::scope(|scope| {
-            let chunks = items.chunks(items.len().div_ceil(MAX_CONCURRENT_REQUESTS));
-            let threads: Vec<_> =
-                chunks.map(|chunk| std::thread::Builder::new().spawn_scoped(scope, || run(chunk))).collect();
-            let mut results = Vec::new();
-            for thread in threads {
-                let thread = thread.map_err(|error| OperatorError::io("cannot start a thread", &error))?;
-                results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-            }
-            Ok(results)
-        })
+        let limit = if is_remote(&self.metadata.location) { MAX_CONCURRENT_REQUESTS } else { 1 };
+        map_concurrently("iceberg-io", limit, items, work)
     }
 }

@@ -6,8 +6,10 @@
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
+//! - [`concurrent`]: overlapping blocking requests
 //! - [`shared_file`]: immutable files that state stores share with checkpoints
 
+pub mod concurrent;
 pub mod error;
 pub mod fault;
 pub mod fencing;

@@ -1,8 +1,7 @@
 //! Overlaps requests to an object store, so that an operation on many files does not take one round trip for each.
 
-use parking_lot::Mutex;
-
 use super::storage::CheckpointStorage;
+use crate::base::concurrent::map_concurrently;
 
 /// Maximum number of requests that one operation has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -32,32 +31,8 @@ impl CheckpointStorage {
             return items.iter().map(request).collect();
         }
 
-        let results = Vec::from_iter(items.iter().map(|_| Mutex::new(None)));
-        run_concurrently(limit, items.len(), &|index| {
-            results[index].lock().insert(request(&items[index])).is_ok()
-        });
-        results.into_iter().filter_map(Mutex::into_inner).collect()
+        map_concurrently("checkpoint-io", limit, items, request)
     }
-}
-
-/// Calls `request` for the indexes below `count`, on up to `limit` threads. None starts after one has returned false.
-fn run_concurrently(limit: usize, count: usize, request: &(dyn Fn(usize) -> bool + Sync)) {
-    let remaining = Mutex::new(0..count);
-    let next_index = || remaining.lock().next();
-    let work = || {
-        while let Some(index) = next_index() {
-            if !request(index) {
-                *remaining.lock() = 0..0;
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 1..count.min(limit) {
-            // Ignore a failed spawn, because the other threads process the remaining items.
-            let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
-        }
-        work();
-    });
 }
 
 #[cfg(test)]

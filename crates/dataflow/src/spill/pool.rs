@@ -6,13 +6,13 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::base::concurrent::map_concurrently;
 use crate::base::error::OperatorResult;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,7 +117,7 @@ pub(super) fn fetch_all<T: Sync, R: Send>(
     requests: &[T],
     fetch: impl Fn(&T) -> OperatorResult<R> + Sync,
 ) -> OperatorResult<Vec<R>> {
-    fetch_concurrently(requests, MAX_CONCURRENT_REQUESTS, fetch)
+    map_concurrently("state-fetch", MAX_CONCURRENT_REQUESTS, requests, fetch)
 }
 
 /// Like [`fetch_all`], for requests that drop their responses, which have `total_bytes` in all.
@@ -128,39 +128,5 @@ pub(super) fn fetch_and_drop<T: Sync>(
 ) -> OperatorResult<()> {
     let concurrency = (MAX_BYTES_IN_FLIGHT * requests.len() as u64 / total_bytes.max(1)) as usize;
     let concurrency = concurrency.clamp(MIN_CONCURRENT_REQUESTS, MAX_CONCURRENT_REQUESTS);
-    fetch_concurrently(requests, concurrency, fetch).map(drop)
-}
-
-fn fetch_concurrently<T: Sync, R: Send>(
-    requests: &[T],
-    concurrency: usize,
-    fetch: impl Fn(&T) -> OperatorResult<R> + Sync,
-) -> OperatorResult<Vec<R>> {
-    let next = AtomicUsize::new(0);
-    let results = Mutex::new(Vec::with_capacity(requests.len()));
-    let work = || {
-        loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(request) = requests.get(index) else { return };
-            let result = fetch(request);
-            if result.is_err() {
-                next.store(requests.len(), Ordering::Relaxed);
-            }
-            results.lock().push((index, result));
-        }
-    };
-    thread::scope(|scope| {
-        for _ in 1..requests.len().min(concurrency) {
-            // With fewer threads, the requests only take longer.
-            let builder = thread::Builder::new().name("state-fetch".into());
-            if next.load(Ordering::Relaxed) >= requests.len() || builder.spawn_scoped(scope, work).is_err() {
-                break;
-            }
-        }
-        work();
-    });
-
-    let mut results = results.into_inner();
-    results.sort_unstable_by_key(|(index, _)| *index);
-    results.into_iter().map(|(_, result)| result).collect()
+    map_concurrently("state-fetch", concurrency, requests, fetch).map(drop)
 }
