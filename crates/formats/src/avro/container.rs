@@ -3,7 +3,7 @@
 //!
 //! Invariant: reading stays within the limits below, whatever sizes a file declares.
 
-use std::io::{Read, Write};
+use std::io::{self, BufRead, ErrorKind, Read, Write};
 
 use super::schema::{NamedTypes, RecordField, Schema, WriterSchema};
 
@@ -148,25 +148,103 @@ impl<'a> Input<'a> {
     }
 }
 
+pub(super) fn corruption_error(reason: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, reason.into())
+}
+
+/// A container file whose header has been read.
+pub(super) struct ContainerReader<R> {
+    input: R,
+    pub(super) schema: String,
+    pub(super) codec: Vec<u8>,
+    sync_marker: [u8; SYNC_BYTES],
+}
+
+impl<R: BufRead> ContainerReader<R> {
+    pub(super) fn new(input: R) -> io::Result<Self> {
+        let mut file =
+            Self { input, schema: String::new(), codec: b"null".to_vec(), sync_marker: [0; SYNC_BYTES] };
+        if file.read_array::<4>()? != MAGIC {
+            return Err(corruption_error("it does not start with the header of an object container file"));
+        }
+        loop {
+            let count = file.read_long()?;
+            if count == 0 {
+                break;
+            }
+            if count < 0 {
+                // A negative count is followed by the size of the entries in bytes, which is not needed.
+                file.read_long()?;
+            }
+            for _ in 0..count.unsigned_abs() {
+                let key = file.read_bytes()?;
+                let value = file.read_bytes()?;
+                match key.as_slice() {
+                    b"avro.schema" => file.schema = String::from_utf8_lossy(&value).into_owned(),
+                    b"avro.codec" => file.codec = value,
+                    _ => {}
+                }
+            }
+        }
+        file.sync_marker = file.read_array()?;
+        Ok(file)
+    }
+
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn read_long(&mut self) -> io::Result<i64> {
+        let mut value = 0u64;
+        for shift in (0..64).step_by(7) {
+            let [byte] = self.read_array()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
+            }
+        }
+        Err(corruption_error("a number is too long"))
+    }
+
+    fn read_bytes(&mut self) -> io::Result<Vec<u8>> {
+        let length = u64::try_from(self.read_long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
+        let length = length
+            .ok_or_else(|| corruption_error(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
+        let mut bytes = Vec::new();
+        if (&mut self.input).take(length).read_to_end(&mut bytes)? as u64 != length {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes)
+    }
+
+    /// The next block's number of records and its compressed bytes; `None` at the end of the file.
+    pub(super) fn next_block(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        if self.input.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let count = self.read_long()?;
+        let block = self.read_bytes()?;
+        let has_marker = self.read_array::<SYNC_BYTES>()? == self.sync_marker;
+        match u64::try_from(count) {
+            Ok(count) if has_marker => Ok(Some((count, block))),
+            _ => Err(corruption_error("a block is corrupt")),
+        }
+    }
+}
+
 /// Passes each record of a file to `on_record`.
 pub fn read(file: &[u8], mut on_record: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
-    let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is not an Avro file")?);
-    let mut schema = &b""[..];
-    let mut codec = &b"null"[..];
-    input.for_each_item(|input| {
-        match (input.read_bytes()?, input.read_bytes()?) {
-            (b"avro.schema", value) => schema = value,
-            (b"avro.codec", value) => codec = value,
-            _ => {}
-        }
-        Ok(())
-    })?;
-    let writer_schema = WriterSchema::parse(&String::from_utf8_lossy(schema), NamedTypes::default())?;
-    let sync = input.take(SYNC_BYTES)?;
-    while !input.0.is_empty() {
-        let count = input.read_length()?;
-        let block = decompress_block(codec, input.read_bytes()?)?;
-        if input.take(SYNC_BYTES)? != sync || count > block.len() {
+    let describe = |error: io::Error| match error.kind() {
+        ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
+        _ => error.to_string(),
+    };
+    let mut file = ContainerReader::new(file).map_err(describe)?;
+    let writer_schema = WriterSchema::parse(&file.schema, NamedTypes::default())?;
+    while let Some((count, stored)) = file.next_block().map_err(describe)? {
+        let block = decompress_block(&file.codec, &stored)?;
+        if count > block.len() as u64 {
             return Err("a block is corrupt".to_owned());
         }
         let mut records = Input(&block);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every length in the file is validated before memory is allocated for it.
 
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use arrow::array::RecordBatch;
@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;
 
-use super::container::{MAGIC, MAX_BLOCK_BYTES, SYNC_BYTES, decompress_block};
+use super::container::{ContainerReader, corruption_error, decompress_block};
 use super::input::Input;
 use super::reader::{RecordReader, Resolver};
 use super::rows::RowBuffer;
@@ -23,10 +23,6 @@ use crate::file::ranges::RandomAccessFile;
 
 /// The size of one read. On S3, each read is one request.
 const READ_BYTES: usize = 1 << 20;
-
-fn corruption_error(reason: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, reason.into())
-}
 
 fn read_error(path: &Path, error: &io::Error) -> OperatorError {
     let reason = match error.kind() {
@@ -54,87 +50,12 @@ impl Read for SequentialReader {
     }
 }
 
-/// A container file whose header has been read.
-struct Container {
-    input: BufReader<SequentialReader>,
-    schema: String,
-    codec: Vec<u8>,
-    sync_marker: [u8; SYNC_BYTES],
-}
+type Container = ContainerReader<BufReader<SequentialReader>>;
 
 impl Container {
     fn open(path: &Path) -> io::Result<Self> {
         let reader = SequentialReader { file: RandomAccessFile::open(path)?, offset: 0 };
-        let input = BufReader::with_capacity(READ_BYTES, reader);
-        let mut file =
-            Self { input, schema: String::new(), codec: b"null".to_vec(), sync_marker: [0; SYNC_BYTES] };
-        if file.read_array::<4>()? != MAGIC {
-            return Err(corruption_error("it does not start with the header of an object container file"));
-        }
-        loop {
-            let count = file.read_long()?;
-            if count == 0 {
-                break;
-            }
-            if count < 0 {
-                // A negative count is followed by the size of the entries in bytes, which is not needed.
-                file.read_long()?;
-            }
-            for _ in 0..count.unsigned_abs() {
-                let key = file.read_bytes()?;
-                let value = file.read_bytes()?;
-                match key.as_slice() {
-                    b"avro.schema" => file.schema = String::from_utf8_lossy(&value).into_owned(),
-                    b"avro.codec" => file.codec = value,
-                    _ => {}
-                }
-            }
-        }
-        file.sync_marker = file.read_array()?;
-        Ok(file)
-    }
-
-    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
-        let mut bytes = [0; N];
-        self.input.read_exact(&mut bytes)?;
-        Ok(bytes)
-    }
-
-    fn read_long(&mut self) -> io::Result<i64> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let [byte] = self.read_array()?;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
-            }
-        }
-        Err(corruption_error("a number is too long"))
-    }
-
-    fn read_bytes(&mut self) -> io::Result<Vec<u8>> {
-        let length = u64::try_from(self.read_long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
-        let length = length
-            .ok_or_else(|| corruption_error(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
-        let mut bytes = Vec::new();
-        if (&mut self.input).take(length).read_to_end(&mut bytes)? as u64 != length {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-        Ok(bytes)
-    }
-
-    /// The next block's number of records and its compressed bytes; `None` at the end of the file.
-    fn next_block(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        if self.input.fill_buf()?.is_empty() {
-            return Ok(None);
-        }
-        let count = self.read_long()?;
-        let block = self.read_bytes()?;
-        let has_marker = self.read_array::<SYNC_BYTES>()? == self.sync_marker;
-        match u64::try_from(count) {
-            Ok(count) if has_marker => Ok(Some((count, block))),
-            _ => Err(corruption_error("a block is corrupt")),
-        }
+        Self::new(BufReader::with_capacity(READ_BYTES, reader))
     }
 
     fn writer_schema(&self) -> io::Result<WriterSchema> {

@@ -1,4 +1,4 @@
-//! Formats dates, times and intervals as PostgreSQL does.
+//! Formats dates and times as PostgreSQL does.
 
 use std::io::Write;
 
@@ -49,20 +49,4 @@ pub(super) fn write_timestamp(micros: i64, offset: Option<i64>, out: &mut Vec<u8
             put!(out, ":{:02}", offset.abs() / unit % 60);
         }
     });
-}
-
-pub(super) fn write_interval(months: i64, micros: i64, out: &mut Vec<u8>) {
-    let start = out.len();
-    for (count, unit) in [(months / 12, "year"), (months % 12, "mon"), (micros / DAY_MICROS, "day")] {
-        if count != 0 {
-            put!(out, "{count} {unit}{} ", if count == 1 { "" } else { "s" });
-        }
-    }
-    let time = micros % DAY_MICROS;
-    if time == 0 && out.len() > start {
-        out.pop();
-    } else {
-        out.extend((time < 0).then_some(b'-'));
-        write_time(time.unsigned_abs(), out);
-    }
 }

@@ -17,7 +17,7 @@ use streamkeeper_sql_expr::expr::postgres::{
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
-use super::time::{put, write_date, write_interval, write_time, write_timestamp};
+use super::time::{put, write_date, write_time, write_timestamp};
 use super::{DAY_MICROS, POSTGRES_EPOCH_DAYS, type_of, write_length_prefixed};
 use crate::error::{Result, error};
 
@@ -166,8 +166,12 @@ impl<'a> Writer<'a> {
                 zone.map(|zone| zone.offset_ms(values[row].div_euclid(1000)) / 1000),
                 out,
             ),
-            Values::Months(values) => write_interval(values[row].into(), 0, out),
-            Values::Milliseconds(values) => write_interval(0, values[row].saturating_mul(1000), out),
+            Values::Months(values) => put!(out, "{}", Interval { months: values[row], days: 0, micros: 0 }),
+            Values::Milliseconds(values) => {
+                let micros = values[row].saturating_mul(1000);
+                let days = (micros / DAY_MICROS) as i32;
+                put!(out, "{}", Interval { months: 0, days, micros: micros % DAY_MICROS });
+            }
             Values::Intervals(values) => put!(out, "{}", values[row].unwrap_or_default()),
             Values::Arrays(lists, items, _) => {
                 out.push(b'{');

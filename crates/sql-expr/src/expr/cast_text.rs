@@ -9,7 +9,7 @@ use chrono::{Datelike, NaiveDate, NaiveDateTime, Timelike};
 use streamkeeper_types::bitmap::bitmap_text;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::{DataType, TypeKind};
-use streamkeeper_types::text::number::{write_f32, write_f64};
+use streamkeeper_types::text::number::{write_decimal_plain, write_f32, write_f64};
 use streamkeeper_types::zone::Zone;
 
 use super::temporal::{civil_from_days, timestamp_at};
@@ -32,14 +32,7 @@ fn build_ascii_string(write: impl FnOnce(&mut Vec<u8>)) -> String {
 
 /// Formats a DECIMAL with exactly `scale` decimal places.
 pub(crate) fn decimal_text(value: i128, scale: u32) -> String {
-    let digits = value.unsigned_abs().to_string();
-    let sign = if value < 0 { "-" } else { "" };
-    if scale == 0 {
-        return format!("{sign}{digits}");
-    }
-    let digits = format!("{digits:0>width$}", width = scale as usize + 1);
-    let (whole, fraction) = digits.split_at(digits.len() - scale as usize);
-    format!("{sign}{whole}.{fraction}")
+    build_ascii_string(|out| write_decimal_plain(value, scale.cast_signed(), out))
 }
 
 /// Appends a separator and a number below 100 with two digits, for each field.
@@ -176,13 +169,7 @@ fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone
 
 /// Joins the texts one by one, because they take many times the collection's memory if they exist at once.
 fn list_text(open: char, texts: impl Iterator<Item = String>, close: char) -> String {
-    let mut out = String::from(open);
-    for (index, text) in texts.enumerate() {
-        out.push_str(if index > 0 { ", " } else { "" });
-        out.push_str(&text);
-    }
-    out.push(close);
-    out
+    format!("{open}{}{close}", texts.collect::<Vec<_>>().join(", "))
 }
 
 /// Formats a date, such as `2024-02-03`.

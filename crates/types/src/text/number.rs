@@ -181,22 +181,7 @@ pub fn write_i64(value: i64, out: &mut Vec<u8>) {
 
 /// Appends a double as Java's `Double.toString`.
 pub fn write_f64(value: f64, out: &mut Vec<u8>) {
-    if value.is_finite() && value != 0.0 {
-        let magnitude = value.abs();
-        let start = out.len();
-        if (1e-3..1e7).contains(&magnitude) {
-            let _ = write!(out, "{value}");
-            if !out[start..].contains(&b'.') {
-                out.extend_from_slice(b".0");
-            }
-        } else if !write_large_integer(value, f64::MANTISSA_DIGITS, out) {
-            let _ = write!(out, "{value:E}");
-            ensure_fraction_digit(out, start);
-        }
-        break_tie_to_even(value, &mut out[start..]);
-    } else {
-        out.extend_from_slice(zero_or_non_finite_text(value));
-    }
+    write_float(value, (1e-3..1e7).contains(&value.abs()), f64::MANTISSA_DIGITS, out);
 }
 
 /// Appends a double in human-readable form: without an exponent, unless it is very large or very small.
@@ -213,22 +198,29 @@ pub fn write_plain_f64(value: f64, out: &mut Vec<u8>) {
 
 /// Appends a float as Java's `Float.toString`.
 pub fn write_f32(value: f32, out: &mut Vec<u8>) {
-    if value.is_finite() && value != 0.0 {
-        let magnitude = value.abs();
-        let start = out.len();
-        if (1e-3..1e7).contains(&magnitude) {
-            let _ = write!(out, "{value}");
-            if !out[start..].contains(&b'.') {
-                out.extend_from_slice(b".0");
-            }
-        } else if !write_large_integer(value.into(), f32::MANTISSA_DIGITS, out) {
-            let _ = write!(out, "{value:E}");
-            ensure_fraction_digit(out, start);
-        }
-        break_tie_to_even(value.into(), &mut out[start..]);
-    } else {
-        out.extend_from_slice(zero_or_non_finite_text(f64::from(value)));
+    write_float(value, (1e-3..1e7).contains(&value.abs()), f32::MANTISSA_DIGITS, out);
+}
+
+/// Appends the shortest digits of `value`, in scientific notation unless it `is_plain`.
+fn write_float<F>(value: F, is_plain: bool, mantissa_digits: u32, out: &mut Vec<u8>)
+where
+    F: Copy + Into<f64> + std::fmt::Display + std::fmt::UpperExp,
+{
+    let wide: f64 = value.into();
+    if !wide.is_finite() || wide == 0.0 {
+        return out.extend_from_slice(zero_or_non_finite_text(wide));
     }
+    let start = out.len();
+    if is_plain {
+        let _ = write!(out, "{value}");
+        if !out[start..].contains(&b'.') {
+            out.extend_from_slice(b".0");
+        }
+    } else if !write_large_integer(wide, mantissa_digits, out) {
+        let _ = write!(out, "{value:E}");
+        ensure_fraction_digit(out, start);
+    }
+    break_tie_to_even(wide, &mut out[start..]);
 }
 
 /// Appends a value from 2^`precision` up to 2^63 as Java 17 does, and returns false for any other.
