@@ -119,18 +119,9 @@ pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<Prepared
 }
 
 impl PreparedQuery {
-    /// Runs the query and returns its rows. The parameters are in PostgreSQL's text format.
-    pub fn run(
-        &self,
-        catalog: &Catalog,
-        session: &dyn Session,
-        parameters: &[Option<String>],
-    ) -> Result<Vec<Vec<Value>>, Error> {
-        self.run_lazily(&|| catalog, session, parameters)
-    }
-
-    /// Like [`Self::run`], but calls `catalog` only if the query needs it.
-    pub fn run_lazily<'c>(
+    /// Runs the query and returns its rows. The parameters are in PostgreSQL's text format. `catalog` is called
+    /// only if the query needs it.
+    pub fn run<'c>(
         &self,
         catalog: &dyn Fn() -> &'c Catalog,
         session: &dyn Session,

@@ -9,7 +9,7 @@ use streamkeeper_zk_client::proto::numbers::{op, xid};
 use streamkeeper_zk_client::proto::{ReplyHeader, Request};
 
 use super::connections::Connections;
-use super::drive::{MeasurementTimer, Measurements, drive};
+use super::drive::{Load, MeasurementTimer, Measurements, drive};
 use super::{Failure, Result, connect};
 
 /// The size of each znode's data, in bytes.
@@ -159,7 +159,7 @@ fn clean_up(server: &str, created_counts: &[u64]) -> Result<()> {
 }
 
 /// Generates the requests of the closed-loop cases.
-pub(super) struct CaseRequests {
+struct CaseRequests {
     case: Case,
     random: u64,
     /// Znodes created, per connection.
@@ -180,9 +180,10 @@ impl CaseRequests {
         self.created_counts[connection] += 1;
         number
     }
+}
 
-    /// Writes the first request of an operation, and returns its op code.
-    pub(super) fn next(&mut self, connection: usize, out: &mut Vec<u8>) -> i32 {
+impl Load for CaseRequests {
+    fn next(&mut self, connection: usize, out: &mut Vec<u8>) -> i32 {
         let acl = || OPEN_ACL_UNSAFE.clone();
         let path;
         let key;
@@ -213,12 +214,11 @@ impl CaseRequests {
         request.op()
     }
 
-    /// Whether an operation has a second request.
-    pub(super) fn is_multi_step(&self) -> bool {
+    fn is_multi_step(&self) -> bool {
         self.case == Case::Ephemeral
     }
 
-    pub(super) fn on_response(body: &[u8], out: &mut Vec<u8>) -> Option<i32> {
+    fn on_response(&mut self, _connection: usize, body: &[u8], out: &mut Vec<u8>) -> Option<i32> {
         // Delete the path that the create returned. The delete's response has no path, which ends the
         // operation.
         let path = Reader::new(body).string().ok()?;

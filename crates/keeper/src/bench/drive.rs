@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use streamkeeper_zk_client::jute::Reader;
 use streamkeeper_zk_client::proto::ReplyHeader;
 
-use super::cases::CaseRequests;
 use super::connections::Connections;
 use super::{Failure, Result};
 
@@ -14,6 +13,22 @@ use super::{Failure, Result};
 const WARMUP_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for the last responses.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Generates the requests of a case.
+pub(super) trait Load {
+    /// Appends the body of a connection's next request, and returns its opcode.
+    fn next(&mut self, connection: usize, out: &mut Vec<u8>) -> i32;
+
+    /// Handles a response. If the operation needs another request, appends it and returns its opcode.
+    fn on_response(&mut self, _connection: usize, _body: &[u8], _out: &mut Vec<u8>) -> Option<i32> {
+        None
+    }
+
+    /// Whether an operation has several requests, so that [`Load::on_response`] must be called.
+    fn is_multi_step(&self) -> bool {
+        false
+    }
+}
 
 /// The measurements of one case.
 #[derive(Debug, Clone, Default)]
@@ -94,7 +109,7 @@ pub(super) fn drive(
     connections: &mut Connections,
     depth: usize,
     seconds: f64,
-    load: &mut CaseRequests,
+    load: &mut dyn Load,
     on_boundary: &mut dyn FnMut(),
 ) -> Result<Measurements> {
     let mut pending: Vec<VecDeque<Pending>> = (0..connections.len()).map(|_| VecDeque::new()).collect();
@@ -141,7 +156,7 @@ pub(super) fn drive(
                 clock.record_rejection(header.err);
             } else if load.is_multi_step() {
                 let mut body = Vec::new();
-                if let Some(op) = CaseRequests::on_response(reader.rest(), &mut body) {
+                if let Some(op) = load.on_response(index, reader.rest(), &mut body) {
                     let xid = outbox.request(|out| {
                         out.extend_from_slice(&body);
                         op

@@ -75,7 +75,12 @@ fn run_query(catalog: &Catalog, query: &str, parameters: &[&str]) -> String {
         };
         let row =
             |row: &Vec<Value>| row.iter().zip(&prepared.columns).map(text).collect::<Vec<_>>().join("|");
-        Ok(prepared.run(catalog, &TestSession, &parameters)?.iter().map(row).collect::<Vec<_>>().join(";"))
+        Ok(prepared
+            .run(&|| catalog, &TestSession, &parameters)?
+            .iter()
+            .map(row)
+            .collect::<Vec<_>>()
+            .join(";"))
     };
     result().unwrap_or_else(|error: Error| error.code.to_owned())
 }

@@ -190,7 +190,7 @@ impl Session {
 impl CatalogQueryContext<'_> {
     fn try_run(&mut self, statement: &Statement, parameters: &[Option<String>]) -> Result<FirstAttempt> {
         let prepared = catalog::prepare(&*catalog::parse(&statement.text)?, &statement.parameters)?;
-        let rows = prepared.run_lazily(&|| self.tables.pg_catalog(), self, parameters);
+        let rows = prepared.run(&|| self.tables.pg_catalog(), self, parameters);
         if self.exceeds_allowance.get() {
             Ok(FirstAttempt::NeedsPermit(prepared))
         } else {
@@ -204,7 +204,7 @@ impl CatalogQueryContext<'_> {
         parameters: &[Option<String>],
     ) -> Result<Vec<Vec<Value>>> {
         self.memory = Some(MemoryShare::new(StateMemory::of_process())).into();
-        query.run_lazily(&|| self.tables.pg_catalog(), self, parameters)
+        query.run(&|| self.tables.pg_catalog(), self, parameters)
     }
 }
 
