@@ -5,15 +5,13 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMillisecondArray};
-use arrow::datatypes::{
-    DataType as ArrowType, Field as ArrowField, Schema as ArrowSchema, TimeUnit, TimestampMicrosecondType,
-    TimestampMillisecondType, TimestampNanosecondType,
-};
+use arrow::array::{Array, ArrayRef, RecordBatch, TimestampMillisecondArray};
+use arrow::datatypes::{Field as ArrowField, Schema as ArrowSchema};
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::data::batch::{Batch, Records};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::timestamp_millis;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::record::{StreamRow, TableRow};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -121,20 +119,8 @@ fn event_times(column: &ArrayRef, name: &str) -> OperatorResult<Vec<Timestamp>> 
         )));
     }
 
-    match column.data_type() {
-        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
-            Ok(column.as_primitive::<TimestampMillisecondType>().values().to_vec())
-        }
-        ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
-            let values = column.as_primitive::<TimestampMicrosecondType>().values();
-            Ok(values.iter().map(|v| v.div_euclid(1_000)).collect())
-        }
-        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
-            let values = column.as_primitive::<TimestampNanosecondType>().values();
-            Ok(values.iter().map(|v| v.div_euclid(1_000_000)).collect())
-        }
-        other => Err(OperatorError::fatal(format!(
-            "the rowtime attribute `{name}` must be a timestamp, not {other}"
-        ))),
-    }
+    let kind = column.data_type();
+    let not_timestamp =
+        || OperatorError::fatal(format!("the rowtime attribute `{name}` must be a timestamp, not {kind}"));
+    Ok(timestamp_millis(column.as_ref()).ok_or_else(not_timestamp)?.into_owned())
 }

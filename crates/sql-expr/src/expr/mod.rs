@@ -66,8 +66,8 @@ pub use self::literal::{
     literal, literal_bigint, literal_boolean, literal_int, literal_interval_day_time, literal_null,
     literal_string,
 };
-pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
-pub use self::tree::{operands, or_all};
+pub use self::temporal::timestamp_millis;
+pub use self::tree::{and_all, conjuncts, evaluate_constant, fold, operands, or_all};
 pub use self::types::common_type;
 use crate::udf::UserFunction;
 

@@ -3,6 +3,7 @@
 //!
 //! Invariant: a result outside the range of its type is an error.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array};
@@ -47,6 +48,30 @@ pub(crate) fn timestamp_at(array: &ArrayRef, row: usize) -> Option<NaiveDateTime
         }
     }
     .map(|t| t.naive_utc())
+}
+
+/// The milliseconds of a timestamp column, rounded down. The values of NULL rows are unspecified. Returns `None`
+/// for other types.
+pub fn timestamp_millis(array: &dyn Array) -> Option<Cow<'_, [i64]>> {
+    let ArrowType::Timestamp(unit, _) = array.data_type() else { return None };
+    Some(match unit {
+        TimeUnit::Second => return None,
+        TimeUnit::Millisecond => {
+            Cow::Borrowed(&array.as_primitive::<TimestampMillisecondType>().values()[..])
+        }
+        TimeUnit::Microsecond => array
+            .as_primitive::<TimestampMicrosecondType>()
+            .values()
+            .iter()
+            .map(|micros| micros.div_euclid(1_000))
+            .collect(),
+        TimeUnit::Nanosecond => array
+            .as_primitive::<TimestampNanosecondType>()
+            .values()
+            .iter()
+            .map(|nanos| nanos.div_euclid(1_000_000))
+            .collect(),
+    })
 }
 
 /// Converts dates, times, timestamps (UTC for instants) or intervals to milliseconds. Also returns the

@@ -1,15 +1,13 @@
 //! Helpers for operators that buffer rows: reading event times, and checkpointing rows.
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use arrow::compute::{cast, filter_record_batch};
-use arrow::datatypes::{
-    DataType as ArrowType, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType,
-    TimestampNanosecondType,
-};
+use arrow::datatypes::{DataType as ArrowType, TimeUnit};
 use streamkeeper_dataflow::backend::store::{self, CapturedState};
 use streamkeeper_dataflow::base::renumbering::shrink;
 use streamkeeper_dataflow::data::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_sql_expr::expr::timestamp_millis;
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::zone::Zone;
 
@@ -62,27 +60,12 @@ pub(crate) fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> 
             "{what} must not be NULL; filter such rows out before they are joined or ranked"
         )));
     }
-    Ok(match column.data_type() {
-        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
-            column.as_primitive::<TimestampMillisecondType>().values().to_vec()
-        }
-        ArrowType::Timestamp(TimeUnit::Microsecond, _) => column
-            .as_primitive::<TimestampMicrosecondType>()
-            .values()
-            .iter()
-            .map(|v| v.div_euclid(1000))
-            .collect(),
-        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => column
-            .as_primitive::<TimestampNanosecondType>()
-            .values()
-            .iter()
-            .map(|v| v.div_euclid(1_000_000))
-            .collect(),
-        ArrowType::Timestamp(TimeUnit::Second, _) => {
-            return millis(&cast(column, &ArrowType::Timestamp(TimeUnit::Millisecond, None))?, what);
-        }
-        other => return Err(OperatorError::fatal(format!("{what} must be a timestamp, but it is {other}"))),
-    })
+    if let ArrowType::Timestamp(TimeUnit::Second, _) = column.data_type() {
+        return millis(&cast(column, &ArrowType::Timestamp(TimeUnit::Millisecond, None))?, what);
+    }
+    let not_timestamp =
+        || OperatorError::fatal(format!("{what} must be a timestamp, but it is {}", column.data_type()));
+    Ok(timestamp_millis(column.as_ref()).ok_or_else(not_timestamp)?.into_owned())
 }
 
 /// Converts the local times of window bounds to event time.

@@ -13,16 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMillisecondArray};
-use arrow::datatypes::{
-    DataType as ArrowType, Field as ArrowField, Int8Type, Schema, TimeUnit, TimestampMicrosecondType,
-    TimestampMillisecondType, TimestampNanosecondType,
-};
+use arrow::datatypes::{Field as ArrowField, Int8Type, Schema};
 use streamkeeper_dataflow::api::source::{
     WatermarkAlignment, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
 };
 use streamkeeper_dataflow::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_sql_expr::expr::{ColumnarValue, ExprRef};
+use streamkeeper_sql_expr::expr::{ColumnarValue, ExprRef, timestamp_millis};
 use streamkeeper_sql_operators::row_kinds::missing_row_kind;
 use streamkeeper_types::row_kind::DELETE;
 use streamkeeper_types::schema::Field;
@@ -246,22 +243,13 @@ fn deletions_as_late(batch: &RecordBatch, column: usize) -> OperatorResult<Vec<i
 
 /// Converts timestamps to milliseconds, one per row. NULL becomes the minimum.
 fn to_millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
-    let (values, unit): (&[i64], i64) = match array.data_type() {
-        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
-            (array.as_primitive::<TimestampMillisecondType>().values(), 1)
-        }
-        ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
-            (array.as_primitive::<TimestampMicrosecondType>().values(), 1_000)
-        }
-        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
-            (array.as_primitive::<TimestampNanosecondType>().values(), 1_000_000)
-        }
-        other => return Err(OperatorError::fatal(format!("a watermark must be a timestamp, not {other}"))),
-    };
-    if values.len() == rows && unit == 1 && array.null_count() == 0 {
-        return Ok(Cow::Borrowed(values));
+    let not_timestamp =
+        || OperatorError::fatal(format!("a watermark must be a timestamp, not {}", array.data_type()));
+    let values = timestamp_millis(array.as_ref()).ok_or_else(not_timestamp)?;
+    if values.len() == rows && array.null_count() == 0 {
+        return Ok(values);
     }
-    let value = |row: usize| if array.is_null(row) { MIN_WATERMARK } else { values[row].div_euclid(unit) };
+    let value = |row: usize| if array.is_null(row) { MIN_WATERMARK } else { values[row] };
     // A constant expression yields a single value, which applies to all rows.
     Ok(if values.len() == rows { (0..rows).map(value).collect() } else { vec![value(0); rows].into() })
 }
