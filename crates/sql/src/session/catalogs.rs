@@ -16,7 +16,8 @@ use streamkeeper_sql_planner::binder::Binder;
 use streamkeeper_sql_planner::catalog::{Backend, CatalogObject, CatalogTable};
 use streamkeeper_types::ConnectorError;
 
-use super::tables::{self, CatalogResolver};
+use super::resolver::CatalogResolver;
+use super::tables;
 use super::{Result, Session, StatementResult, show};
 use crate::config;
 

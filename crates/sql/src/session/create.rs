@@ -18,7 +18,7 @@ use streamkeeper_sql_planner::plan::fields;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_types::schema::Field;
 
-use super::tables::CatalogResolver;
+use super::resolver::CatalogResolver;
 use super::{Result, Session, tables};
 
 /// The columns of a view.

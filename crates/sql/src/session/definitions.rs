@@ -26,7 +26,7 @@ use streamkeeper_sql_planner::catalog::{
 
 use super::connections::{build_connection, connected};
 use super::plain::PlainScope;
-use super::tables::CatalogResolver;
+use super::resolver::CatalogResolver;
 use super::{Result, Session, materialized, tables};
 use crate::config::query_settings;
 

@@ -21,7 +21,7 @@ use streamkeeper_sql_planner::catalog::materialized::CONNECTOR;
 use streamkeeper_sql_planner::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath, ObjectPath};
 use streamkeeper_sql_planner::plan::Plan;
 
-use super::tables::CatalogResolver;
+use super::resolver::CatalogResolver;
 use super::{Result, Session, StatementLookups};
 
 /// Maximum number of dependents that a message names.

@@ -1,7 +1,7 @@
 //! A SQL session: executes statements against its configuration and catalog. Queries are planned into jobs,
 //! which the caller runs.
 //!
-//! - [`Session`]: executes statements in order; `tables`: the binder's view of the catalog; `show`: SHOW and
+//! - [`Session`]: executes statements in order; `resolver`, `tables`: the binder's view of the catalog; `show`: SHOW and
 //!   DESCRIBE
 //! - `dispatch`: selects the code for a statement; `statement_plan`: plans it; `job`: builds its job
 //! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
@@ -52,6 +52,7 @@ mod plan_choice;
 mod postgres;
 mod qualification;
 mod queries;
+mod resolver;
 mod shared_reader;
 pub mod show;
 mod statement_plan;
@@ -115,10 +116,10 @@ pub use self::plain::{
 };
 use self::plan_choice::PlanChoice;
 pub use self::queries::QueryDescription;
+use self::resolver::CatalogResolver;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 pub use self::table_inputs::TableStatements;
-use self::tables::CatalogResolver;
 pub use self::verification::{CopiedTable, JobCopies, TableCopy};
 use crate::config;
 pub use crate::local_tables::StagedNames;
