@@ -11,6 +11,7 @@
 //! - [`proxy`]: the proxy variables of the environment
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
 //! - [`endpoints`]: the services that each job connects to, and those that seem unreachable
+//! - [`duplex_tls`]: a TLS session with a reader thread and a writer thread
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation; [`crypto`]: the algorithms of TLS
 //! - `reserved_port`: keeps a port free for a child process
@@ -25,6 +26,7 @@ mod connector;
 pub mod cross_origin;
 pub mod crypto;
 pub mod delivery;
+pub mod duplex_tls;
 pub mod endpoints;
 pub mod failure;
 pub mod form;

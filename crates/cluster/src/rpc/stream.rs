@@ -1,23 +1,16 @@
 //! The byte stream of an RPC connection, with optional TLS. One thread may read while another writes.
-//!
-//! Invariant: no thread blocks on the network while it holds the TLS session's lock, so a peer that does not
-//! read cannot block this side's reader.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_network::tls::{InternalTls, server_name};
+use streamkeeper_net::duplex_tls::DuplexTls;
 use streamkeeper_tls::Settings as TlsSettings;
-
-/// Size of a socket read: one TLS record.
-const READ_BYTES: usize = 16 << 10;
 
 /// The client and server TLS configuration for RPC, if TLS is enabled.
 #[derive(Clone, Default)]
@@ -58,20 +51,12 @@ impl RpcTls {
     }
 }
 
-/// The TLS state that the reader and writer threads share.
-struct TlsSession {
-    connection: Mutex<Connection>,
-    /// Held while writing to the socket, so that records are sent in encryption order. Lock it before
-    /// `connection`.
-    write_lock: Mutex<()>,
-}
-
 /// A TCP connection with optional TLS, or a connection within this process.
 pub(crate) struct Stream {
     socket: TcpStream,
     /// Whether `socket` is an end of a socket pair, which supports everything but TCP's options and addresses.
     is_in_process: bool,
-    tls: Option<Arc<TlsSession>>,
+    tls: Option<DuplexTls>,
 }
 
 impl From<TcpStream> for Stream {
@@ -89,15 +74,12 @@ impl Stream {
         Ok((wrap(one), wrap(other)))
     }
 
-    fn handshake(mut socket: TcpStream, mut connection: Connection) -> io::Result<Self> {
-        while connection.is_handshaking() {
-            connection.complete_io(&mut socket)?;
-        }
-        let session = TlsSession { connection: Mutex::new(connection), write_lock: Mutex::default() };
-        Ok(Self { socket, is_in_process: false, tls: Some(Arc::new(session)) })
+    fn handshake(socket: TcpStream, connection: Connection) -> io::Result<Self> {
+        let tls = DuplexTls::handshake(&socket, connection)?;
+        Ok(Self { socket, is_in_process: false, tls: Some(tls) })
     }
 
-    /// Creates another handle to the same stream.
+    /// Creates another handle to the same stream. Only one of the handles may read from now on.
     ///
     /// # Errors
     /// When the socket cannot be cloned.
@@ -126,46 +108,19 @@ impl Stream {
 
 impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Some(tls) = &self.tls else { return self.socket.read(buffer) };
-        loop {
-            match tls.connection.lock().reader().read(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return done,
-            }
-
-            let mut ciphertext = [0; READ_BYTES];
-            let bytes = self.socket.read(&mut ciphertext)?;
-            let mut connection = tls.connection.lock();
-            let mut rest = &ciphertext[..bytes];
-
-            // End of stream. Buffered plaintext has already been returned.
-            if rest.is_empty() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-
-            while !rest.is_empty() && connection.read_tls(&mut rest)? > 0 {
-                let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-                connection.process_new_packets().map_err(invalid)?;
-            }
+        match &mut self.tls {
+            Some(tls) => tls.read(&self.socket, buffer),
+            None => self.socket.read(buffer),
         }
     }
 }
 
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(tls) = &self.tls else { return self.socket.write(bytes) };
-        let _write_guard = tls.write_lock.lock();
-        let mut ciphertext = Vec::new();
-        let written = {
-            let mut connection = tls.connection.lock();
-            let written = connection.writer().write(bytes)?;
-            while connection.wants_write() {
-                connection.write_tls(&mut ciphertext)?;
-            }
-            written
-        };
-        self.socket.write_all(&ciphertext)?;
-        Ok(written)
+        match &self.tls {
+            Some(tls) => tls.write(&self.socket, bytes),
+            None => self.socket.write(bytes),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -5,13 +5,11 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rustls::Connection;
+use streamkeeper_net::duplex_tls::DuplexTls;
 
 use crate::tls::peers::PeerTls;
 
-/// Maximum number of bytes that are encrypted at once. rustls buffers at most 64 KiB.
-const CHUNK_BYTES: usize = 16 * 1024;
 /// Maximum number of reads while waiting for the other side to close a finished connection.
 const MAX_DRAIN_READS: usize = 64;
 
@@ -20,15 +18,9 @@ const MAX_DRAIN_READS: usize = 64;
 #[derive(Debug, Clone)]
 pub(super) struct Stream {
     socket: Arc<TcpStream>,
-    tls: Option<Arc<Mutex<Connection>>>,
+    tls: Option<DuplexTls>,
     /// Bytes that were pushed back, and are returned before any new data.
     pushed_back: Vec<u8>,
-    /// Encrypted bytes from the socket.
-    incoming: Vec<u8>,
-    /// The number of bytes in `incoming` that were passed to rustls.
-    consumed: usize,
-    /// Encrypted bytes for the socket.
-    outgoing: Vec<u8>,
 }
 
 impl Stream {
@@ -75,30 +67,14 @@ impl Stream {
         Ok(stream)
     }
 
-    fn handshake(mut socket: TcpStream, tls: Option<Connection>, timeout: Duration) -> io::Result<Stream> {
+    fn handshake(socket: TcpStream, tls: Option<Connection>, timeout: Duration) -> io::Result<Stream> {
         // Disable Nagle's algorithm, because messages are small and latency-sensitive.
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
-        let tls = match tls {
-            None => None,
-            Some(mut session) => {
-                while session.is_handshaking() {
-                    session
-                        .complete_io(&mut socket)
-                        .map_err(|error| explain_handshake_error(error, timeout))?;
-                }
-                Some(Arc::new(Mutex::new(session)))
-            }
-        };
-        Ok(Stream {
-            socket: Arc::new(socket),
-            tls,
-            pushed_back: Vec::new(),
-            incoming: Vec::new(),
-            consumed: 0,
-            outgoing: Vec::new(),
-        })
+        let tls = tls.map(|session| DuplexTls::handshake(&socket, session)).transpose();
+        let tls = tls.map_err(|error| explain_handshake_error(error, timeout))?;
+        Ok(Stream { socket: Arc::new(socket), tls, pushed_back: Vec::new() })
     }
 
     /// The other server's address.
@@ -193,44 +169,19 @@ impl Read for Stream {
             self.pushed_back.drain(..length).zip(bytes).for_each(|(pushed_back, byte)| *byte = pushed_back);
             return Ok(length);
         }
-        let Some(tls) = &self.tls else { return (&*self.socket).read(bytes) };
-        loop {
-            match tls.lock().reader().read(bytes) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                result => return result,
-            }
-            if self.consumed == self.incoming.len() {
-                self.incoming.resize(CHUNK_BYTES, 0);
-                // Read without the TLS lock, so that the writer is not blocked meanwhile.
-                let length = (&*self.socket).read(&mut self.incoming);
-                self.incoming.truncate(*length.as_ref().unwrap_or(&0));
-                self.consumed = 0;
-                if length? == 0 {
-                    return Ok(0);
-                }
-            }
-            // Feed one chunk at a time, because rustls limits the plaintext that it buffers.
-            let mut session = tls.lock();
-            self.consumed += session.read_tls(&mut &self.incoming[self.consumed..])?;
-            session.process_new_packets().map_err(io::Error::other)?;
+        match &mut self.tls {
+            Some(tls) => tls.read(&self.socket, bytes),
+            None => (&*self.socket).read(bytes),
         }
     }
 }
 
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(tls) = &self.tls else { return (&*self.socket).write(bytes) };
-        self.outgoing.clear();
-        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        {
-            let mut session = tls.lock();
-            session.writer().write_all(chunk)?;
-            while session.wants_write() {
-                session.write_tls(&mut self.outgoing)?;
-            }
+        match &self.tls {
+            Some(tls) => tls.write(&self.socket, bytes),
+            None => (&*self.socket).write(bytes),
         }
-        (&*self.socket).write_all(&self.outgoing)?;
-        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
