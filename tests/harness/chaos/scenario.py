@@ -20,8 +20,8 @@ from harness.chaos.history import History, Outage, Output, Read
 from harness.chaos.oracles import RESUME_TIMEOUT_S, expected_rows
 from harness.chaos.plans import Fault, Operation, Plan, Step, Target
 from harness.chaos.sessions import SQL_PORT, USER, Session
-from harness.chaos.systems import BRIDGE_ADDRESS, Systems
-from harness.checks import check, until
+from harness.chaos.systems import Systems
+from harness.checks import check, is_listening, until
 from harness.clusters.secured_cluster import PASSWORD, cheap_password_hash
 from harness.clusters.three_hosts import REST_PORT, ApacheHostCluster, HostCluster
 
@@ -43,7 +43,8 @@ class Scenario:
         self.history = History()
         self.keys = self.write_credentials()
         cluster_type = ApacheHostCluster if plan.has_apache_zookeeper else HostCluster
-        self.cluster = cluster_type(binary, directory, [*self.keys, "taskmanager.numberOfTaskSlots=4"])
+        savepoints = f"execution.checkpointing.savepoint-dir={directory}/disk/savepoints"
+        self.cluster = cluster_type(binary, directory, [*self.keys, savepoints, "taskmanager.numberOfTaskSlots=4"])
         self.cluster.headers = {"Authorization": "Basic " + base64.b64encode(LOGIN.encode()).decode()}
         cleanup.callback(self.cluster.stop)
 
@@ -255,14 +256,15 @@ class Scenario:
         """Restores a backup into a new cluster. Its plain table counts as a read that lasted as long as the backup."""
         for host in self.cluster.names:
             self.cluster.kill(host)
-        keys = [*self.keys, f"rest.bind-address={BRIDGE_ADDRESS}", "taskmanager.numberOfTaskSlots=8"]
+        keys = [*self.keys, "taskmanager.numberOfTaskSlots=8"]
         with open(f"{self.directory}/restored.log", "w") as log:
             command = [self.binary, "standalone", "--data-dir", f"{self.directory}/restored", *(f"--set={key}" for key in keys)]
             process = self.cleanup.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
         self.cleanup.callback(process.kill)
 
-        self.repeat_command("restore", lambda _: self.command(BRIDGE_ADDRESS, "restore", path, "--allow-repeated-rows"))
-        with contextlib.closing(Session("the restored backup", BRIDGE_ADDRESS, SETUP_TIMEOUT_S)) as session:
+        until("the new cluster listens", lambda: is_listening(REST_PORT), SETUP_TIMEOUT_S)
+        check(self.command("127.0.0.1", "restore", path, "--allow-repeated-rows"), "the backup cannot be restored")
+        with contextlib.closing(Session("the restored backup", "127.0.0.1", SETUP_TIMEOUT_S)) as session:
             ids = tuple(id for (id,) in session.execute("SELECT id FROM ledger"))
             self.history.ledger_reads.append(Read(session.host, started, finished, ids))
 
