@@ -21,7 +21,7 @@ from harness.checks import check
 
 TRANSFER_INTERVAL_S = 0.25
 # The pause between two requests of a client. Each host has its own clients.
-REQUEST_INTERVAL_S = 1
+REQUEST_INTERVAL_S = 1.5
 SINK_POLL_INTERVAL_S = 0.5
 
 CANNOT_RESUME = "72000"
