@@ -1,5 +1,6 @@
 """A TaskManager is frozen until the cluster has replaced it. Its tasks must then block no topic, slot or table."""
 
+import itertools
 import json
 import os
 import time
@@ -14,6 +15,7 @@ psycopg = pytest.importorskip("psycopg")
 
 pytestmark = pytest.mark.nightly
 
+SHOP_NUMBERS = itertools.count()
 CHECKPOINTS = "SET 'execution.checkpointing.interval' = '300 ms';"
 
 
@@ -43,9 +45,9 @@ def broker(directory):
 
 
 @pytest.fixture
-def shop(postgres, request):
+def shop(postgres):
     """A database with a table `t`, and a role of the same name that owns it and is no superuser."""
-    name = request.node.name[-40:].strip("_")
+    name = f"shop{next(SHOP_NUMBERS)}"
     with psycopg.connect(host="127.0.0.1", port=postgres.port, user="postgres", autocommit=True) as server:
         server.execute(f"CREATE ROLE {name} LOGIN REPLICATION")
         server.execute(f"CREATE DATABASE {name} OWNER {name}")
