@@ -53,8 +53,6 @@ pub struct SourceSlot {
     pub place: String,
     /// Whether the name was derived for one job, instead of being chosen by the user.
     pub is_exclusive: bool,
-    /// Whether the name was derived for an `INSERT` job, from a prefix or by a backfill.
-    pub is_derived: bool,
 }
 
 /// The replication slot of a source with these options, if it has one.
@@ -65,10 +63,18 @@ pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
         name: slot.name,
         place: slot.place,
         is_exclusive: postgres::cdc::job_slot::is_exclusive(options),
-        is_derived: postgres::cdc::job_slot::is_derived(options),
     });
     #[cfg(not(feature = "db"))]
     None
+}
+
+/// Whether the name of a source's slot was derived from one of these names of an `INSERT` job, or by a backfill.
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn has_derived_slot(options: &OptionMap, job_names: &[&str]) -> bool {
+    #[cfg(feature = "db")]
+    return postgres::cdc::job_slot::is_derived(options, job_names);
+    #[cfg(not(feature = "db"))]
+    false
 }
 
 /// Describes why a source with these options lacks the changes that follow its stored `splits`. Only a replication

@@ -138,8 +138,7 @@ pub enum SlotOwner {
     MaterializedTable,
 }
 
-/// Replaces a table's [`SLOT_PREFIX`] with the slot of `owner`, unless the table names a slot. A job's table retains the
-/// prefix, which shows that the user has not named the slot.
+/// Replaces a table's [`SLOT_PREFIX`] with the slot of `owner`, unless the table names a slot.
 pub fn assign_slot(options: &mut OptionMap, owner: &SlotOwner) {
     if options.get("connector").is_none_or(|connector| connector != "postgres-cdc") {
         return;
@@ -150,20 +149,26 @@ pub fn assign_slot(options: &mut OptionMap, owner: &SlotOwner) {
 
     match owner {
         SlotOwner::Query => drop(options.insert("slot.temporary".to_owned(), "true".to_owned())),
-        SlotOwner::Job(name) => {
-            let characters = name.rsplit('.').next().unwrap_or(name).chars().take(MAX_JOB_NAME_CHARS);
-            let readable: String = characters
-                .map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' })
-                .collect();
-            // Slot names are unique within a server, so a job needs another one for each database.
-            let database = options.get("database-name").map_or("", String::as_str);
-            let checksum = crc32fast::hash(format!("{database}/{name}").as_bytes());
-            options.insert(SLOT_PREFIX.to_owned(), slot.clone());
-            slot = format!("{slot}_{checksum:08x}_{readable}");
-        }
+        SlotOwner::Job(name) => slot.push_str(&job_slot_ending(options, name)),
         SlotOwner::MaterializedTable => {}
     }
     options.insert("slot.name".to_owned(), slot);
+}
+
+/// Whether a table's slot has a name that [`assign_slot`] derives for the job `name`, from any prefix.
+pub fn is_slot_of_job(options: &OptionMap, name: &str) -> bool {
+    options.get("slot.name").is_some_and(|slot| slot.ends_with(&job_slot_ending(options, name)))
+}
+
+/// What follows the prefix in the name of a job's slot.
+fn job_slot_ending(options: &OptionMap, name: &str) -> String {
+    let characters = name.rsplit('.').next().unwrap_or(name).chars().take(MAX_JOB_NAME_CHARS);
+    let readable: String =
+        characters.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' }).collect();
+    // Slot names are unique within a server, so a job needs another one for each database.
+    let database = options.get("database-name").map_or("", String::as_str);
+    let checksum = crc32fast::hash(format!("{database}/{name}").as_bytes());
+    format!("_{checksum:08x}_{readable}")
 }
 
 /// Executes a request in this process, on behalf of a session that lacks the secrets in `options`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_cluster::{ExternalResource, ReplicationSlot};
 use streamkeeper_connector_api::table::TableDescriptor;
-use streamkeeper_connectors::change_logs::{SourceSlot, find_lost_changes, source_slot};
+use streamkeeper_connectors::change_logs::{SourceSlot, find_lost_changes, has_derived_slot, source_slot};
 use streamkeeper_dataflow::api::source::SourceProgress;
 use streamkeeper_sql::session::PlannedJob;
 
@@ -19,12 +19,17 @@ pub(super) fn of_job(job: &PlannedJob) -> Vec<ExternalResource> {
 }
 
 /// The distinct replication slots that a job reads.
-pub(super) fn replication_slots(job: &PlannedJob) -> Vec<ReplicationSlot> {
+pub(super) fn replication_slots(job: &PlannedJob, given_name: Option<&str>) -> Vec<ReplicationSlot> {
+    // A slot is named after the job, or else after its first sink.
+    let sinks = job.outputs().iter().map(|table| table.name.as_str());
+    let job_names = Vec::from_iter(given_name.into_iter().chain(sinks));
+
     let mut slots: Vec<ReplicationSlot> = Vec::new();
     for table in job.sources() {
-        if let Some(SourceSlot { name, place, is_exclusive, is_derived }) = source_slot(&table.options)
+        if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options)
             && !slots.iter().any(|slot| slot.name == name && slot.place == place)
         {
+            let is_derived = has_derived_slot(&table.options, &job_names);
             slots.push(ReplicationSlot {
                 name,
                 place,

@@ -234,7 +234,7 @@ impl Planner for SqlPlanner {
             config_documents: job.config_documents.clone(),
             flows: if writes_tables { lineage::of_job(spec, job.flows.clone()) } else { Vec::new() },
             result: job.query.as_ref().map(|query| serializer(query.columns.clone())),
-            slots: external_resources::replication_slots(&job),
+            slots: external_resources::replication_slots(&job, spec.given_name()),
             resources: external_resources::of_job(&job),
             subscriptions: subscriptions.map(|(key, tables)| shared_readers::request(key, tables)).collect(),
             setting_definitions: session.dead_letter_definitions(),

@@ -9,7 +9,7 @@ use streamkeeper_connector_api::connector::OptionMap;
 
 use super::address_of;
 use super::orphaned_slots::{Slot, slot, slot_of};
-use crate::connections::SLOT_PREFIX;
+use crate::connections::is_slot_of_job;
 use crate::db::postgres::client::Connection;
 
 /// The option that holds the suffix of the slot name.
@@ -79,13 +79,13 @@ pub(crate) fn is_exclusive(options: &OptionMap) -> bool {
     may_use_own_slot(options) && options.get(SUFFIX_OPTION).is_some_and(|suffix| !suffix.is_empty())
 }
 
-/// Whether the slot's name was derived for an `INSERT` job, from a prefix or by a backfill.
-pub(crate) fn is_derived(options: &OptionMap) -> bool {
-    // An upgrade can keep a slot that the earlier version has named.
-    let checksum = || options.get("slot.name")?.strip_prefix(options.get(SLOT_PREFIX)?)?.split('_').nth(1);
-    let is_checksum = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+/// Whether the slot's name was derived from one of these names of an `INSERT` job, or by a backfill.
+pub(crate) fn is_derived(options: &OptionMap, job_names: &[&str]) -> bool {
     let generation = options.get(SUFFIX_OPTION).and_then(|suffix| suffix.strip_prefix(BACKFILL_MARKER));
-    may_use_own_slot(options) && checksum().into_iter().chain(generation).any(is_checksum)
+    let is_generation = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    may_use_own_slot(options)
+        && (generation.is_some_and(is_generation)
+            || job_names.iter().any(|name| is_slot_of_job(options, name)))
 }
 
 fn not_dropped_message(Slot { name, place, drop }: &Slot, reason: &str) -> String {
@@ -127,6 +127,7 @@ pub(crate) fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::SLOT_PREFIX;
 
     #[test]
     fn slot_that_the_user_has_named_is_not_derived() {
@@ -139,7 +140,7 @@ mod tests {
                 &mut options,
                 &crate::connections::SlotOwner::Job("totals".into()),
             );
-            is_derived(&options)
+            is_derived(&options, &["totals"])
         };
 
         assert!(is_derived_with(&[(SLOT_PREFIX, "my_cluster")]));

@@ -303,8 +303,6 @@ fn parse_settings(
         Some(other) => return Err(options.invalid("changelog-mode", other, "all or upsert")),
     };
     options.bool("scan.include-partitioned-tables.enabled", true)?;
-    // The planner has derived the slot's name from it.
-    options.get(crate::connections::SLOT_PREFIX);
     if let Some(column) = table.columns.iter().find(|column| !is_readable(&column.data_type.kind)) {
         return Err(ConnectorError::invalid(format!(
             "table `{}`: connector 'postgres-cdc' does not support column `{}` of type {}",
