@@ -104,6 +104,9 @@ class Scenario:
                 self.wait_for_output(MAX_FAULT_DURATION_S - step.duration_s)
             reads = waiting_readers.send() if step.fault == Fault.PAUSE else []
             repairs.close()
+            if step.fault == Fault.KILL_ALL and self.plan.has_apache_zookeeper:
+                # No majority works until the JVMs have started.
+                until("the ensemble has a leader", lambda: any(map(self.cluster.keeper_leads, self.cluster.names)), SETUP_TIMEOUT_S)
             self.history.outages.append(Outage(step.fault, started, self.clients.now()))
             self.log("REPAIRED")
             for read in reads:

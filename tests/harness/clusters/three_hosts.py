@@ -2,7 +2,6 @@
 
 import json
 import signal
-import socket
 import subprocess
 import time
 import urllib.request
@@ -90,9 +89,7 @@ class HostCluster:
     def keeper_leads(self, name: str) -> bool:
         """Whether a host's ZooKeeper server is the leader of the ensemble."""
         try:
-            with socket.create_connection((self.net.address(name), CLIENT_PORT), 1) as connection:
-                connection.sendall(b"srvr")
-                return b"Mode: leader" in connection.recv(4096)
+            return "Mode: leader" in apache.four_letter(CLIENT_PORT, "srvr", timeout=1, host=self.net.address(name))
         except OSError:
             return False
 
