@@ -200,7 +200,7 @@ def test_slot_in_use_and_unreadable_tables(runner, directory):
     try:
         job.start()
         wait_for(lambda: ask("SELECT COUNT(*) FROM pg_replication_slots WHERE slot_name = 'taken_log' AND active") == ["1"], "the log is not followed", job)
-        runner.fails(of_log + hole, "slot 'taken_log' is in use by streamkeeper at 127.0.0.1", "its own 'slot.name'")
+        runner.fails(of_log + hole, "slot 'taken_log' is in use by streamkeeper ", " at 127.0.0.1 (process", "its own 'slot.name'")
         job.check()
     finally:
         job.kill()
