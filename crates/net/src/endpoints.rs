@@ -44,7 +44,7 @@ pub type Suspects = BTreeMap<String, BTreeSet<String>>;
 #[derive(Default)]
 struct Registry {
     endpoints: BTreeMap<String, Endpoint>,
-    /// When each job was told to leave this host.
+    /// When the leader began to move each job off this host.
     abandoned_at: BTreeMap<String, Instant>,
 }
 
