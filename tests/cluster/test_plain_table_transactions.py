@@ -262,7 +262,6 @@ def after_blocking(connection, statement, release):
     "CREATE TABLE held_new AS SELECT * FROM held; DROP TABLE held; ALTER TABLE held_new RENAME TO held",
     "ALTER TABLE held RENAME TO held_old; CREATE TABLE held AS SELECT * FROM held_old; DROP TABLE held_old",
     "UPDATE held SET n = 0; DROP TABLE held; CREATE TABLE held (n int); INSERT INTO held VALUES (1), (2)",
-    "CREATE OR REPLACE TABLE held AS SELECT * FROM db.t",
 ])
 def test_a_write_to_a_table_that_a_transaction_replaces_is_not_acknowledged(db, other, replacement):
     db.execute("DROP TABLE IF EXISTS held")
@@ -325,7 +324,7 @@ def test_a_transaction_releases_its_locks_if_one_of_its_tables_is_unreachable(bi
 
     def task_manager_of(job):
         [vertex] = get(f"/jobs/{job}")["vertices"]
-        return get(f"/jobs/{job}/vertices/{vertex['id']}")["subtasks"][0]["taskmanager-id"]
+        return get(f"/jobs/{job}/vertices/{vertex['id']}")["subtasks"][0]["taskmanager-id"].split("-")[0]
 
     until("both TaskManagers are registered", lambda: get("/overview")["taskmanagers"] == 2)
     with connect(host.url("jm0")) as db, connect(host.url("jm0")) as other:

@@ -271,12 +271,12 @@ impl Session {
     }
 
     /// The keys of the plain tables that may have rows. The cluster's materialized tables are excluded.
-    fn tables_with_rows(&self) -> Vec<TableKey> {
+    fn tables_with_rows(&self) -> BTreeSet<TableKey> {
         let started = self.started_tables();
         let in_cluster =
             started.union(&self.plain.written).map(|name| permanent_path(&name.database, &name.name));
         let in_cluster = in_cluster.filter(|path| !self.catalog.is_materialized(path));
-        let mut keys: Vec<TableKey> = in_cluster.map(|path| key_of(&path, Storage::Cluster)).collect();
+        let mut keys: BTreeSet<TableKey> = in_cluster.map(|path| key_of(&path, Storage::Cluster)).collect();
 
         if self.plain.rows.local.is_used() {
             let key = |(path, is_temporary): (ObjectPath, bool)| {
