@@ -24,10 +24,10 @@ use streamkeeper_sql_planner::catalog::plain::{STORAGE, Storage};
 use streamkeeper_sql_planner::catalog::{
     Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath,
 };
+use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::batch::scan_snapshots;
 use streamkeeper_sql_planner::plan::legacy::PlanChange;
 use streamkeeper_sql_planner::plan::table::{SCAN_MODE, SNAPSHOT, Table};
-use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_text::nearest;
 
 use crate::analysis::tables::{has_bounded_input, tables};
