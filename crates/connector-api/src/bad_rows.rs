@@ -10,8 +10,8 @@ use arrow::array::{
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::data::key_group::hash_bytes;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};

@@ -16,13 +16,12 @@ use streamkeeper_types::ConnectorError;
 use crate::catalog::open_directly;
 use crate::registry::{all_names, find};
 use crate::secrets::check_references;
+use crate::slot_names::job_slot_ending;
 use crate::table::infer_schema;
 
 /// The option from which [`assign_slot`] derives the name of a replication slot.
 pub const SLOT_PREFIX: &str = "slot.prefix";
 const DEFAULT_SLOT_PREFIX: &str = "streamkeeper";
-/// Maximum number of characters of a job's name in the name of its slot.
-const MAX_JOB_NAME_CHARS: usize = 24;
 
 fn type_of(connection: &OptionMap) -> &str {
     connection.get("type").map_or("", String::as_str)
@@ -153,22 +152,6 @@ pub fn assign_slot(options: &mut OptionMap, owner: &SlotOwner) {
         SlotOwner::MaterializedTable => {}
     }
     options.insert("slot.name".to_owned(), slot);
-}
-
-/// Whether a table's slot has a name that [`assign_slot`] derives for the job `name`, from any prefix.
-pub fn is_slot_of_job(options: &OptionMap, name: &str) -> bool {
-    options.get("slot.name").is_some_and(|slot| slot.ends_with(&job_slot_ending(options, name)))
-}
-
-/// What follows the prefix in the name of a job's slot.
-fn job_slot_ending(options: &OptionMap, name: &str) -> String {
-    let characters = name.rsplit('.').next().unwrap_or(name).chars().take(MAX_JOB_NAME_CHARS);
-    let readable: String =
-        characters.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' }).collect();
-    // Slot names are unique within a server, so a job needs another one for each database.
-    let database = options.get("database-name").map_or("", String::as_str);
-    let checksum = crc32fast::hash(format!("{database}/{name}").as_bytes());
-    format!("_{checksum:08x}_{readable}")
 }
 
 /// Executes a request in this process, on behalf of a session that lacks the secrets in `options`.

@@ -49,6 +49,7 @@ pub mod resolution;
 pub mod secrets;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
+mod slot_names;
 mod split_queue;
 #[cfg(any(feature = "db", feature = "kafka"))]
 #[cfg_attr(not(feature = "db"), allow(dead_code))]

@@ -12,7 +12,7 @@
 //! 6. [`snapshot`]: the state and the manifest that a checkpoint holds
 //! 7. [`api`]: the interfaces that operators, sources and sinks implement
 //! 8. [`backend`]: keyed state stores
-//! 9. [`processing`]: the input gate, the operator chain and the output, and their cancellation
+//! 9. [`processing`]: the input gate, the operator chain and the output
 //! 10. [`task`]: the loop of one subtask
 //! 11. [`graph`]: the job graph, which creates tasks
 //! 12. [`checkpoint`]: scheduling and storing checkpoints

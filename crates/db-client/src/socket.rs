@@ -6,8 +6,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::api::interrupt::{self, AbortHook};
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_dataflow::processing::interrupt::{self, AbortHook};
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_net::liveness::{ACK_TIMEOUT, set_ack_timeout};
 use streamkeeper_net::stream::{self, Stream};

@@ -9,7 +9,7 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_connector_api::bad_rows::RowScreen;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// Maximum number of rows in a checked write, and thus of those that one failure repeats.

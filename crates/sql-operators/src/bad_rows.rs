@@ -7,7 +7,7 @@ use arrow::compute::concat;
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
 use streamkeeper_connector_api::bad_rows::{self, retraction_id};
 use streamkeeper_dataflow::api::bad_rows::BadRows;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::expr::budget::Slicer;
 use streamkeeper_sql_expr::expr::equality::in_order;

@@ -51,6 +51,7 @@ const CONNECTORS: &[&str] = &[
     "spool",
     "full_cache",
     "sigv4",
+    "slot_names",
     "split_queue",
     "statistics",
     "upsert",

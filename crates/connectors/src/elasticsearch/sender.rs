@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamkeeper_dataflow::api::fencing::wait_for_lease;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::fencing::Lease;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::{OptIn, WarningKind, warn};
 use streamkeeper_formats::codec::shorten;

@@ -12,10 +12,10 @@ use std::io::Write as _;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, Committer};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::Method;
 

@@ -9,7 +9,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use streamkeeper_dataflow::api::bad_rows::{BadRow, BadRows, DEAD_LETTER_TABLE};
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::{secret_reference, warn};
 use streamkeeper_formats::codec::shorten;

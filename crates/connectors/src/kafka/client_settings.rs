@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_connector_api::table::TableDescriptor;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_diagnostics::secret::CIPHERTEXT_PREFIX;
 use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_files::aws::AwsRole;

@@ -11,9 +11,9 @@ use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use streamkeeper_connector_api::contents::TableContents;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock, Timestamp};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_kafka::TopicPartition;

@@ -12,8 +12,8 @@ use std::fmt::Display;
 use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::{fault, notice};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::{WarningKind, warn};
 use streamkeeper_kafka::TopicPartition;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use super::interrupt;
 use crate::base::error::OperatorResult;
 use crate::base::fencing::Lease;
-use crate::processing::interrupt;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -7,12 +7,14 @@
 //! - [`bad_rows`]: where all of them report rows that they cannot process
 //! - [`cleanup`]: ends what replaced tasks hold in an external system
 //! - [`fencing`]: how sources and sinks stop a replaced task
+//! - [`interrupt`]: cancellation in the middle of a long step
 //! - [`node`]: any of them with a uid and a name
 
 pub mod bad_rows;
 pub mod cleanup;
 pub(crate) mod committer;
 pub mod fencing;
+pub mod interrupt;
 pub mod kafka_successor;
 pub mod node;
 pub mod operator;

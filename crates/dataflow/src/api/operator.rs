@@ -3,7 +3,7 @@
 //! An instance is created, used and dropped on the thread of its subtask. The runtime calls `open` once, and
 //! then the other methods in the order of the input. A method that fails or panics fails the task. Operators
 //! never block, sleep or wait for another task. An operator that can compute for a long time without emitting
-//! calls [`interrupt::check`](crate::processing::interrupt::check), so that its task can be cancelled.
+//! calls [`interrupt::check`](crate::api::interrupt::check), so that its task can be cancelled.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::alarm::TimerAlarm;
-use super::interrupt;
 use super::pacing::queue::{InputQueue, QueuedRows, Slice, TaskStatus, Work};
 use super::pacing::rejoin::{PartialOutput, SliceOutput};
 use super::pacing::{SliceCost, with_deadline};
+use crate::api::interrupt;
 use crate::api::node::OperatorNode;
 use crate::api::operator::{Operator, OperatorContext, Output};
 use crate::base::error::OperatorResult;

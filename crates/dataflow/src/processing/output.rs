@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use arrow::array::RecordBatch;
 
-use super::interrupt;
 use crate::api::bad_rows::DEAD_LETTERS_TAG;
+use crate::api::interrupt;
 use crate::api::operator::Output;
 use crate::api::side_output::{SideOutput, SideOutputs};
 use crate::base::error::{OperatorError, OperatorResult};

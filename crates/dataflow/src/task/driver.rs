@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Reassignment, Step, TaskBody, TaskEvent, TaskFactory, TaskSetup};
+use crate::api::interrupt::control::TaskControl;
 use crate::base::error::OperatorResult;
 use crate::base::ids::TaskId;
-use crate::processing::control::TaskControl;
 use crate::spill::limits::DiskQuota;
 
 /// When a task wants its next step.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::api::interrupt::control::TaskControl;
 use crate::api::source::Assignment;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::Barrier;
-use crate::processing::control::TaskControl;
 use crate::processing::pacing::Position;
 use crate::task::Reassignment;
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::node::OperatorNode;
 use streamkeeper_dataflow::api::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::base::random::new_chain_id;
@@ -14,7 +15,6 @@ use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Records, Rows};
 use streamkeeper_dataflow::executor::cancellation::left_behind;
 use streamkeeper_dataflow::graph::{Input, JobGraph};
 use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, start};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::transport::exchange::Exchange;
 

@@ -137,7 +137,7 @@ where
         while !pacing::should_yield()
             && let Some((time_ms, key_slot)) = backend.pop_due(domain, now)?
         {
-            streamkeeper_dataflow::processing::interrupt::check()?;
+            streamkeeper_dataflow::api::interrupt::check()?;
             let (key, timers) = backend.enter(key_slot)?;
             let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
             self.out.set_timestamp(timestamp);

@@ -356,7 +356,7 @@ where
         while !pacing::should_yield()
             && let Some((time, slot, window)) = self.pop_due(is_event_time, now)?
         {
-            streamkeeper_dataflow::processing::interrupt::check()?;
+            streamkeeper_dataflow::api::interrupt::check()?;
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == is_event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);

@@ -2,7 +2,7 @@
 
 use std::io::{BufReader, Read, Write};
 
-use streamkeeper_dataflow::processing::interrupt::AbortHook;
+use streamkeeper_dataflow::api::interrupt::AbortHook;
 use streamkeeper_net::stream::Stream;
 
 use super::codes::recovery_for;

@@ -12,7 +12,7 @@ use postgres_protocol::IsNull;
 use postgres_protocol::authentication::{md5_hash, sasl};
 use postgres_protocol::message::backend::{COPY_DATA_TAG, ErrorFields, Header, Message};
 use postgres_protocol::message::frontend;
-use streamkeeper_dataflow::processing::interrupt::AbortHook;
+use streamkeeper_dataflow::api::interrupt::AbortHook;
 use streamkeeper_net::failure::ServiceId;
 use streamkeeper_net::stream::Stream;
 

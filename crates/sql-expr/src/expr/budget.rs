@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_sql_parser::planning;

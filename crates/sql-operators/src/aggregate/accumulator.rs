@@ -3,9 +3,9 @@
 use arrow::array::ArrayRef;
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::renumbering::Renumbering;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::batch_size::array_bytes;

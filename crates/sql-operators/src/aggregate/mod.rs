@@ -68,8 +68,8 @@ use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, UInt32Array, make_co
 use arrow::compute::kernels::cmp::not_distinct;
 use arrow::compute::{SortOptions, concat, take, take_record_batch};
 use arrow::datatypes::Field as ArrowField;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::renumbering::Renumbering;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::batch_size::is_variable;
 use streamkeeper_sql_expr::expr::aggregate::AggregateFunction;

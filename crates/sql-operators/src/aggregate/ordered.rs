@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray, StructArray};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::base::renumbering::Renumbering;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql_expr::batch_size;

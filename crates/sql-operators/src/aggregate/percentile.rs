@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Float64Array, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Float64Type, Int64Type};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::renumbering::Renumbering;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::count_buffer::{CountBuffer, HeapBytes, MeasuredGroups};

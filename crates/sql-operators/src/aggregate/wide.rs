@@ -10,8 +10,8 @@ use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, WideSnapshot};
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::spill::{Snapshot, SpilledRows};
 
 use super::order::SortedBatches;

@@ -11,7 +11,7 @@ use arrow::array::{
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::api::bad_rows::BadRows;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_sql_expr::batch_size::{self, row_bytes, widest_row};
 use streamkeeper_sql_expr::expr::ExprRef;
 use streamkeeper_sql_expr::expr::budget::Slicer;

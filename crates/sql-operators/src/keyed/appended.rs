@@ -19,13 +19,13 @@ use std::sync::{Arc, OnceLock};
 
 use arrow::array::RecordBatch;
 use parking_lot::Mutex;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::store::{CapturedState, ChunkReader, captured_parts, watermarks};
 use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
 use streamkeeper_dataflow::base::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::data::batch::{Batch, Rows};
 use streamkeeper_dataflow::data::key_group::KeySelector;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::spill::key_group_of;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};

@@ -32,7 +32,7 @@ struct TouchedKeys {
 impl MatchRecognizeState {
     /// Advances the NFA of a partition by one row.
     pub(super) fn advance_nfa(&mut self, key: u32, event: Event) -> OperatorResult<()> {
-        streamkeeper_dataflow::processing::interrupt::check()?;
+        streamkeeper_dataflow::api::interrupt::check()?;
         self.time_out(key, event.time);
 
         let spec = &self.spec;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::byte_state::ByteState;
 use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, WriteBatch};
 

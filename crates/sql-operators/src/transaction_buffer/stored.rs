@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use arrow::array::{Int8Array, RecordBatch};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::backend::byte_state::ByteState;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::spill::place;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, OwnedKey, WriteBatch};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_queryable::TableName;
 
-use super::manifest::{MANIFEST_FILE, VERSION};
+use super::{MANIFEST_FILE, VERSION};
 
 pub(super) type BackupResult<T> = Result<T, BackupError>;
 

@@ -18,14 +18,11 @@ use streamkeeper_queryable::TableName;
 
 use super::error::{BackupError, BackupResult};
 use super::znodes::SavedSubtree;
+use super::{MANIFEST_FILE, VERSION};
 use crate::job_files::content::digest;
 use crate::planner::ReplicationSlot;
 use crate::sealed;
 use crate::tables::plain;
-
-/// Version 2 has added ended jobs and the tables' znodes.
-pub(super) const VERSION: u32 = 2;
-pub(super) const MANIFEST_FILE: &str = "backup.json";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Manifest {

@@ -22,3 +22,7 @@ mod savepoints;
 mod znodes;
 
 pub(crate) use self::restore::RestoreTarget;
+
+/// The version of the stored format. Version 2 has added ended jobs and the tables' znodes.
+const VERSION: u32 = 2;
+const MANIFEST_FILE: &str = "backup.json";

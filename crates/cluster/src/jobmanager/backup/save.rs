@@ -24,9 +24,10 @@ use streamkeeper_files::disk;
 use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
+use super::VERSION;
 use super::ended_jobs::{portable_result, resumable_jobs};
 use super::error::{BackupError, BackupResult};
-use super::manifest::{Manifest, SavedJob, SavedText, VERSION, savepoints_directory, write_chunk};
+use super::manifest::{Manifest, SavedJob, SavedText, savepoints_directory, write_chunk};
 use super::restore::read_users_file;
 use super::savepoints::{discard, taken_savepoint};
 use crate::job_files::{files_of, store_of};

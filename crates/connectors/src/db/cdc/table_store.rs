@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::backend::byte_state::ByteState;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::SnapshotFn;
 use streamkeeper_dataflow::spill::runs::{KeyRange, OwnedKey, RunReader, WriteBatch};
 

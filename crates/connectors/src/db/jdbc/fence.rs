@@ -16,9 +16,9 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::api::fencing::wait_for_lease;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::fencing::{FencingToken, Lease};
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_diagnostics::{Limit, WarningKind};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -272,7 +272,7 @@ impl KeyLookupTable for KeyLookupClient {
                 Err(error) if error.is_recoverable() && attempt < self.key_lookup.retries => {
                     attempt += 1;
                     warn!(Retry, "{error}; retrying");
-                    streamkeeper_dataflow::processing::interrupt::sleep(RETRY_DELAY * attempt)?;
+                    streamkeeper_dataflow::api::interrupt::sleep(RETRY_DELAY * attempt)?;
                 }
                 result => return result,
             }

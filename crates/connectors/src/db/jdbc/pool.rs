@@ -11,8 +11,8 @@ use std::thread::ThreadId;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_db_client::AbortHandle;
 
 use super::database::JdbcTable;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamkeeper_connector_api::connector::OptionMap;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
 use streamkeeper_net::client::{ClientSettings, trusting};

@@ -258,7 +258,7 @@ impl RestClient {
                 && method == Method::GET
                 && let Some(delay) = delays.next()
             {
-                streamkeeper_dataflow::processing::interrupt::sleep(Duration::from_millis(*delay))?;
+                streamkeeper_dataflow::api::interrupt::sleep(Duration::from_millis(*delay))?;
                 continue;
             }
             return response.map_err(|error| {

@@ -11,7 +11,7 @@ use arrow::datatypes::Int64Type;
 use arrow::row::{RowConverter, SortField};
 use roaring::RoaringTreemap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_types::schema::Field;
 

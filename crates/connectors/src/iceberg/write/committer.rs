@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::sink::{Committable, Committer};
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::{Limit, WarningKind, warn};

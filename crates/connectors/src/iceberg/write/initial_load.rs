@@ -14,7 +14,7 @@ use std::collections::HashSet;
 use arrow::array::{ArrayRef, BooleanArray};
 use arrow::compute::filter;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use xxhash_rust::xxh3::xxh3_64;
 

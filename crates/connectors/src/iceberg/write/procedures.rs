@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use streamkeeper_connector_api::catalog::{ProcedureArgument, ProcedureArguments, ProcedureResult};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, SystemClock};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
 

@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use crate::api::interrupt;
 use crate::api::operator::Output;
 use crate::base::error::OperatorResult;
 use crate::base::monotonic;
 use crate::base::time::Timestamp;
 use crate::data::batch::Batch;
-use crate::processing::interrupt;
 
 /// The output is released before the end of its batch when it reaches one of these limits.
 const MAX_ROWS: usize = 8192;

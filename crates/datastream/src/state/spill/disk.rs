@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use foldhash::HashSet;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunReader, RunStore};
 use streamkeeper_dataflow::spill::{key_group_of, place};

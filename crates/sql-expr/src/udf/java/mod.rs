@@ -22,7 +22,7 @@ use arrow::array::ArrayRef;
 use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
 use parking_lot::Mutex;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_jvm::wire;
 use streamkeeper_types::schema::{DataType, TypeKind};
 

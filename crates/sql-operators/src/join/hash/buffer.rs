@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::data::batch::{Batch, Rows};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, SpilledRows};
 

@@ -9,7 +9,7 @@
 use arrow::array::{Array, ArrayRef};
 use arrow::buffer::NullBuffer;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_sql_expr::gather::take_rows;
 use streamkeeper_sql_expr::integer_columns::widen;
 

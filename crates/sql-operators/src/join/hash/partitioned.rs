@@ -9,9 +9,9 @@
 use arrow::array::RecordBatch;
 use arrow::buffer::BooleanBuffer;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::data::batch::{Batch, Rows};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 
 use super::buffer::RowBuffer;

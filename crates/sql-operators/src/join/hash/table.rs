@@ -12,10 +12,10 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, UInt32Ar
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::{concat, take_record_batch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::Output;
 use streamkeeper_dataflow::backend::store::ChunkReader;
 use streamkeeper_dataflow::data::batch::{MAX_BATCH_BYTES, Rows};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_sql_expr::gather::NO_ROW;
 

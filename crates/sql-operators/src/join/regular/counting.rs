@@ -3,8 +3,8 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::Output;
-use streamkeeper_dataflow::processing::interrupt;
 
 use super::RegularJoinState;
 use crate::change_buffer::is_retraction;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::Rows as _;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, OwnedKey, WriteBatch};
 use streamkeeper_diagnostics::WarningKind;
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::time::Timestamp;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::spill::runs::{Key, KeyRange, OwnedKey, RunReader, WriteBatch};
 use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkId, ChunkPiece, SeriesVersion};
 

@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::backend::store::CapturedState;
 use streamkeeper_dataflow::base::shared_file::{ListedFile, Uploader};
 use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::spill::runs::{KeyRange, RunStore};

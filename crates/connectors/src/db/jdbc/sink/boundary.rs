@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::group::{Group, LockedMember, references_of};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_diagnostics::warn;
 
 use super::super::database::JdbcTable;

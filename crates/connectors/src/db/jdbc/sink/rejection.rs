@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 
 use super::super::copy_text::describe_row;
 use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session, UNIQUE_VIOLATION};

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::sink::{Committable, SinkWriter};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice;
 use streamkeeper_dataflow::base::time::{Clock, Timestamp};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_diagnostics::WarningKind;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 

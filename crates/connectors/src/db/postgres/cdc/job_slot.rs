@@ -9,8 +9,8 @@ use streamkeeper_connector_api::connector::OptionMap;
 
 use super::address_of;
 use super::orphaned_slots::{Slot, slot, slot_of};
-use crate::connections::is_slot_of_job;
 use crate::db::postgres::client::Connection;
+use crate::slot_names::is_slot_of_job;
 
 /// The option that holds the suffix of the slot name.
 pub(super) const SUFFIX_OPTION: &str = "slot.suffix";

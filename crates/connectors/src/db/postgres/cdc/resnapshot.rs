@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use streamkeeper_connector_api::connector::OptionMap;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::address_of;

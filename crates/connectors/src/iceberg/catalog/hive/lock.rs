@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::notice;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
 

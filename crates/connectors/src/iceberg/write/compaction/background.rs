@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use streamkeeper_connector_api::connector::OptionMap;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::notice::{self, Notices};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_diagnostics::WarningKind;
 
 use super::options::{CompactionOptions, is_enabled};

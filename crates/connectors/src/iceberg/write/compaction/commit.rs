@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet};
 
 use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 
 use super::Compaction;
 use super::rewrite::{PartitionRewrite, check_cancelled};

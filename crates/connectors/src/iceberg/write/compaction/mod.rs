@@ -25,8 +25,8 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::base::fault;
-use streamkeeper_dataflow::processing::interrupt;
 
 pub(super) use self::background::BackgroundCompactor;
 pub(super) use self::options::{CompactionOptions, ENABLED, ENABLED_ALIAS, PREFIX, is_enabled};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 use roaring::RoaringTreemap;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::processing::interrupt;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_types::comparison::Comparison;
 use streamkeeper_types::predicate::{Domain, Predicate};

@@ -21,8 +21,8 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::UInt64Type;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::data::batch::Batch;
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 
 use super::{BATCH_BYTES, EditedState, corrupt_state_error};

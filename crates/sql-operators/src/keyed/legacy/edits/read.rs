@@ -16,8 +16,8 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, UInt32Ar
 use arrow::compute::{concat, filter_record_batch, take_record_batch};
 use arrow::datatypes::{Int32Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::api::interrupt;
 use streamkeeper_dataflow::data::batch::{Batch, Rows};
-use streamkeeper_dataflow::processing::interrupt;
 use streamkeeper_dataflow::snapshot::state::{RestoredState, StateKind, StateWriter};
 
 use super::chunks::{CHUNKS_SUFFIX, LiveChunks, WIDE_KEYS_STATE};

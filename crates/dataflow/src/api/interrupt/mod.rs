@@ -6,14 +6,21 @@
 //!
 //! Invariant: an interrupted task exits as cancelled, not as failed. Its operators are dropped, so they need
 //! not be left in a consistent state.
+//!
+//! - `control`: wakes and cancels a task; `abort`: ends its blocking calls
+//! - `wait_tracker`: publishes what a blocked task waits for
+
+mod abort;
+pub(crate) mod control;
+pub(crate) mod wait_tracker;
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use super::abort::AbortHook;
-use super::control::TaskControl;
-use super::wait_tracker::WaitTracker;
+pub use self::abort::AbortHook;
+use self::control::TaskControl;
+use self::wait_tracker::WaitTracker;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::monotonic;
 use crate::monitoring::stall::Wait;
