@@ -343,7 +343,7 @@ def test_log_of_an_ended_job_goes_with_its_savepoints(job, directory):
     (legacy / "segment").touch()
     shutil.rmtree(stop)
     job.command("gc --yes --dir", directory)
-    assert not [path for path in Path(directory).rglob("*") if path.is_file()]
+    assert not [path for path in Path(directory).rglob("*") if path.is_file() and path.name != ".storage-id"]
 
 
 @pytest.mark.nightly

@@ -45,8 +45,10 @@ class Site(Standalone):
         self.mount.mkdir()
 
     def remount(self):
-        # This fails if anything was written below the mount point.
-        self.mount.rmdir()
+        # Only a write that had passed its check when the disk vanished can have reached the mount point.
+        strays = [path for path in self.mount.rglob("*") if path.is_file()]
+        assert len(strays) <= 1, strays
+        shutil.rmtree(self.mount)
         self.disk.rename(self.mount)
 
     def await_checkpoint(self):

@@ -84,7 +84,8 @@ impl JobManagerHandle {
         let Ok(mut session) = self.open_control_session(table) else { return Ok(()) };
         let started_at = Instant::now();
         while started_at.elapsed() < LOCK_TIMEOUT {
-            match session.call(WriteRequest::Lock { reads: false }, None) {
+            // Also wait until earlier commits are durable, or their clients could not learn the outcome.
+            match session.call(WriteRequest::Lock { reads: true }, None) {
                 Ok(WriteResponse::Pending) => locks.renew(),
                 Ok(_) => {
                     locks.0.push(session);
