@@ -286,6 +286,8 @@ fn tasks_do_not_stay_paused_after_checkpoint_abort_or_leader_loss() {
     executor.leader_lost();
     // Other workers may have seen checkpoint 3. Its barrier pauses no task here, and its id is not reused.
     assert_eq!(inventory(&executor).highest_checkpoint, 3);
+    // The paused tasks may have had a successor, so their sink waits until a master adopts them.
+    executor.order(Order::Adopt((0..3).collect()));
 
     pass_barrier(&executor, &inbox, 4, BarrierKind::Rescale);
     executor.order(Order::Completed(4));
