@@ -525,8 +525,8 @@ fn zookeeper_writes_stay_within_their_budget() {
     wait_for_tasks(&handle);
     assert_eq!(
         transaction_count(&cluster) - idle,
-        2,
-        "from submission to running: the submission, the assignment"
+        3,
+        "from submission to running: the submission, the id of the checkpoint directory, the assignment"
     );
 
     let before = transaction_count(&cluster);
