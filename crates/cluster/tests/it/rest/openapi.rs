@@ -215,7 +215,7 @@ fn responses_conform_to_the_openapi_document() {
 
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
-    assert_eq!(described.len(), 54);
+    assert_eq!(described.len(), 55);
     let write = "/v1/streamkeeper/writes/{writeid}";
     assert_described(&document, write, "get", 404, &get(at, &write.replace("{writeid}", &id)).json());
     let script = "/v1/streamkeeper/scripts/{scriptid}";
