@@ -22,6 +22,7 @@ use streamkeeper_cluster::{
 };
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings, TlsSettings};
+use streamkeeper_cluster_scheduler::placement::options::PlacementOptions;
 use streamkeeper_coordination::jobs::{JobState, SubmitOutcome};
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_dataflow::base::job_id::JobId;
@@ -435,7 +436,11 @@ fn a_job_spreads_over_a_new_task_manager_at_a_checkpoint() {
 fn small_jobs_rebalance_once_onto_a_new_task_manager() {
     let mut cluster = TestCluster::start();
     cluster.stabilization = Duration::from_millis(50);
-    let manager = cluster.job_manager("jm");
+    // On a slow machine, even these jobs use enough CPU for load balancing to move them.
+    let placement_options = PlacementOptions { balances_load: false, ..PlacementOptions::default() };
+    let options = cluster.job_manager_options("jm");
+    let manager =
+        JobManager::start_with(options, placement_options, Arc::new(cluster.numbers.clone())).unwrap();
     let _first = cluster.task_manager("a", 4);
     let handle = manager.handle();
     wait_for("a leader", || is_leader(&handle));
