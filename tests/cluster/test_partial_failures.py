@@ -433,6 +433,10 @@ def test_job_stays_while_no_host_reaches_its_service(binary, directory, cleanup)
     assert (cluster.job(job)["restarts"], cluster.leading()) == (0, ("jm0", 1))
 
 
+def hide_checkpoints(cluster, name):
+    subprocess.run(["nsenter", f"--mount=/proc/{cluster.running[name].pid}/ns/mnt", "mount", "-t", "tmpfs", "none", cluster.checkpoints], check=True)
+
+
 def test_task_manager_without_the_checkpoint_mount_is_blocked_until_repaired(binary, directory, cleanup):
     cluster = start_cluster(binary, directory, cleanup, unmounted=["tm0"], task_managers=2)
     until("it is blocked", lambda: cluster.states() == {"tm0": "BLOCKED", "tm1": "ACTIVE"})
@@ -452,9 +456,29 @@ def test_job_leaves_a_task_manager_that_loses_the_checkpoint_mount(binary, direc
     until("it is unblocked", lambda: set(cluster.states().values()) == {"ACTIVE"})
     counts, _ = start_job(cluster)
 
-    subprocess.run(["nsenter", f"--mount=/proc/{cluster.running['tm0'].pid}/ns/mnt", "mount", "-t", "tmpfs", "none", cluster.checkpoints], check=True)
+    hide_checkpoints(cluster, "tm0")
     counts.check_progress(0)
     assert cluster.states()["tm0"] == "BLOCKED"
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("postgres")
+def test_sink_that_waits_for_its_undo_log_leaves_a_task_manager_that_loses_the_checkpoint_mount(binary, directory, cleanup):
+    cluster = start_cluster(binary, directory, cleanup, unmounted=["tm0", "tm1"], task_managers=2)
+    for name in cluster.workers:
+        cluster.repair_mount(name)
+    until("both are unblocked", lambda: set(cluster.states().values()) == {"ACTIVE"})
+    port, counts, script = remote_postgres_sink(directory, cleanup)
+    # No checkpoint fails that would reveal the loss.
+    script = script.replace("'1 s';", "'1 h'; SET 'table.exec.sink.upsert-write-ahead' = 'FORCE';", 1)
+    latest = f"SELECT n, MAX(k), COUNT(*) + n / {KEYS} FROM numbers GROUP BY n"
+    cluster.submit(script.replace(COUNTS, latest))
+    counts.advance(90)
+
+    (worker,) = connected_workers(cluster, port)
+    hide_checkpoints(cluster, worker)
+    counts.check_progress(0)
+    assert cluster.states()[worker] == "BLOCKED"
 
 
 @pytest.mark.nightly

@@ -1,10 +1,11 @@
 //! Tracks whether each TaskManager can reach its peers, the leader, and the checkpoint storage.
 //!
-//! A checkpoint directory is probed when a TaskManager registers, when one of its jobs restarts or fails a
-//! checkpoint, and at intervals while a TaskManager does not share it, that is, does not see the same files
-//! as the leader. Invariant: at most one probe of a directory runs at a time.
+//! A checkpoint directory is probed when a TaskManager registers, when one of its jobs restarts, fails a
+//! checkpoint or gets stuck, and at intervals while a TaskManager does not share it, that is, does not see the
+//! same files as the leader. Invariant: at most one probe of a directory runs at a time.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
@@ -17,11 +18,14 @@ use crate::jobmanager::leader::job::messages::MasterCommand;
 use crate::jobmanager::leader::job::phase::Phase;
 use crate::jobmanager::leader::slot_manager::{SlotManager, describe_unshared};
 use crate::leader_report::Reachability;
-use crate::rpc::message::Command;
+use crate::rpc::message::{Command, TaskProgress};
 use crate::storage_probe::{ProbeResponse, ProbeResults, StorageProbe};
 
 /// How often a TaskManager that does not share a directory is probed again.
 const REPROBE_INTERVAL_MS: u64 = 5_000;
+
+/// The ages of a task's call at which it causes a probe. The range spans a few progress reports.
+const STUCK_CALL_MS: Range<u64> = 3_000..8_000;
 
 /// How long a new TaskManager's slots may be withheld from waiting jobs while its storage probes run.
 const MAX_OFFER_DELAY_MS: u64 = 2_000;
@@ -148,6 +152,15 @@ impl Dispatcher {
             .extend(self.task_managers.keys().cloned());
     }
 
+    /// Probes the storage of a job whose task has just got stuck. A sink that cannot write its undo log waits
+    /// without failing, and holds up the job's checkpoints too.
+    pub(super) fn probe_storage_if_stuck(&mut self, job: JobId, tasks: &[TaskProgress]) {
+        let mut calls = tasks.iter().filter_map(|task| task.call.as_ref());
+        if calls.any(|call| STUCK_CALL_MS.contains(&call.ms)) {
+            self.probe_storage_of(job);
+        }
+    }
+
     /// Sends a directory's id to all TaskManagers, starts the waiting jobs without their backoff, and has the running
     /// ones replace their lost checkpoints.
     pub(super) fn on_storage_available(&mut self, directory: &Path) {
@@ -233,6 +246,25 @@ impl Dispatcher {
             probes.reprobe_at.get_or_insert(self.now.ms + REPROBE_INTERVAL_MS);
         } else if !is_default && probes.workers_to_probe.is_empty() {
             self.health.directories.remove(directory);
+        }
+    }
+
+    /// Moves the jobs that use a directory off the TaskManagers that do not share it, if they fit elsewhere.
+    pub(super) fn move_off_unshared(&mut self, directory: &Path) {
+        let mut slots = self.slots.lock();
+        let Some(unshared) = slots.health.unshared.get(directory).cloned() else { return };
+        // Then the leader has the wrong directory, and the TaskManagers depose it.
+        if unshared.len() * 2 > self.task_managers.len() {
+            return;
+        }
+
+        for (id, job) in &self.jobs {
+            let Some(worker) = unshared.iter().find(|worker| job.has_tasks_on(worker)) else { continue };
+            let uses_directory = slots.health.directories.get(id).is_some_and(|used| used == directory);
+            if uses_directory && job.can_restart() && slots.reserve_preferred(*id) {
+                let reason = describe_unshared(worker, directory);
+                self.effects.push(Effect::SendToMaster(*id, MasterCommand::Relocate(reason)));
+            }
         }
     }
 }

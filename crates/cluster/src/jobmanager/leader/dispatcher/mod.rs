@@ -212,7 +212,10 @@ impl Dispatcher {
                 self.on_dead(&worker, "its port refuses connections: the process is dead");
             }
             Event::Lease(event) => self.slots.lock().leases.on_event(event, now.ms),
-            Event::StorageProbed(directory, results) => self.on_storage_probed(&directory, results),
+            Event::StorageProbed(directory, results) => {
+                self.on_storage_probed(&directory, results);
+                self.move_off_unshared(&directory);
+            }
             Event::StorageAvailable(directory) => self.on_storage_available(&directory),
             Event::EndpointProbed(probe_id, is_reachable) => {
                 self.on_endpoint_probed(None, probe_id, is_reachable)

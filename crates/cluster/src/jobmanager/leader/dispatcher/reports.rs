@@ -76,6 +76,7 @@ impl Dispatcher {
             }
             FromTaskManager::Tasks(progress) => {
                 for (id, tasks) in progress {
+                    self.probe_storage_if_stuck(id, &tasks);
                     if let Some(job) = self.jobs.get_mut(&id) {
                         tasks.into_iter().for_each(|task| job.graph.on_progress(worker, task, self.now));
                     }
