@@ -7,7 +7,6 @@ use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, mpsc};
-use std::time::Duration;
 
 pub use axum::body::Body;
 use base64::Engine as _;
@@ -23,9 +22,6 @@ use crate::endpoints::{JOB_OF_TASK, current_job};
 use crate::failure::ServiceId;
 use crate::response::BufferedResponse;
 use crate::transfer::Reader;
-
-/// How often a [conditional](Server::with_condition) request checks its condition.
-const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The shared background runtime for HTTP requests.
 fn runtime() -> io::Result<&'static Runtime> {
@@ -70,7 +66,7 @@ pub fn spawn<T: Send + 'static>(
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<client::Client<Body>>,
-    timeout: Duration,
+    settings: ClientSettings,
     max_bytes: usize,
 }
 
@@ -78,8 +74,7 @@ impl Client {
     /// Creates a client that accepts responses of up to `max_bytes`. The idle timeout also limits each
     /// request's total duration.
     pub fn new(settings: ClientSettings, max_bytes: usize) -> Self {
-        let timeout = settings.idleness;
-        Self { shared: Arc::new(client::Client::new(settings)), timeout, max_bytes }
+        Self { shared: Arc::new(client::Client::new(settings.clone())), settings, max_bytes }
     }
 
     /// Sends a request with an absolute URL, and waits for the complete response.
@@ -90,25 +85,6 @@ impl Client {
         let client = self.shared.clone();
         let max_bytes = self.max_bytes;
         self.block_on(async move { client.ask(request, max_bytes).await })
-    }
-
-    /// Like [`Self::ask`], but abandons the request once `condition` is false.
-    fn ask_while(
-        &self,
-        request: Request<Body>,
-        condition: Condition,
-    ) -> Result<BufferedResponse, RequestError> {
-        let client = self.shared.clone();
-        let max_bytes = self.max_bytes;
-        self.block_on(async move {
-            let mut response = std::pin::pin!(client.ask(request, max_bytes));
-            while condition() {
-                if let Ok(result) = tokio::time::timeout(CONDITION_POLL_INTERVAL, &mut response).await {
-                    return result;
-                }
-            }
-            Err(RequestError::after_sending(io::Error::other("the request was abandoned")))
-        })
     }
 
     /// Sends a request with an absolute URL. Returns the response's head, and a reader for a body of any
@@ -128,7 +104,7 @@ impl Client {
         &self,
         request: impl Future<Output = Result<T, RequestError>> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let timeout = self.timeout;
+        let timeout = self.settings.idleness;
         let receiver = begin(async move {
             tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| {
                 let reason = format!("no response within {} s", timeout.as_secs_f32());
@@ -150,10 +126,7 @@ pub struct Server {
     /// `USER:PASSWORD`, before it is resolved.
     login: Option<String>,
     resolve_login: LoginResolver,
-    condition: Option<Condition>,
 }
-
-type Condition = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Replaces the secret references in a login with their current values.
 pub type LoginResolver = fn(&str) -> io::Result<Cow<'_, str>>;
@@ -189,7 +162,7 @@ impl Server {
         }
 
         let login = login.or(url_credentials).map(str::to_owned);
-        Some(Self { client, url, login, resolve_login: |login| Ok(Cow::Borrowed(login)), condition: None })
+        Some(Self { client, url, login, resolve_login: |login| Ok(Cow::Borrowed(login)) })
     }
 
     /// Passes the login through `resolve_login` before each request.
@@ -197,11 +170,13 @@ impl Server {
         Self { resolve_login, ..self }
     }
 
-    /// Abandons each request once `condition` is false, with a transient error. A request that still waits for its
-    /// connection is then never sent.
+    /// Uses connections of its own, which check `condition` before each write. If it is false, the request fails with a
+    /// transient error, and the server gets no further part of it.
     #[must_use]
     pub fn with_condition(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { condition: Some(Arc::new(condition)), ..self }
+        let Client { settings, max_bytes, .. } = self.client;
+        let settings = ClientSettings { write_condition: Some(Arc::new(condition)), ..settings };
+        Self { client: Client::new(settings, max_bytes), ..self }
     }
 
     /// The base URL, without credentials.
@@ -243,10 +218,7 @@ impl Server {
 
         let request = request.body(Body::from(body));
         let request = request.map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?;
-        match &self.condition {
-            Some(condition) => self.client.ask_while(request, Arc::clone(condition)),
-            None => self.client.ask(request),
-        }
+        self.client.ask(request)
     }
 }
 
@@ -254,6 +226,8 @@ impl Server {
 mod tests {
     use std::io::{Read, Write};
     use std::net::TcpListener;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
 
     use super::*;
     use crate::client::trusting;
@@ -317,14 +291,26 @@ mod tests {
     }
 
     #[test]
-    fn request_is_abandoned_when_its_condition_fails() {
-        let (url, _server_thread) = start_mock_server(&[""]);
-        let deadline = std::time::Instant::now() + Duration::from_millis(100);
-        let server = Server::new(&url, None, client(Duration::from_secs(20))).expect("a URL");
-        let server = server.with_condition(move || std::time::Instant::now() < deadline);
+    fn request_stays_incomplete_if_its_condition_fails_while_it_is_sent() {
+        // This exceeds the buffers of both sockets.
+        const BODY_BYTES: usize = 64 << 20;
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let url = format!("http://{}", listener.local_addr().expect("the local address"));
+        let may_write = Arc::new(AtomicBool::new(true));
+        let condition = Arc::clone(&may_write);
+        let server_thread = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().expect("a connection");
+            stream.read_exact(&mut [0]).expect("the start of the request");
+            may_write.store(false, Ordering::SeqCst);
+            io::copy(&mut stream, &mut io::sink()).expect("the rest of the request")
+        });
 
-        let error = server.ask(Method::GET, "", "text/plain", String::new()).expect_err("no response");
+        let server = Server::new(&url, None, client(Duration::from_secs(20))).expect("a URL");
+        let server = server.with_condition(move || condition.load(Ordering::SeqCst));
+        let error =
+            server.ask(Method::POST, "", "text/plain", "a".repeat(BODY_BYTES)).expect_err("no response");
         assert!(error.is_transient() && error.reason.kind() != ErrorKind::TimedOut, "{error}");
+        assert!(server_thread.join().expect("join the server") < BODY_BYTES as u64);
     }
 
     #[test]

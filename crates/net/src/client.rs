@@ -30,6 +30,9 @@ const MAX_IDLE_CONNECTIONS: usize = 32;
 /// Returns the TLS configuration for a new connection, so that renewed certificate files take effect.
 pub type Tls = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
 
+/// Says whether a connection may write now. It must not block.
+pub type WriteCondition = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// The timeouts, TLS configuration and proxy of a client.
 #[derive(Clone)]
 pub struct ClientSettings {
@@ -43,12 +46,21 @@ pub struct ClientSettings {
     pub tls: Tls,
     /// The proxy to connect through, if any.
     pub proxy: Option<Proxy>,
+    /// Checked before each write to a socket. If it is false, the connection fails.
+    pub write_condition: Option<WriteCondition>,
 }
 
 impl ClientSettings {
     /// Settings without a proxy, in which `patience` is both the connect timeout and the idle timeout.
     pub fn new(patience: Duration, tls: Tls) -> Self {
-        Self { patience, idleness: patience, ack_timeout: crate::liveness::ACK_TIMEOUT, tls, proxy: None }
+        Self {
+            patience,
+            idleness: patience,
+            ack_timeout: crate::liveness::ACK_TIMEOUT,
+            tls,
+            proxy: None,
+            write_condition: None,
+        }
     }
 }
 

@@ -55,7 +55,8 @@ async fn connect(settings: &ClientSettings, server: Uri) -> io::Result<Box<dyn T
     };
     crate::liveness::monitor(&stream)?;
     crate::liveness::set_ack_timeout(&stream, Some(settings.ack_timeout));
-    let stream = IdleTimeoutStream::new(stream, Some(settings.idleness));
+    let stream = IdleTimeoutStream::new(stream, Some(settings.idleness))
+        .writing_while(settings.write_condition.clone());
 
     if !is_secure {
         return Ok(Box::new(stream));

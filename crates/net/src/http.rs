@@ -37,6 +37,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, Sleep, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::client::WriteCondition;
 use crate::connection_limit::{ConnectionNumber, ConnectionSlots};
 
 /// The first byte of a TLS connection.
@@ -344,11 +345,25 @@ pub(crate) struct IdleTimeoutStream {
     idle_timer: Option<(Duration, Pin<Box<Sleep>>)>,
     /// A server connection's permit, which is notified of incoming bytes.
     permit: Option<Arc<ConnectionPermit>>,
+    write_condition: Option<WriteCondition>,
 }
 
 impl IdleTimeoutStream {
     pub(crate) fn new(stream: TcpStream, idleness: Option<Duration>) -> Self {
-        Self { stream, idle_timer: idleness.map(|timeout| (timeout, Box::pin(sleep(timeout)))), permit: None }
+        let idle_timer = idleness.map(|timeout| (timeout, Box::pin(sleep(timeout))));
+        Self { stream, idle_timer, permit: None, write_condition: None }
+    }
+
+    /// Makes each write fail unless the condition holds.
+    pub(crate) fn writing_while(self, write_condition: Option<WriteCondition>) -> Self {
+        Self { write_condition, ..self }
+    }
+
+    fn check_write_condition(&self) -> io::Result<()> {
+        if self.write_condition.as_ref().is_some_and(|may_write| !may_write()) {
+            return Err(io::Error::new(ErrorKind::ConnectionAborted, "the request was abandoned"));
+        }
+        Ok(())
     }
 
     /// Applies the idle timeout to the result of an I/O poll. Progress resets the idle timer, and a pending
@@ -395,6 +410,7 @@ impl AsyncWrite for IdleTimeoutStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_write_condition()?;
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.apply_idle_timeout(context, polled)
     }
@@ -404,6 +420,7 @@ impl AsyncWrite for IdleTimeoutStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_write_condition()?;
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         self.apply_idle_timeout(context, polled)
     }
