@@ -1,4 +1,4 @@
-"""A TaskManager is frozen until the cluster has replaced it. Its tasks must then block no topic, slot or table."""
+"""A TaskManager is frozen until the cluster has replaced it. Its tasks must then block no topic, slot or table, and overwrite no key."""
 
 import itertools
 import json
@@ -8,6 +8,7 @@ import time
 import pytest
 
 from harness.checks import until
+from harness.proxies.kafka_proxy import LateRequest, kafka_proxy
 from harness.servers.kafka import Broker
 from processes import Cluster
 
@@ -180,3 +181,26 @@ def test_thawed_writer_leaves_no_transaction_open(cluster, broker):
 
     numbers = [json.loads(message.value())["n"] for message in broker.read("out")]
     assert numbers == list(range(len(numbers)))
+
+
+@pytest.mark.needs("kafka")
+def test_late_request_of_a_replaced_writer_overwrites_no_key(cluster, broker, cleanup):
+    late = LateRequest()
+    address = cleanup.enter_context(kafka_proxy(broker.port, late))
+    cleanup.callback(late.is_released.set)
+    job = cluster.submit(f"""{CHECKPOINTS}
+        CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '10',
+          'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '60');
+        CREATE TEMPORARY TABLE counted (id BIGINT, n BIGINT, PRIMARY KEY (id) NOT ENFORCED) WITH ('connector' = 'upsert-kafka',
+          'topic' = 'out', 'key.format' = 'json', 'value.format' = 'json', 'properties.bootstrap.servers' = '{address}');
+        INSERT INTO counted SELECT n / 1000, COUNT(*) FROM numbers GROUP BY n / 1000""")
+    until("a record is written", lambda: stable_offset(broker))
+    late.is_armed.set()
+    assert late.is_held.wait(30)
+
+    cluster.freeze("tm0")
+    cluster.start("tm1")
+    until("the successor finishes", lambda: (cluster.job(job) or {}).get("state") == "FINISHED")
+    late.is_released.set()
+    assert late.has_arrived.wait(30)
+    assert json.loads(broker.read("out")[-1].value()) == {"id": 0, "n": 60}

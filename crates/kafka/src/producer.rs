@@ -65,6 +65,8 @@ pub struct Producer {
     partitions: Vec<Partition>,
     /// The producer id, once it is assigned.
     producer: Option<ProducerId>,
+    /// The id that the caller has [chosen](Producer::use_id) in place of one from a broker.
+    chosen_id: Option<ProducerId>,
     /// When the producer id was last used.
     id_last_used: Instant,
     transactional_id: Option<String>,
@@ -139,6 +141,7 @@ impl Producer {
             topic: topic.to_owned(),
             partitions: Vec::new(),
             producer: None,
+            chosen_id: None,
             id_last_used: now,
             transactional_id: None,
             in_transaction: BTreeSet::new(),
@@ -302,7 +305,8 @@ impl Producer {
     pub fn identify(&mut self) -> Result<ProducerId, Error> {
         let was_idle = self.id_last_used.elapsed() > PRODUCER_ID_IDLE_TIMEOUT;
         self.id_last_used = Instant::now();
-        if was_idle && self.is_settled() && self.in_transaction.is_empty() {
+        // The sequence numbers of a chosen id must not start again, or brokers would take batches for duplicates.
+        if was_idle && self.chosen_id.is_none() && self.is_settled() && self.in_transaction.is_empty() {
             self.reset_producer_id();
         }
         if let Some(producer) = self.producer {
@@ -317,8 +321,8 @@ impl Producer {
                 self.await_lease()?;
                 producer
             }
-            None if self.is_idempotent() => self.client.producer_id(None)?,
-            None => ProducerId::NONE,
+            None if !self.is_idempotent() => ProducerId::NONE,
+            None => self.chosen_id.map_or_else(|| self.client.producer_id(None), Ok)?,
         };
         Ok(*self.producer.insert(producer))
     }

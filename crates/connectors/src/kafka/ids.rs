@@ -1,12 +1,28 @@
-//! Generates and parses transactional ids.
+//! Generates and parses transactional ids, and derives producer ids.
 //!
-//! An id has the form `PREFIX-CHAIN-UID-aATTEMPT-SUBTASK-PROCESS-TOKEN-COUNT-NUMBER`. The part before the
+//! A transactional id has the form `PREFIX-CHAIN-UID-aATTEMPT-SUBTASK-PROCESS-TOKEN-COUNT-NUMBER`. The part before the
 //! number is unique to its writer. Up to 0.4.0, an id had a time in place of the fencing token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use streamkeeper_dataflow::base::fencing::FencingToken;
+use streamkeeper_kafka::records::ProducerId;
 use xxhash_rust::xxh3::xxh3_64;
+
+/// Brokers count their producer ids up from 0, and never reach this one.
+const FIRST_DERIVED_PRODUCER_ID: i64 = 1 << 62;
+
+/// Brokers reserve the highest epoch.
+const EPOCH_COUNT: u32 = i16::MAX as u32;
+
+/// The producer id of a subtask that writes without transactions. All attempts of a job have the same id, with growing
+/// epochs. When those are used up, the id changes.
+pub(super) fn producer_id(uid: &str, subtask: usize, attempt: u32, token: &FencingToken) -> ProducerId {
+    let epoch = attempt % EPOCH_COUNT;
+    let first_number = token.number.wrapping_sub(u64::from(epoch));
+    let hash = xxh3_64(format!("{}-{first_number}-{subtask}-{uid}", token.writer).as_bytes());
+    ProducerId { id: FIRST_DERIVED_PRODUCER_ID + (hash >> 3).cast_signed(), epoch: epoch as i16 }
+}
 
 /// The id prefix of a sink in one run of a job and its restores. The attempt number follows it.
 pub(super) fn run_prefix(prefix: &str, chain_id: &str, uid: &str) -> String {
@@ -108,7 +124,27 @@ fn pid_scope() -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::base::fencing::Writer;
+
     use super::*;
+
+    #[test]
+    fn attempts_of_a_subtask_share_a_producer_id_and_never_an_epoch() {
+        let first_run = Writer { id: "a".repeat(32), first_number: 5_000_000 };
+        let rerun = first_run.clone().succeeding(&first_run);
+        let id =
+            |run: &Writer, uid, subtask, attempt| producer_id(uid, subtask, attempt, &run.token(attempt, 0));
+
+        let first = id(&first_run, "sink", 0, 0);
+        assert_eq!(id(&first_run, "sink", 0, 7), ProducerId { epoch: 7, ..first });
+        let others = [
+            id(&first_run, "sink", 1, 0),
+            id(&first_run, "other", 0, 0),
+            id(&first_run, "sink", 0, EPOCH_COUNT),
+            id(&rerun, "sink", 0, 0),
+        ];
+        assert!(others.iter().all(|other| other.id != first.id && other.epoch == 0), "{others:?}");
+    }
 
     #[test]
     fn writer_is_dead_only_if_its_local_process_has_exited() {

@@ -36,7 +36,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     source: Some(SourceConnector::new(Fencing::Unneeded, table_source)),
     sink: Some(SinkConnector {
         accepts: takes_changes_by_format,
-        ..SinkConnector::new(Fencing::Lease, table_sink)
+        ..SinkConnector::new(Fencing::Epochs, table_sink)
     }),
     metadata: Some(metadata::CONNECTOR_KEYS),
     gives_changes: changes_by_format,
@@ -93,7 +93,7 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector {
         accepts: |_| ChangelogSupport::Upsert,
         keys: |table| Some(table.primary_key.clone()),
-        ..SinkConnector::new(Fencing::Lease, upsert_sink)
+        ..SinkConnector::new(Fencing::Epochs, upsert_sink)
     }),
     metadata: Some(metadata::CONNECTOR_KEYS),
     gives_changes: |_| true,

@@ -123,6 +123,14 @@ impl Sink<RecordBatch> for KafkaSink {
         if self.needs_lease() {
             let lease = context.lease.clone();
             producer.require_lease(move || lease.is_held());
+            if self.transactional_id_prefix.is_none() && !context.lease.is_permanent() {
+                producer.use_id(ids::producer_id(
+                    &context.uid,
+                    context.subtask,
+                    context.attempt,
+                    &context.token,
+                ));
+            }
         }
         let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
             abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);

@@ -101,6 +101,7 @@ fn the_guarantees_list_the_fence_of_each_connector() {
     let fences = [
         (Fencing::Commit, "rows are visible only after their checkpoint", "yes"),
         (Fencing::Sessions, "the new task ends the old task's sessions", "yes"),
+        (Fencing::Epochs, "the brokers reject the old task's epoch", "yes"),
         (Fencing::Lease, "the old task starts no write without its lease", "no"),
     ];
 

@@ -20,6 +20,9 @@ pub enum Fencing {
     /// A task acts only after its session has become visible to its successors, and it has then seen its lease held.
     /// A successor ends those sessions before it acts. This is exact.
     Sessions,
+    /// The external system rejects an attempt's writes once a later attempt has written. The task also starts a write
+    /// only while it holds its lease.
+    Epochs,
     /// The task starts a write only while it holds its lease. A write that was started can still arrive after the
     /// successor's writes.
     Lease,
@@ -28,7 +31,7 @@ pub enum Fencing {
 impl Fencing {
     /// Whether the runtime calls a sink's writer only while the lease is held.
     pub(crate) fn writes_need_lease(self) -> bool {
-        matches!(self, Self::Sessions | Self::Lease)
+        matches!(self, Self::Sessions | Self::Epochs | Self::Lease)
     }
 }
 

@@ -115,6 +115,15 @@ impl Lease {
         Self::new(LeaseState::Derived { parent: self.clone(), is_paused: false })
     }
 
+    /// Whether nothing can replace the holder of this lease.
+    pub fn is_permanent(&self) -> bool {
+        match &*self.0.lock() {
+            LeaseState::Permanent => true,
+            LeaseState::Derived { parent, .. } => parent.is_permanent(),
+            LeaseState::Until(_) | LeaseState::Ended => false,
+        }
+    }
+
     /// Whether the lease is held now.
     pub fn is_held(&self) -> bool {
         match &*self.0.lock() {

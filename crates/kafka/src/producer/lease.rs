@@ -3,7 +3,11 @@
 //! A transactional producer checks its lease after it has registered a transactional id. So its successor finds every
 //! id under which it can still write, and fences them at the broker.
 //!
-//! A broker fences no other producer. Such a producer checks its lease before each request. A request that is stuck in
+//! An idempotent producer can share its id with its predecessors, with a higher epoch. Once it has written to a
+//! partition, the broker rejects their batches there. A batch that arrives earlier does no harm, because it precedes all
+//! of the successor's records.
+//!
+//! Not every producer has such a successor, so it also checks its lease before each request. A request that is stuck in
 //! a socket during a network partition would still arrive afterwards, so a thread resets the connections when the lease
 //! ends.
 
@@ -18,6 +22,7 @@ use rustix::net::sockopt::set_socket_linger;
 
 use super::Producer;
 use crate::Error;
+use crate::records::ProducerId;
 
 /// How often a waiting producer checks its lease.
 const WAIT_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,6 +43,13 @@ impl Producer {
     /// request. The wait ends with an error if the call is cancelled.
     pub fn require_lease(&mut self, is_held: impl Fn() -> bool + Send + Sync + 'static) {
         self.lease = Some(ProducerLease { is_held: Arc::new(is_held), sockets: None });
+    }
+
+    /// Makes an idempotent producer without transactions write under this id and epoch. No other producer may ever use
+    /// the same pair, because a broker could take its first batches for duplicates.
+    pub fn use_id(&mut self, id: ProducerId) {
+        debug_assert!(self.producer.is_none() && self.transactional_id.is_none());
+        self.chosen_id = Some(id);
     }
 
     pub(super) fn await_lease(&self) -> Result<(), Error> {
