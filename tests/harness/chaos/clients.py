@@ -161,7 +161,9 @@ class Clients:
         """Follows the manual's rules for a resumable subscription. Like a load balancer, it moves to the next host after an error or a silence."""
         replica: Counter[Account] = Counter()
         position = None
-        for host, _ in zip(itertools.cycle(self.addresses), self.ticks(REQUEST_INTERVAL_S), strict=False):
+        hosts = itertools.cycle(self.addresses)
+        host = next(hosts)
+        while not self.stop_all.is_set():
             try:
                 for changes, reached in self.fetch_changes(host, position):
                     if position is None:
@@ -176,8 +178,12 @@ class Clients:
                     self.report_state("subscription", f"on {host}")
             except psycopg.Error as error:
                 self.report_state("subscription", f"on {host}: {describe(error)}")
-                if error.sqlstate == CANNOT_RESUME:
+                # The host works, and tells the client to start again with all rows.
+                if error.sqlstate == CANNOT_RESUME and position is not None:
                     position = None
+                    continue
+            host = next(hosts)
+            self.stop_all.wait(REQUEST_INTERVAL_S)
 
     def fetch_changes(self, host: str, position: str | None) -> Iterator[tuple[tuple[tuple[int, Account], ...], str]]:
         """Yields the changes up to each position, and that position."""
