@@ -1,6 +1,7 @@
 """Materialized tables over CDC sources: they show whole transactions, share a source, and drop their replication slots."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -132,3 +133,42 @@ def test_mariadb(connection, directory, cleanup, parameters):
     database.ask(f"{TABLE}; {ROWS}")
     connection.execute(database.log("accounts", COLUMNS, {"scan.incremental.snapshot.chunk.size": "100"}, "my"))
     check_transactions(connection, "my", database.ask, parameters(transfers=(4, 100)).transfers)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_takeover_moves_no_reader_back(connection, postgres, cleanup, is_shared):
+    connection.execute(f"SET 'materialized-table.shared-reader.enabled' = '{str(is_shared).lower()}'")
+    cleanup.callback(connection.execute, "RESET 'materialized-table.shared-reader.enabled'")
+    name = f"clock_{str(is_shared).lower()}"
+    postgres.ask(f"{TABLE.replace('accounts', name)}; ALTER TABLE {name} REPLICA IDENTITY FULL; INSERT INTO {name} VALUES (1, 0)")
+    connection.execute(f"""CREATE TABLE {name} ({COLUMNS}) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '{postgres.port}',
+        'username' = 'postgres', 'password' = 'secret', 'database-name' = 'postgres', 'schema-name' = 'public', 'table-name' = '{name}',
+        'slot.name' = '{name}')""")
+    reader = cleanup.enter_context(type(connection).connect(connection.info.dsn, password=connection.info.password, autocommit=True))
+    seen = []
+
+    def deploy(revision):
+        # Each second job takes checkpoints far less often than the one that it replaces.
+        freshness = "FRESHNESS = INTERVAL '2' SECOND" if revision % 2 else FRESHNESS
+        statement = f"CREATE OR ALTER MATERIALIZED TABLE ticks {freshness} AS SELECT MAX(cents) AS tick, {revision} AS revision FROM {name}"
+        until(statement, lambda: "MATERIALIZED TABLE" in outcome(connection, statement))
+
+    def read_until(revision):
+        """Changes the source and reads the table without a pause, until ten reads have shown the revision."""
+        deadline = time.monotonic() + 60
+        while [read_revision for _, read_revision in seen].count(revision) < 10:
+            assert time.monotonic() < deadline, f"revision {revision} does not take over"
+            postgres.ask(f"UPDATE {name} SET cents = cents + 1")
+            seen.extend(row for row in reader.execute("TABLE ticks").fetchall() if row[0] is not None)
+
+    cleanup.callback(until, "DROP", lambda: outcome(connection, "DROP MATERIALIZED TABLE ticks") == "DROP MATERIALIZED TABLE")
+    deploy(0)
+    with ThreadPoolExecutor(1) as pool:
+        for revision in range(1, 6):
+            # The statement waits for the takeover.
+            deployed = pool.submit(deploy, revision)
+            read_until(revision)
+            deployed.result()
+    ticks = [tick for tick, _ in seen]
+    assert ticks == sorted(ticks)

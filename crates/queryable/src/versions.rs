@@ -37,7 +37,7 @@ pub struct ShardDetails {
     /// The checkpoint chain of the shard's job.
     #[serde(rename = "lineage")]
     pub chain_id: String,
-    /// Whether the job's sources in this process had no backlog at the visible version or at an earlier one.
+    /// Whether the job's sources in this process had no backlog at the visible version.
     pub is_caught_up: bool,
     /// The versions that the shard can serve, newest first.
     pub versions: Vec<Provenance>,

@@ -16,6 +16,7 @@ use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore};
 use streamkeeper_dataflow::api::results;
+use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_dataflow::checkpoint::disposal::dispose;
 use streamkeeper_dataflow::job::trigger::Trigger;
@@ -40,6 +41,11 @@ use crate::process_planner::ProcessPlanner;
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::tables::directory::TableDirectory;
+
+const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A job master responds at once, unless it waits for the checkpoint storage.
+const HOLD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
 /// the change in ZooKeeper.
@@ -296,6 +302,43 @@ impl JobManagerHandle {
             self.check_not_plain_table_job(*job)?;
         }
         self.query_main_thread(|reply| Event::StartOperation(id.to_owned(), asked, reply))
+    }
+
+    /// Takes a checkpoint of a job, and waits for its id while `should_wait` returns true.
+    ///
+    /// # Errors
+    /// [`Error::InvalidJob`] if the job does not run, the checkpoint fails, or the wait ends.
+    pub(super) fn checkpoint_while(
+        &self,
+        job: JobId,
+        mut should_wait: impl FnMut() -> Result<bool>,
+    ) -> Result<CheckpointId> {
+        let failed = |reason: &str| Error::invalid_job(job.to_string(), reason);
+        let id = JobId::random().to_string();
+        if !self.begin(&id, OperationKind::Trigger(job, Trigger::Checkpoint))? {
+            return Err(failed("the job is not running"));
+        }
+
+        while should_wait()? {
+            let operation = self.operation(&id)?.ok_or_else(|| failed("the leader has changed"))?;
+            if let Some(outcome) = operation.outcome {
+                return outcome.map_err(|reason| failed(&reason));
+            }
+            std::thread::sleep(OPERATION_POLL_INTERVAL);
+        }
+        Err(failed("it did not complete in time"))
+    }
+
+    /// Postpones a job's scheduled checkpoints for `duration` from now. Returns the id of its next checkpoint, unless it
+    /// has no master that responds.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub(super) fn hold_checkpoints(&self, job: JobId, duration: Duration) -> Result<Option<CheckpointId>> {
+        let (reply, response) = mpsc::channel();
+        let request = Event::HoldCheckpoints(job, duration, reply);
+        self.events.send(request).map_err(|_| Error::Stopped("the JobManager"))?;
+        Ok(response.recv_timeout(HOLD_RESPONSE_TIMEOUT).ok())
     }
 
     /// Deletes a savepoint, and records the outcome as operation `id`.

@@ -85,6 +85,14 @@ impl<'a> Group<'a> {
         self.members.values().all(|member| member.filled_ms.is_some())
     }
 
+    /// The members' tables, each after its inputs.
+    pub(crate) fn tables_in_order(&self) -> Vec<TableName> {
+        let members = self.members.iter().map(|(name, member)| ((*name).clone(), member.inputs.clone()));
+        let mut tables = self.graph.rebuild_order(&members.collect());
+        tables.retain(|table| self.members.contains_key(table));
+        tables
+    }
+
     /// Since when `member` can read its inputs. `None` while one of them is being filled.
     pub(crate) fn inputs_filled_ms(&self, member: &Replacement) -> Option<i64> {
         let mut inputs = self.members.values().filter(|input| member.input_jobs.contains(&input.job));

@@ -26,7 +26,8 @@
 //!   the final checkpoint.
 //! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
 //!   triggers a checkpoint of its own.
-//! - While the job is idle, no periodic checkpoint is triggered.
+//! - While the job is idle, no periodic checkpoint is triggered. During a [hold](CheckpointCoordinator::hold_until),
+//!   only requests are.
 //! - While tasks replay in-flight rows (see `graph::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
 //!   apart. Savepoints and new configurations wait.
 //! - A due checkpoint waits for its [preparation](super::preparation), for a bounded time.
@@ -166,6 +167,8 @@ pub struct CheckpointCoordinator {
     changed: bool,
     /// A configuration change triggers no checkpoint before this time.
     change_not_before: Timestamp,
+    /// Only requested checkpoints are triggered before this time.
+    held_until: Timestamp,
     requests: RequestQueue,
     replay: Option<Replay>,
     pub(crate) preparation: Preparation,
@@ -201,6 +204,7 @@ impl CheckpointCoordinator {
             snapshot,
             changed: false,
             change_not_before: now_ms,
+            held_until: Timestamp::MIN,
             requests: RequestQueue::default(),
             replay: None,
             preparation: Preparation::default(),
@@ -266,6 +270,13 @@ impl CheckpointCoordinator {
         }
     }
 
+    /// Postpones the scheduled checkpoints until this time, which replaces that of an earlier hold. Returns the id of the
+    /// next checkpoint.
+    pub(crate) fn hold_until(&mut self, time: Timestamp) -> CheckpointId {
+        self.held_until = time;
+        self.next_id
+    }
+
     /// Switches to the replay checkpoint schedule, because tasks may be replaying in-flight rows.
     pub(crate) fn start_replay(&mut self, config: Option<Arc<ConfigSnapshot>>, now_ms: Timestamp) {
         self.replay = Some(Replay { next_trigger: now_ms + REPLAY_INTERVAL_MS, config });
@@ -282,11 +293,12 @@ impl CheckpointCoordinator {
 
     fn next_periodic_trigger_at(&self) -> Option<Timestamp> {
         let due = if self.is_idle { None } else { self.next_trigger };
-        due.into_iter().chain(self.replay.as_ref().map(|replay| replay.next_trigger)).min()
+        let due = due.into_iter().chain(self.replay.as_ref().map(|replay| replay.next_trigger)).min()?;
+        Some(due.max(self.held_until))
     }
 
     fn next_config_trigger_at(&self) -> Option<Timestamp> {
-        (self.changed && self.replay.is_none()).then_some(self.change_not_before)
+        (self.changed && self.replay.is_none()).then_some(self.change_not_before.max(self.held_until))
     }
 
     fn next_scheduled_trigger_at(&self) -> Option<Timestamp> {

@@ -29,7 +29,7 @@ impl ExecutorLoop {
         let is_unchanged =
             self.tasks.values().all(|task| task.unchanged_since.is_some_and(|since| since <= checkpoint));
         let progress = &mut self.activity.progress;
-        progress.caught_up_at = progress.caught_up_at.or(is_caught_up.then_some(checkpoint));
+        progress.caught_up_at = is_caught_up.then_some(progress.caught_up_at.unwrap_or(checkpoint));
         progress.is_suspended = self.setup.graph.is_suspended;
         let has_merged_files = std::mem::take(&mut self.activity.has_merged_files);
         self.set_idle((is_caught_up && is_unchanged && !has_merged_files).then_some(checkpoint));

@@ -10,7 +10,7 @@ use crate::base::ids::CheckpointId;
 /// The state of a job's tasks in one process, as its executor reports it to the job's shards.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct JobProgress {
-    /// The first completed checkpoint at which no source had a backlog.
+    /// The completed checkpoint since which no source has had a backlog.
     pub caught_up_at: Option<CheckpointId>,
     /// Whether no task has changed since the latest completed checkpoint.
     pub is_idle: bool,

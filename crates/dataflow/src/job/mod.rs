@@ -242,6 +242,12 @@ impl JobHandle {
         self.send(MasterEvent::AlignedCheckpoint(reply));
     }
 
+    /// Postpones the job's scheduled checkpoints for `duration` from now. A later call replaces the hold. `reply` gets the
+    /// id of the next checkpoint.
+    pub fn hold_checkpoints(&self, duration: Duration, reply: mpsc::Sender<CheckpointId>) {
+        self.send(MasterEvent::Hold(duration, reply));
+    }
+
     fn send(&self, event: MasterEvent) {
         // The send fails only if the job has ended.
         let _ = self.events.send(event);

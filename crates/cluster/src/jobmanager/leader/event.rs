@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use streamkeeper_coordination::drains::Drains;
 use streamkeeper_coordination::election::{ElectionEvent, LeaderDocument};
 use streamkeeper_coordination::jobs::JobsView;
 use streamkeeper_coordination::membership::TaskManagers;
-use streamkeeper_dataflow::base::ids::WorkerId;
+use streamkeeper_dataflow::base::ids::{CheckpointId, WorkerId};
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
@@ -58,6 +59,8 @@ pub(crate) enum Event {
     StartOperation(String, OperationKind, Sender<bool>),
     /// A request for the status of an asynchronous operation.
     Operation(String, Sender<Option<Operation>>),
+    /// A request to postpone a job's checkpoints. Without a master, the response channel is closed.
+    HoldCheckpoints(JobId, Duration, Sender<CheckpointId>),
     /// A request for the current leader, and whether it is this JobManager.
     Leadership(Sender<(bool, Option<LeaderDocument>)>),
     /// A request for the cluster view.

@@ -148,6 +148,7 @@ impl MainThread {
         let is_query = matches!(
             event,
             Event::Operation(..)
+                | Event::HoldCheckpoints(..)
                 | Event::Leadership(_)
                 | Event::View(_)
                 | Event::JobDocuments(_)
@@ -206,6 +207,11 @@ impl MainThread {
             Event::Operation(id, reply) => {
                 let operation = self.leader.as_ref().and_then(|leader| leader.dispatcher().operation(&id));
                 drop(reply.send(operation.cloned()));
+            }
+            Event::HoldCheckpoints(job, duration, reply) => {
+                if let Some(master) = self.leader.as_ref().and_then(|leader| leader.master(job)) {
+                    master.hold_checkpoints(duration, reply);
+                }
             }
             Event::Leadership(reply) => {
                 drop(reply.send((self.leader.is_some(), self.leader_document.clone())));

@@ -71,6 +71,11 @@ impl Leader {
         &self.dispatcher
     }
 
+    /// A job's master, if it runs.
+    pub(crate) fn master(&self, job: JobId) -> Option<&JobHandle> {
+        self.masters.get(job)
+    }
+
     /// When the dispatcher's next timer is due, in monotonic milliseconds.
     pub(crate) fn next_tick(&self) -> Option<u64> {
         self.dispatcher.next_tick()

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::{JobSpec, JobState, JobStore};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::monitoring::table_status::TableStatus;
 use streamkeeper_zookeeper::block_on;
 
@@ -14,13 +13,10 @@ use super::status::{is_restarting, source_tables};
 use crate::jobmanager::documents::desired::{UpgradeStatus, last_upgrade};
 use crate::jobmanager::documents::successors::direct_successor;
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::jobmanager::leader::dispatcher::operations::OperationKind;
 use crate::jobmanager::submission::submit::Sinks;
 use crate::jobmanager::view::JobView;
 use crate::pipeline::RevisionCause;
 use crate::sealed::open_job;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of a pipeline job.
 pub struct PipelineReport {
@@ -104,22 +100,9 @@ impl JobManagerHandle {
     /// # Errors
     /// If the checkpoint fails, or takes longer than `timeout`.
     pub fn take_checkpoint(&self, job: JobId, timeout: Duration) -> Result<bool> {
-        let failed = |reason: &str| Error::invalid_job(job.to_string(), reason);
-        let id = JobId::random().to_string();
-        if !self.begin(&id, OperationKind::Trigger(job, Trigger::Checkpoint))? {
-            return Err(failed("the job is not running"));
-        }
-
         let started_at = Instant::now();
-        while started_at.elapsed() < timeout {
-            if let Some(outcome) = self.operation(&id)?.and_then(|operation| operation.outcome) {
-                let checkpoint = outcome.map_err(|reason| failed(&reason))?;
-                let view = self.job(job)?;
-                return Ok(view
-                    .is_some_and(|view| view.history.unaligned.persisted_bytes(checkpoint, |_| true) == 0));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Err(failed("it did not complete in time"))
+        let checkpoint = self.checkpoint_while(job, || Ok(started_at.elapsed() < timeout))?;
+        let view = self.job(job)?;
+        Ok(view.is_some_and(|view| view.history.unaligned.persisted_bytes(checkpoint, |_| true) == 0))
     }
 }

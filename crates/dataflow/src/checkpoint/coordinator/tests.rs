@@ -279,3 +279,19 @@ fn request_is_triggered_although_a_backlog_is_never_withdrawn() {
         assert_eq!(c.step(Event::Tick, triggered_at), [Effect::Trigger(barrier(1, BarrierKind::Rescale))]);
     }
 }
+
+#[test]
+fn hold_postpones_periodic_checkpoints_until_it_expires_or_is_released() {
+    let mut c = coordinator(0);
+    c.step(Event::Tick, 100);
+    assert_eq!(c.hold_until(1_000), 2);
+    c.step(Event::Acknowledged(1, (0, 0)), 101);
+    c.step(Event::Acknowledged(1, (1, 0)), 101);
+    c.step(Event::Written(1), 102);
+
+    assert_eq!(c.next_tick(), Some(1_000));
+    assert_eq!(c.step(Event::Tick, 500), []);
+
+    c.hold_until(500);
+    assert_eq!(c.step(Event::Tick, 500), [Effect::Trigger(barrier(2, BarrierKind::Checkpoint))]);
+}

@@ -88,6 +88,8 @@ pub(super) enum MasterEvent {
     Trigger(Trigger, Reply),
     /// The user wants a checkpoint without in-flight rows.
     AlignedCheckpoint(Reply),
+    /// See [`JobHandle::hold_checkpoints`](crate::job::JobHandle::hold_checkpoints).
+    Hold(Duration, mpsc::Sender<CheckpointId>),
     /// The user wants the job to stop.
     Cancel,
     /// This master has lost leadership.
@@ -437,6 +439,7 @@ impl Master {
             }
             MasterEvent::Trigger(trigger, reply) => self.on_trigger(trigger, reply),
             MasterEvent::AlignedCheckpoint(reply) => self.on_aligned_checkpoint(reply),
+            MasterEvent::Hold(duration, reply) => self.on_hold(duration, &reply),
             MasterEvent::Cancel => Some(StopReason::Canceled),
             MasterEvent::Abandon => Some(StopReason::Abandoned),
         }

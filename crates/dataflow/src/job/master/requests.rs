@@ -4,6 +4,8 @@
 //! committed.
 
 use std::collections::BTreeMap;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use super::{Master, StopReason};
 use crate::base::error::{Error, TriggerError};
@@ -33,6 +35,18 @@ impl Master {
             && self.graph.pacing().is_some_and(|plan| plan.is_enabled(true) && plan.allows_overtaking());
         let kind = if may_overtake { BarrierKind::Reconfigure } else { BarrierKind::Checkpoint };
         self.request(kind, Trigger::Checkpoint, reply)
+    }
+
+    pub(super) fn on_hold(
+        &mut self,
+        duration: Duration,
+        reply: &mpsc::Sender<CheckpointId>,
+    ) -> Option<StopReason> {
+        let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        let next = self.coordinator.hold_until(self.clock.steady_ms().saturating_add(duration_ms));
+        // A failed send only means that the caller has stopped waiting.
+        let _ = reply.send(next);
+        self.step_coordinator(Event::Tick)
     }
 
     fn request(&mut self, kind: BarrierKind, trigger: Trigger, reply: Reply) -> Option<StopReason> {

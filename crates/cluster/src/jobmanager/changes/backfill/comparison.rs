@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_queryable::sink_audit::{KeyChange, SinkAudit, StoredRows, find_audit};
 use streamkeeper_queryable::{ShardError, TableLocation};
@@ -17,15 +16,12 @@ use super::key_sample::KeySample;
 use super::proof::GatedSink;
 use super::running_comparisons::{ComparisonState, SharedComparison};
 use crate::jobmanager::handle::JobManagerHandle;
-use crate::jobmanager::leader::dispatcher::operations::OperationKind;
 
 /// The delay before a comparison is repeated after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// How long a comparison waits for a current checkpoint of the job.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The search for rejected rows stops this far beyond the number that needs a confirmation. Each takes several
 /// requests.
@@ -117,17 +113,11 @@ impl Comparer {
 
     /// Takes a checkpoint of the job. If that is impossible, the counts of its last one apply, which are no higher.
     fn checkpoint_job(&self) -> Result<()> {
-        let id = JobId::random().to_string();
-        if !self.handle.begin(&id, OperationKind::Trigger(self.job, Trigger::Checkpoint))? {
-            return Ok(());
-        }
         let started_at = Instant::now();
-        while started_at.elapsed() < CHECKPOINT_TIMEOUT
-            && self.handle.operation(&id)?.is_some_and(|operation| operation.outcome.is_none())
-        {
-            std::thread::sleep(POLL_INTERVAL);
+        match self.handle.checkpoint_while(self.job, || Ok(started_at.elapsed() < CHECKPOINT_TIMEOUT)) {
+            Ok(_) | Err(Error::InvalidJob { .. }) => Ok(()),
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     fn compare(&self, sink: &GatedSink, allowed_letters: u64) -> OperatorResult<Comparison> {

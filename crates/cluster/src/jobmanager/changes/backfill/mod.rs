@@ -13,11 +13,13 @@
 //! - `comparison`: reads the result and the sinks for the gate; `key_sample`: bounds the memory for that
 //! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
 //! - `submissions`: applies the decision to a submitted job, and backfills the sinks of a restored one
-//! - `tables`: the takeover of a materialized table; `progress`: follows the backfill of a shared reader
+//! - `tables`: the takeover of a materialized table; `handover`: brings its shadow job level with the old job
+//! - `progress`: follows the backfill of a shared reader
 
 mod analysis;
 mod comparison;
 pub(crate) mod gate;
+mod handover;
 mod inheritance;
 mod key_sample;
 pub(crate) mod observation;

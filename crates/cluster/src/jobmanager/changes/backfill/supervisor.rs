@@ -186,7 +186,7 @@ impl JobManagerHandle {
             Step::RequestTakeover => {
                 if record.table.is_some() {
                     // Record the success at once, because the next statement may already be replacing the job.
-                    return Ok(self.promote_shadow(record.shadow)?.then_some(Phase::Finishing));
+                    return Ok(self.promote_shadow(record, &observed.shadow)?.then_some(Phase::Finishing));
                 }
 
                 let mut request = record.request.clone();

@@ -14,8 +14,9 @@ use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{Job, JobSpec};
 use streamkeeper_dataflow::base::job_id::JobId;
-use streamkeeper_queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
+use streamkeeper_queryable::TableName;
 
+use super::handover::Handover;
 use super::phases::{Shadow, Target};
 use super::promotion::{
     abandonment_changes, filled_change, group_entries, observe_orphan, observe_promotion, promotion_changes,
@@ -71,7 +72,7 @@ impl JobManagerHandle {
 
         // Until its inputs are filled, a dependent waits for their backfills.
         let readable_ms = group.as_ref().and_then(|group| group.inputs_filled_ms(group.members[table]));
-        let is_filled = |running: &Job| Ok(readable_ms.is_some() && self.is_filled(&id, running));
+        let is_filled = |running: &Job| Ok(readable_ms.is_some() && self.is_filled(&id, running, 0));
         let (job, mut shadow, target) = observe_promotion(record, &details, shadow, is_filled)?;
         if shadow == Shadow::Filling
             && let Some((group, readable_ms)) = group.zip(readable_ms)
@@ -128,14 +129,30 @@ impl JobManagerHandle {
 
     /// Makes the jobs of the shadow job's group their tables' jobs, together with their definitions. Returns `false`
     /// if it was superseded, or must wait.
-    pub(super) fn promote_shadow(&self, shadow: JobId) -> Result<bool> {
+    pub(super) fn promote_shadow(&self, record: &BackfillRecord, observed: &Shadow) -> Result<bool> {
+        // The user has accepted that the table goes back.
+        if record.gate.is_confirmed && matches!(observed, Shadow::Stalled(_)) {
+            return self.promote_group(record.shadow, |_| Ok(true));
+        }
+
+        let graph = TableGraph::of(&*self.catalog()?);
+        let Some(group) = graph.group_of(&record.shadow.to_string()) else { return Ok(false) };
+        let Some(handover) = Handover::prepare(self, &group)? else { return Ok(false) };
+        self.promote_group(record.shadow, |current| Ok(current.members == group.members && handover.renew()?))
+    }
+
+    fn promote_group(
+        &self,
+        shadow: JobId,
+        is_ready: impl FnOnce(&Group<'_>) -> Result<bool>,
+    ) -> Result<bool> {
         // A takeover would invalidate the decisions of a running statement.
         let Some(statement_guard) = self.statement_lock.try_write() else { return Ok(false) };
         let catalog = self.catalog()?;
         let graph = TableGraph::of(&catalog);
         let Some(group) = graph.group_of(&shadow.to_string()) else { return Ok(false) };
         // A table may have joined since the group was observed.
-        if !self.may_take_over(&group)? {
+        if !self.may_take_over(&group)? || !is_ready(&group)? {
             return Ok(false);
         }
 
@@ -164,21 +181,6 @@ impl JobManagerHandle {
             }
         }
         Ok(())
-    }
-
-    /// Whether all shards of a job are readable and have caught up with its input.
-    fn is_filled(&self, id: &str, job: &Job) -> bool {
-        let query_shards = || -> std::result::Result<bool, ShardError> {
-            let location = self.directory().locate_job(id, job)?;
-            let mut is_filled = true;
-            for (_, response) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                is_filled &= response.details().is_some_and(|details| details.is_caught_up);
-                response.read(&mut |_| true)?;
-            }
-            Ok(is_filled)
-        };
-        // Treat an error as not caught up: a job that is starting or restarting does not respond.
-        query_shards().unwrap_or(false)
     }
 
     /// Whether the replacement job `id` can start only if it gets the slots of the serving job.
