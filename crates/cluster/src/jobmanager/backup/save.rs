@@ -221,7 +221,7 @@ impl JobManagerHandle {
         Ok(if cancelled.is_empty() { jobs } else { block_on(store.list())? })
     }
 
-    /// The live INSERT jobs and mirrors that run until they are stopped.
+    /// The live INSERT jobs and mirrors, except bounded ones that have nothing to resume from.
     fn live_user_jobs(&self, jobs: &JobsView, warnings: &mut Vec<String>) -> BackupResult<Vec<SourceJob>> {
         let mut saved = Vec::new();
         for (id, documents) in jobs.live() {
@@ -235,12 +235,16 @@ impl JobManagerHandle {
                 continue;
             }
 
+            let job = SourceJob { id, documents: documents.clone(), spec, table: None };
+            let name = &job.spec.name;
+            // A job that cannot be planned now is saved.
+            let is_bounded = || self.planner().plan(&job.spec).is_ok_and(|plan| !plan.graph.is_unbounded());
             if is_cancelled(documents) {
-                warnings.push(format!("job {id} ({}) is being cancelled, so the backup omits it", spec.name));
-            } else if self.planner().plan(&spec).is_ok_and(|plan| !plan.graph.is_unbounded()) {
-                warnings.push(format!("job {id} ({}) is bounded, so the backup omits it", spec.name));
+                warnings.push(format!("job {id} ({name}) is being cancelled, so the backup omits it"));
+            } else if job.state().is_none() && is_bounded() {
+                warnings.push(format!("job {id} ({name}) is bounded and has no checkpoint, so the backup omits it"));
             } else {
-                saved.push(SourceJob { id, documents: documents.clone(), spec, table: None });
+                saved.push(job);
             }
         }
         Ok(saved)
