@@ -296,6 +296,25 @@ def test_ended_jobs_are_restored_as_ended_and_rerun_with_their_state(start, dire
     until("each job has added only the new row", lambda: all(written_lines(f"{directory}/{name}/out") == ["1", "2"] for name in states))
 
 
+@pytest.mark.nightly
+def test_running_bounded_job_resumes_from_the_backup(start, directory):
+    old = start("old")
+    command(old, "run", "--detached", "-e", f"""SET 'pipeline.name' = 'counting'; SET 'execution.checkpointing.interval' = '200 ms';
+        CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10', 'fields.n.kind' = 'sequence',
+          'fields.n.start' = '1', 'fields.n.end' = '100');
+        CREATE TEMPORARY TABLE copies (n INT) WITH ({files(f"{directory}/out")}, 'sink.rolling-policy.rollover-interval' = '100 ms');
+        INSERT INTO copies SELECT * FROM numbers""")
+    until("rows are committed", lambda: written_lines(f"{directory}/out"))
+    assert "1 job" in command(old, "backup", f"{directory}/backup")
+    lose_disk(old)
+
+    new = start("new")
+    assert restore(new, f"{directory}/backup", "--allow-repeated-rows") == {"counting": "resumed"}
+    until("the job finishes", lambda: job_states(new) == {"counting": "FINISHED"})
+    lines = written_lines(f"{directory}/out")
+    assert set(lines) == set(map(str, range(1, 101))) and lines.count("1") == 1
+
+
 def test_znodes_of_tables_are_restored_with_their_acls(start, directory, cleanup):
     kazoo = pytest.importorskip("kazoo.client")
     from kazoo.security import make_digest_acl
