@@ -10,6 +10,9 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::endpoints::{self, SLOW_CONNECT_TIMEOUT};
 
+/// The timeout of a connection attempt whose job is leaving this host.
+const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// A blocking plaintext or TLS connection.
 #[allow(missing_docs)]
 pub enum Stream {
@@ -54,7 +57,9 @@ fn connect_for_job(
     timeout: Duration,
     job: &str,
 ) -> io::Result<TcpStream> {
-    let mut remaining = timeout;
+    // A cancelled task may try several connections to clean up, and its successor waits for its exit.
+    let mut remaining =
+        if endpoints::is_abandoned(job) { timeout.min(ABANDONED_CONNECT_TIMEOUT) } else { timeout };
     loop {
         let error = match TcpStream::connect_timeout(&address, remaining.min(SLOW_CONNECT_TIMEOUT)) {
             Ok(stream) => return Ok(stream),
