@@ -85,9 +85,9 @@ impl StorageProbe {
     }
 }
 
-/// Whether a directory has the expected id. Without one, or after an error that may be transient, it has.
+/// Whether a local directory shows the expected id, if there is one. A mount that returns errors does not.
 fn has_id(directory: &Path, id: Option<&str>) -> bool {
-    id.is_none_or(|id| identity::read(directory).ok().is_none_or(|found| found.as_deref() == Some(id)))
+    id.is_none_or(|id| identity::read(directory).is_ok_and(|found| found.as_deref() == Some(id)))
 }
 
 /// Makes this TaskManager's jobs in the directory of a probe file require the id that came with it.
@@ -95,8 +95,8 @@ pub(crate) fn expect(file: &Path, id: Option<&str>) -> Option<ExpectedIdentity> 
     Some(ExpectedIdentity::new(&absolute(file.parent()?).ok()?, id?))
 }
 
-/// Checks whether this TaskManager sees the probe file. Blocks. Only `NotFound` means that the directory is
-/// not shared. Other errors may be transient, and the blocklist handles them if they fail tasks.
+/// Checks whether this TaskManager sees the probe file. Blocks. In an object store, only `NotFound` means that
+/// the directory is not shared. Other errors may be transient, and the blocklist handles them if they fail tasks.
 pub(crate) fn is_shared(file: &Path, id: Option<&str>) -> bool {
     file.parent().is_some_and(|directory| has_id(directory, id))
         && !disk::about(file).is_err_and(|error| error.kind() == ErrorKind::NotFound)

@@ -242,7 +242,9 @@ impl JobManagerHandle {
             if is_cancelled(documents) {
                 warnings.push(format!("job {id} ({name}) is being cancelled, so the backup omits it"));
             } else if job.state().is_none() && is_bounded() {
-                warnings.push(format!("job {id} ({name}) is bounded and has no checkpoint, so the backup omits it"));
+                warnings.push(format!(
+                    "job {id} ({name}) is bounded and has no checkpoint, so the backup omits it"
+                ));
             } else {
                 saved.push(job);
             }
