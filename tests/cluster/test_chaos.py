@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.chaos.broker import ApacheBroker
 from harness.chaos.gaps import DEFAULT_FILE, longest_gaps, record_gaps
 from harness.chaos.oracles import find_violations
 from harness.chaos.plans import draw_plan
 from harness.chaos.scenario import Scenario
+from harness.chaos.systems import Systems
 from harness.checks import check
+from harness.clusters.three_hosts import BRIDGE_ADDRESS, ApacheHostCluster, HostCluster
 from harness.sampling import parse_seeds
 
 pytestmark = [pytest.mark.nightly, pytest.mark.netns, pytest.mark.needs("nft", "postgres", "kafka")]
@@ -33,11 +36,13 @@ def pytest_generate_tests(metafunc):
 def test_faults_do_no_harm(plan, parameters, directory, cleanup):
     args = parameters(gaps=str(DEFAULT_FILE))
     print(f"{plan}\nrepeat it with: pytest tests/cluster/test_chaos.py --param seeds={plan.seed}", flush=True)
-    scenario = Scenario(plan, args.binary, directory, cleanup)
+    cluster_type = ApacheHostCluster if plan.has_apache_zookeeper else HostCluster
+    scenario = Scenario(plan, args.binary, directory, cleanup, cluster_type,
+                        lambda: Systems(directory, cleanup, BRIDGE_ADDRESS, ApacheBroker(directory, BRIDGE_ADDRESS, cleanup)))
     try:
         scenario.run()
     finally:
-        print("\n".join(f"{time:7.2f} s  {event}" for time, event in sorted(scenario.history.timeline)))
+        print(scenario.history.describe_timeline())
 
     record_gaps(Path(args.gaps), plan.seed, scenario.history)
     for record in longest_gaps(scenario.history):

@@ -157,4 +157,4 @@ def test_plans_are_repeatable_and_cover_each_fault_on_both_zookeepers():
     plans = [draw_plan(seed) for seed in range(2 * len(Fault))]
     assert plans == [draw_plan(plan.seed) for plan in plans]
     assert len({(step.fault, plan.has_apache_zookeeper) for plan in plans for step in plan.steps}) == 2 * len(Fault)
-    assert {step.operation for plan in plans for step in plan.steps} == {None, *Operation}
+    assert {step.operation for plan in plans for step in plan.steps} == {None, Operation.APPLY, Operation.BACKFILL, Operation.BACKUP}

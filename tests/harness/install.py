@@ -8,6 +8,8 @@ import fcntl
 import functools
 import glob
 import os
+import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -385,6 +387,13 @@ def netns() -> None:
     run(*UNSHARE, "true", attempts=1)
 
 
+def simulator() -> None:
+    kernel = tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+    if (platform.system(), platform.machine()) != ("Linux", "x86_64") or kernel < (6, 6):
+        raise Unavailable("it needs Linux 6.6 on x86-64")
+    run(*UNSHARE, "--pid", "--fork", "--mount-proc", "grep", "user_notif", "/proc/sys/kernel/seccomp/actions_avail", attempts=1)
+
+
 COMPONENTS: dict[str, Callable[[], None]] = {
     "airflow": lambda: virtual_environment("airflow", "apache-airflow==3.4.1", *DATABASE_DRIVERS, "asyncpg", "aiomysql"),
     "azurite": azurite,
@@ -441,6 +450,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "rest-clients": lambda: run(REST_SCRIPTS / "setup.sh", "clients", attempts=1),
     "scala": scala,
     "schema-registry": schema_registry,
+    "simulator": simulator,
     "sqllogictest": sqllogictest,
     "starrocks-jar": lambda: released_connector("starrocks", "com.starrocks:flink-connector-starrocks:1.2.10_flink-1.19"),
     "superset": superset,

@@ -8,16 +8,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 
 import psycopg
-from confluent_kafka import Consumer, TopicPartition
 
 from harness.chaos.history import ACCOUNT_COUNT, Account, Delta, History, Outcome, Output, Progress, Read, Transfer, Write
 from harness.chaos.oracles import version_of
-from harness.chaos.sessions import Session, describe
+from harness.chaos.sessions import NO_RESPONSE, Session, describe
 from harness.chaos.systems import Systems
-from harness.checks import check
 
 TRANSFER_INTERVAL_S = 0.25
 # The pause between two requests of a client. Each host has its own clients.
@@ -43,7 +41,6 @@ class Clients:
         # The current rows of each sink, and of the subscriber's replica.
         self.rows: dict[Output, list[tuple]] = {}
 
-        self.pool = ThreadPoolExecutor(max_workers=32)
         self.tasks: list[Future] = []
         self.stop_transfers = threading.Event()
         self.stop_all = threading.Event()
@@ -69,8 +66,18 @@ class Clients:
                 self.spawn(self.repeat, request, host)
 
     def spawn(self, function: Callable[..., object], *arguments: object) -> Future:
-        self.tasks.append(self.pool.submit(function, *arguments))
-        return self.tasks[-1]
+        """Runs a function in a thread. A pool would join its threads in the order of their addresses, which no seed determines."""
+        task: Future = Future()
+
+        def run() -> None:
+            try:
+                task.set_result(function(*arguments))
+            except BaseException as error:  # noqa: BLE001  pytest's failures are no Exception
+                task.set_exception(error)
+
+        self.tasks.append(task)
+        threading.Thread(target=run, daemon=True).start()
+        return task
 
     def raise_errors(self) -> None:
         """Raises the exception of a client that has died. Its silence would otherwise be blamed on the cluster."""
@@ -81,7 +88,8 @@ class Clients:
     def close(self) -> None:
         self.stop_transfers.set()
         self.stop_all.set()
-        self.pool.shutdown()
+        for task in self.tasks:
+            task.exception()
 
     def session(self, host: str, **options: float) -> Session:
         return Session(host, self.addresses[host], **options)
@@ -103,7 +111,6 @@ class Clients:
 
     def transfer_money(self) -> None:
         """Commits each transfer to PostgreSQL, and then sends it to Kafka."""
-        producer = self.systems.kafka.producer(**{"enable.idempotence": True})
         with self.systems.connect() as database:
             while not self.stop_transfers.wait(TRANSFER_INTERVAL_S):
                 number = len(self.history.transfers) + 1
@@ -114,8 +121,8 @@ class Clients:
                         database.execute("UPDATE accounts SET balance = balance + %s, version = %s WHERE id = %s", (change, number, account))
                     database.execute("INSERT INTO transfers VALUES (%s, %s)", (number, amount))
                 self.history.transfers.append(Transfer(number, payer, payee, amount, self.now()))
-                producer.produce("transfers", json.dumps({"number": number, "amount": amount}))
-        check(producer.flush(30) == 0, "Kafka has not accepted all transfers")
+                self.systems.kafka.send("transfers", json.dumps({"number": number, "amount": amount}))
+        self.systems.kafka.flush()
 
     def write_ledger(self, session: Session) -> None:
         id = next(self.write_ids)
@@ -158,7 +165,7 @@ class Clients:
             self.record_transfer_seen(Output.BALANCES, version_of(read.rows))
 
     def subscribe(self) -> None:
-        """Follows the manual's rules for a resumable subscription. Like a load balancer, it moves to the next host after an error or a silence."""
+        """Follows the manual's rules for a resumable subscription. After an error or a silence, it moves to the next host."""
         replica: Counter[Account] = Counter()
         position = None
         hosts = itertools.cycle(self.addresses)
@@ -182,8 +189,10 @@ class Clients:
                 if error.sqlstate == CANNOT_RESUME and position is not None:
                     position = None
                     continue
-            host = next(hosts)
             self.stop_all.wait(REQUEST_INTERVAL_S)
+            # Like a load balancer, it avoids the hosts that fail their health checks.
+            candidates = itertools.islice(hosts, len(self.addresses))
+            host = next((each for each in candidates if self.states.get(f"reads of balances on {each}") != NO_RESPONSE), host)
 
     def fetch_changes(self, host: str, position: str | None) -> Iterator[tuple[tuple[tuple[int, Account], ...], str]]:
         """Yields the changes up to each position, and that position."""
@@ -216,20 +225,18 @@ class Clients:
                 self.record_copies(Output.KEYLESS_JDBC, database.execute("SELECT number, amount FROM copies").fetchall())
 
     def watch_topics(self) -> None:
-        settings = {"bootstrap.servers": self.systems.kafka.address, "group.id": "observer", "enable.auto.commit": False, "isolation.level": "read_committed"}
-        batches: dict[bytes, tuple] = {}
+        batches: dict[bytes | None, tuple] = {}
         copies: list[tuple] = []
-        with contextlib.closing(Consumer(settings)) as consumer:
-            consumer.assign([TopicPartition(topic, 0, 0) for topic in ("batches", "copies")])
-            while not self.stop_all.is_set():
-                for message in consumer.consume(1000, SINK_POLL_INTERVAL_S):
-                    check(message.error() is None, f"cannot read {message.topic()}: {message.error()}")
-                    row = json.loads(message.value() or "null")
-                    if message.topic() == "copies":
-                        copies.append((row["number"], row["amount"]))
-                    elif row is None:
-                        batches.pop(message.key(), None)
-                    else:
-                        batches[message.key()] = (row["batch"], row["newest"], row["total"])
-                self.record_batches(Output.KEYED_KAFKA, list(batches.values()))
-                self.record_copies(Output.KEYLESS_KAFKA, list(copies))
+        for messages in self.systems.kafka.follow(["batches", "copies"], SINK_POLL_INTERVAL_S):
+            for topic, key, value in messages:
+                row = json.loads(value or "null")
+                if topic == "copies":
+                    copies.append((row["number"], row["amount"]))
+                elif row is None:
+                    batches.pop(key, None)
+                else:
+                    batches[key] = (row["batch"], row["newest"], row["total"])
+            self.record_batches(Output.KEYED_KAFKA, list(batches.values()))
+            self.record_copies(Output.KEYLESS_KAFKA, list(copies))
+            if self.stop_all.is_set():
+                return

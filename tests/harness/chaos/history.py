@@ -121,3 +121,6 @@ class History:
     revision: int = 1
     # Human-readable events with their times, which no oracle reads.
     timeline: list[tuple[float, str]] = field(default_factory=list)
+
+    def describe_timeline(self) -> str:
+        return "\n".join(f"{time:7.2f} s  {event}" for time, event in sorted(self.timeline))

@@ -51,6 +51,7 @@ class Operation(StrEnum):
     APPLY = "apply"
     BACKFILL = "backfill"
     BACKUP = "backup"
+    RESCALE = "rescale"
 
 
 # Pauses and partitions leave a replaced host running, so they are drawn more often.
@@ -118,7 +119,7 @@ def draw_step(fault: Fault, rng: random.Random) -> Step:
         direction=rng.choice(DIRECTIONS.get(fault, [Direction.BOTH])),
         duration_s=round(rng.uniform(*(TOTAL_DURATION_RANGE_S if fault.is_total else DURATION_RANGE_S)), 1),
         is_held=not fault.is_total and rng.random() < 0.75,
-        operation=rng.choice([None, None, None, *Operation]),
+        operation=rng.choice([None, None, None, Operation.APPLY, Operation.BACKFILL, Operation.BACKUP]),
         delay_s=round(rng.uniform(0.1, 2), 1),
     )
 

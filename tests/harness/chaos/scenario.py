@@ -23,7 +23,7 @@ from harness.chaos.sessions import SQL_PORT, USER, Session
 from harness.chaos.systems import Systems
 from harness.checks import check, is_listening, until
 from harness.clusters.secured_cluster import PASSWORD, cheap_password_hash
-from harness.clusters.three_hosts import REST_PORT, ApacheHostCluster, HostCluster
+from harness.clusters.three_hosts import REST_PORT, HostCluster
 
 LOGIN = f"{USER}:{PASSWORD}"
 # How long a wait may take whose duration no oracle checks, such as the start of the cluster.
@@ -38,19 +38,18 @@ CALM_S = 3
 class Scenario:
     """The run of one plan. It records the history, and leaves the verdict to the oracles."""
 
-    def __init__(self, plan: Plan, binary: str, directory: str, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, plan: Plan, binary: str, directory: str, cleanup: contextlib.ExitStack, cluster_type: type[HostCluster],
+                 start_systems: Callable[[], Systems]) -> None:
+        """`start_systems` is called once the cluster's network exists."""
         self.plan, self.binary, self.directory, self.cleanup = plan, binary, directory, cleanup
         self.history = History()
         self.keys = self.write_credentials()
-        cluster_type = ApacheHostCluster if plan.has_apache_zookeeper else HostCluster
         savepoints = f"execution.checkpointing.savepoint-dir={directory}/disk/savepoints"
         self.cluster = cluster_type(binary, directory, [*self.keys, savepoints, "taskmanager.numberOfTaskSlots=4"])
         self.cluster.headers = {"Authorization": "Basic " + base64.b64encode(LOGIN.encode()).decode()}
         cleanup.callback(self.cluster.stop)
 
-        # PostgreSQL runs as another user.
-        os.chmod(directory, 0o711)
-        self.systems = Systems(directory, cleanup)
+        self.systems = start_systems()
         addresses = {host: self.cluster.net.address(host) for host in self.cluster.names}
         self.clients = Clients(self.history, self.systems, addresses, plan.seed)
         cleanup.callback(self.clients.close)
@@ -61,6 +60,7 @@ class Scenario:
         self.project.mkdir()
         (self.project / "project.yaml").write_text("name: bank\n")
         self.command_hosts = itertools.cycle(self.cluster.names)
+        self.parallelisms = itertools.cycle([3 - plan.parallelism, plan.parallelism])
         self.backup_numbers = itertools.count(1)
         # The last backup that has reported success, with the times of its start and end.
         self.backup: tuple[str, float, float] | None = None
@@ -183,6 +183,7 @@ class Scenario:
             Operation.APPLY: self.apply_new_table,
             Operation.BACKFILL: lambda: self.apply_revision(self.history.revision + 1),
             Operation.BACKUP: self.take_backup,
+            Operation.RESCALE: self.rescale,
         }
         operation = self.clients.spawn(functions[step.operation])
         time.sleep(step.delay_s)
@@ -221,6 +222,11 @@ class Scenario:
         name = f"total_{len(self.history.outages)}"
         (self.project / f"{name}.sql").write_text(f"CREATE MATERIALIZED TABLE {name} AS SELECT SUM(balance) AS total FROM balances;")
         self.apply()
+
+    def rescale(self) -> None:
+        parallelism = next(self.parallelisms)
+        for job in (Target.KEYED, Target.KEYLESS):
+            self.repeat_command("rescale", lambda address, job=job: self.command(address, "rescale", job, "-p", parallelism))
 
     def take_backup(self) -> None:
         def attempt(address: str) -> bool:

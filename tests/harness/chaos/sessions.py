@@ -11,6 +11,7 @@ from harness.clusters.secured_cluster import PASSWORD
 SQL_PORT = 5433
 USER = "administer"
 STATEMENT_TIMEOUT_S = 5
+NO_RESPONSE = "no response"
 
 
 class Session:
@@ -59,4 +60,4 @@ def shut_down(connection: socket.socket) -> None:
 
 
 def describe(error: psycopg.Error) -> str:
-    return f"{error.sqlstate}: {error.diag.message_primary}" if error.sqlstate else "no response"
+    return f"{error.sqlstate}: {error.diag.message_primary}" if error.sqlstate else NO_RESPONSE

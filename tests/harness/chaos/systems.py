@@ -1,20 +1,16 @@
-"""The systems around the cluster, and the project that connects them.
-
-PostgreSQL and Kafka run in the test's own network namespace, at the address of the bridge between the hosts.
-"""
+"""The systems around the cluster, and the project that connects them."""
 
 import contextlib
+import os
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple, Protocol
 
 import psycopg
 
 from harness.chaos.history import ACCOUNT_COUNT, BATCH_SIZE, OPENING_BALANCE
 from harness.chaos.plans import Plan
-from harness.servers.kafka import ALONE, Node
 from harness.servers.postgres import Postgres
-from server import free_port
-
-BRIDGE_ADDRESS = "10.77.0.1"
 
 DATABASE_SCHEMA = f"""
 CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL, version int NOT NULL);
@@ -64,53 +60,54 @@ END;
 """
 
 
+class Message(NamedTuple):
+    topic: str
+    key: bytes | None
+    value: bytes | None
+
+
+class Broker(Protocol):
+    """A Kafka broker whose topics have one partition."""
+
+    host: str
+    port: int
+
+    def send(self, topic: str, value: str) -> None: ...
+
+    def flush(self) -> None: ...
+
+    def follow(self, topics: Sequence[str], interval_s: float) -> Iterator[list[Message]]:
+        """Yields the newly committed records at intervals."""
+
+
 class Systems:
     """A PostgreSQL server with the bank, and a Kafka broker. Each has a source and two sinks."""
 
-    def __init__(self, directory: str, cleanup: contextlib.ExitStack) -> None:
-        self.kafka_port = free_port()
-        self.kafka = self.create_broker(directory)
-        cleanup.callback(self.kafka.stop)
-        self.kafka.start()
-
+    def __init__(self, directory: str, cleanup: contextlib.ExitStack, postgres_address: str, kafka: Broker) -> None:
+        self.postgres_address, self.kafka = postgres_address, kafka
+        # PostgreSQL runs as another user.
+        os.chmod(directory, 0o711)
         Path(directory, "postgres").mkdir()
         self.postgres = Postgres(f"{directory}/postgres")
         data = Path(self.postgres.directory, "data")
-        (data / "pg_hba.conf").write_text(f"host all all {BRIDGE_ADDRESS}/24 trust\n")
+        (data / "pg_hba.conf").write_text(f"host all all {postgres_address}/24 trust\n")
         # The server is never killed.
         (data / "postgresql.auto.conf").write_text("fsync = off\njit = off\nlog_line_prefix = '%m [%p] %h %a '\n")
         cleanup.callback(self.postgres.stop)
-        self.postgres.start(BRIDGE_ADDRESS)
+        self.postgres.start(postgres_address)
         with self.connect() as database:
             database.execute(DATABASE_SCHEMA)
 
-        self.kafka.wait()
-        self.kafka.create("transfers", "batches", "copies", partitions=1)
-
-    def create_broker(self, directory: str) -> Node:
-        address = f"{BRIDGE_ADDRESS}:{self.kafka_port}"
-        controller = f"127.0.0.1:{free_port()}"
-        settings = [
-            "process.roles=broker,controller",
-            f"controller.quorum.voters=1@{controller}",
-            "controller.listener.names=CONTROLLER",
-            f"listeners=PLAINTEXT://{address},CONTROLLER://{controller}",
-            "log.retention.ms=-1",
-            "log.cleaner.dedupe.buffer.size=8000000",
-            *ALONE,
-        ]
-        return Node(directory, 1, address, settings)
-
     def connect(self) -> psycopg.Connection:
-        return psycopg.connect(host=BRIDGE_ADDRESS, port=self.postgres.port, user="postgres", autocommit=True)
+        return psycopg.connect(host=self.postgres_address, port=self.postgres.port, user="postgres", autocommit=True)
 
     def project_sql(self, plan: Plan, revision: int) -> str:
         """The project's script. Another revision changes the rows of the materialized table and of the keyed sinks."""
         return PROJECT.format(
             parallelism=plan.parallelism,
-            address=BRIDGE_ADDRESS,
+            address=self.postgres_address,
             postgres_port=self.postgres.port,
-            kafka_address=self.kafka.address,
+            kafka_address=f"{self.kafka.host}:{self.kafka.port}",
             keyed_source="bank.public.transfers" if plan.has_keyed_cdc else "transfers",
             batch_size=BATCH_SIZE,
             revision=revision,

@@ -1,5 +1,6 @@
 """Clusters of three hosts that share a disk. The hosts are network namespaces below the private one of a `netns` test."""
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -10,21 +11,31 @@ from pathlib import Path
 
 import apache
 import hosts
+from harness.chaos.plans import Direction
 from harness.checks import fail
-from harness.clusters.network_faults import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
+from harness.clusters.network_faults import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, add_rules, remove_rules
 
 REST_PORT = 8081
+# The address at which the hosts reach the test's own namespace.
+BRIDGE_ADDRESS = "10.77.0.1"
+
+
+def drop_incoming(condition: str, within: Sequence[str], repairs: contextlib.ExitStack) -> None:
+    add_rules([f"{condition} drop"], within)
+    repairs.callback(remove_rules, within)
 
 
 class HostCluster:
     """Each host runs `streamkeeper standalone --hosts`, in a mount namespace of its own."""
+
+    hosts_type: type = hosts.Hosts
 
     def __init__(self, binary: str, directory: str, keys: Sequence[str]) -> None:
         self.binary, self.directory = binary, directory
         self.disk = f"{directory}/disk"
         Path(self.disk).mkdir()
         self.keys = [f"execution.checkpointing.dir={self.disk}/checkpoints", *keys]
-        self.net = hosts.Hosts(["a", "b", "c"])
+        self.net = self.hosts_type(["a", "b", "c"])
         self.names = list(self.net.number)
         self.running: dict[str, list[subprocess.Popen]] = {}
         # The headers of each REST request.
@@ -69,6 +80,26 @@ class HostCluster:
     def change_mounts(self, name: str, *command: str) -> None:
         for process in self.running[name]:
             subprocess.run(["nsenter", f"--mount=/proc/{process.pid}/ns/mnt", *command], check=True)
+
+    def unplug(self, name: str, repairs: contextlib.ExitStack) -> None:
+        self.net.isolate(name)
+        repairs.callback(self.net.rejoin, name)
+
+    def cut_off_peers(self, name: str, peers: Sequence[str], direction: Direction, repairs: contextlib.ExitStack) -> None:
+        """Cuts a host off from some of its peers. It still reaches the clients and the servers."""
+        if direction != Direction.INCOMING:
+            for peer in peers:
+                drop_incoming(f"ip saddr {self.net.address(name)}", self.net.within(peer), repairs)
+        if direction != Direction.OUTGOING:
+            senders = ", ".join(map(self.net.address, peers))
+            drop_incoming(f"ip saddr {{ {senders} }}", self.net.within(name), repairs)
+
+    def cut_off_server(self, name: str, address: str, port: int, direction: Direction, repairs: contextlib.ExitStack) -> None:
+        """Cuts a host off from one port of the test's own namespace."""
+        if direction != Direction.INCOMING:
+            drop_incoming(f"ip saddr {self.net.address(name)} tcp dport {port}", [], repairs)
+        if direction != Direction.OUTGOING:
+            drop_incoming(f"ip saddr {address} tcp sport {port}", self.net.within(name), repairs)
 
     def peers(self, name: str) -> list[str]:
         return [other for other in self.names if other != name]
