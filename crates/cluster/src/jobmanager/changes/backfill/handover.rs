@@ -25,6 +25,10 @@ const HOLD_DURATION: Duration = Duration::from_secs(10);
 /// The time between the two checkpoints. It exceeds the pause between two fetches of a source that has caught up.
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
 
+/// The old job resumes if the shadow job's two checkpoints take this long, plus the time of this many usual ones.
+const BASE_TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT_CHECKPOINTS: u32 = 4;
+
 /// How long the shards may take to show a completed checkpoint.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -77,7 +81,15 @@ impl<'a> Handover<'a> {
 
     /// Takes the two checkpoints of a shadow job, and returns whether it shows the second without a backlog.
     fn overtake_with(&self, shadow: JobId) -> Result<bool> {
-        let should_wait = || Ok(self.renew()? && self.handle.is_following(shadow)?);
+        let view = self.handle.job(shadow)?;
+        let usual_ms =
+            view.and_then(|view| Some(view.history.latest_completed()?.duration_ms())).unwrap_or(0);
+        let deadline = Instant::now()
+            + BASE_TIMEOUT
+            + Duration::from_millis(usual_ms.unsigned_abs()) * TIMEOUT_CHECKPOINTS;
+
+        let should_wait =
+            || Ok(Instant::now() < deadline && self.renew()? && self.handle.is_following(shadow)?);
         self.handle.checkpoint_while(shadow, should_wait)?;
         std::thread::sleep(QUIET_PERIOD);
         let checkpoint = self.handle.checkpoint_while(shadow, should_wait)?;
@@ -128,7 +140,7 @@ impl JobManagerHandle {
     }
 
     /// Whether a job runs and reaches its sources. A source that is cut off has nothing to read either.
-    fn is_following(&self, job: JobId) -> Result<bool> {
+    pub(super) fn is_following(&self, job: JobId) -> Result<bool> {
         let Some(view) = self.job(job)? else { return Ok(false) };
         let mut subtasks = view.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         Ok(view.state == JobState::Running && subtasks.all(|subtask| subtask.source.unconfirmed.is_none()))

@@ -72,7 +72,9 @@ impl JobManagerHandle {
 
         // Until its inputs are filled, a dependent waits for their backfills.
         let readable_ms = group.as_ref().and_then(|group| group.inputs_filled_ms(group.members[table]));
-        let is_filled = |running: &Job| Ok(readable_ms.is_some() && self.is_filled(&id, running, 0));
+        let is_filled = |running: &Job| {
+            Ok(readable_ms.is_some() && self.is_following(record.shadow)? && self.is_filled(&id, running, 0))
+        };
         let (job, mut shadow, target) = observe_promotion(record, &details, shadow, is_filled)?;
         if shadow == Shadow::Filling
             && let Some((group, readable_ms)) = group.zip(readable_ms)
