@@ -17,7 +17,7 @@ const MAX_EVENTS: usize = 1024;
 fn poll(descriptor: BorrowedFd<'_>, events: c_short, timeout_ms: c_int) -> io::Result<bool> {
     let mut entry = libc::pollfd { fd: descriptor.as_raw_fd(), events, revents: 0 };
     loop {
-        // SAFETY: see the module's invariant.
+        // SAFETY: the kernel writes only to this one entry.
         match check(unsafe { libc::poll(&mut entry, 1, timeout_ms) }) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             result => return Ok(result? > 0),
@@ -54,7 +54,7 @@ pub(crate) fn socket_timeout(descriptor: BorrowedFd<'_>, option: c_int) -> Optio
     let mut time = libc::timeval { tv_sec: 0, tv_usec: 0 };
     let mut length = size_of_val(&time) as libc::socklen_t;
     let value = (&raw mut time).cast();
-    // SAFETY: see the module's invariant.
+    // SAFETY: `length` is the size of the value.
     check(unsafe { libc::getsockopt(descriptor.as_raw_fd(), libc::SOL_SOCKET, option, value, &mut length) })
         .ok()?;
     let timeout = Duration::new(time.tv_sec.cast_unsigned(), time.tv_usec as u32 * 1000);
@@ -68,7 +68,7 @@ pub(crate) fn set_modified(path: &Path, since_epoch: Duration) -> io::Result<()>
         tv_sec: since_epoch.as_secs().cast_signed(),
         tv_nsec: since_epoch.subsec_nanos().into(),
     };
-    // SAFETY: see the module's invariant.
+    // SAFETY: the path is a C string, and the array has both times.
     check(unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), [time; 2].as_ptr(), 0) }).map(drop)
 }
 
@@ -105,7 +105,7 @@ impl Poller {
         descriptor: BorrowedFd<'_>,
         mut event: libc::epoll_event,
     ) -> io::Result<()> {
-        // SAFETY: see the module's invariant.
+        // SAFETY: the event outlives the call.
         let result = unsafe {
             libc::epoll_ctl(self.descriptor.as_raw_fd(), operation, descriptor.as_raw_fd(), &mut event)
         };

@@ -33,7 +33,7 @@ fn new_descriptor<T: Into<i64>>(result: T) -> io::Result<OwnedFd> {
 
 /// Mounts an empty file system in memory, which only this process and its descendants see. Returns its device.
 pub(crate) fn mount_private_disk(directory: &CStr) -> io::Result<u64> {
-    // SAFETY: see the module's invariant.
+    // SAFETY: each pointer is null, or a C string.
     unsafe {
         check(libc::unshare(libc::CLONE_NEWNS))?;
         check(libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()))?;

@@ -64,7 +64,7 @@ pub(crate) fn install_filter(calls: &[c_long]) -> io::Result<()> {
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER
         | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
         | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    // SAFETY: see the module's invariant.
+    // SAFETY: the program outlives the call, and has its stated length.
     unsafe {
         check(libc::personality(libc::ADDR_NO_RANDOMIZE as _))?;
         check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
@@ -95,7 +95,7 @@ impl Listener {
     pub(crate) fn receive(&self) -> io::Result<Option<Call>> {
         // SAFETY: the struct has only integers, and the kernel requires that they are zero.
         let mut notification: libc::seccomp_notif = unsafe { std::mem::zeroed() };
-        // SAFETY: see the module's invariant.
+        // SAFETY: the struct has the type of this request.
         match check(unsafe {
             libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notification)
         }) {
@@ -118,7 +118,7 @@ impl Listener {
             Reply::Return(value) => response.val = value,
             Reply::Fail(errno) => response.error = -errno,
         }
-        // SAFETY: see the module's invariant.
+        // SAFETY: the struct has the type of this request.
         check(unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &response) }).map(drop)
     }
 
@@ -137,7 +137,7 @@ impl Listener {
             newfd_flags: if closes_on_exec { libc::O_CLOEXEC.cast_unsigned() } else { 0 },
         };
         loop {
-            // SAFETY: see the module's invariant.
+            // SAFETY: the struct has the type of this request.
             match check(unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ADDFD, &request) })
             {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
