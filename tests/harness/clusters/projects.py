@@ -69,6 +69,8 @@ class ProjectCluster(Cluster):
         table_jobs = {table["jobid"] for table in get("tables")["tables"]}
         upgrades = {job: (details["upgrade"] or {}).get("id") for job, details in jobs.items()
                     if job in table_jobs or not details["name"].startswith("materialized table ")}
+        # A job that has taken a table over shows its own backfill until that is cleaned up.
+        upgrades = {job: None if upgrade == job else upgrade for job, upgrade in upgrades.items()}
         definitions = {(entry["database"], entry["object"]): entry["content"]["statement"] for entry in get("catalog")["objects"]}
         return definitions, table_jobs, upgrades, get("config")["in_force"], get("projects")
 
