@@ -7,11 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use crate::calls::STOPPED_CALLS;
 use crate::kernel;
 use crate::kernel::process::Process;
 use crate::kernel::seccomp::{self, Listener};
-use crate::world::World;
+use crate::world::{STOPPED_CALLS, World};
 
 /// The first argument of the child that installs the filter, and then becomes the command.
 const ENTER: &str = "--enter";

@@ -21,10 +21,10 @@
 //!
 //! - `kernel`: the safe interface to Linux, with all unsafe code
 //! - `scheduler`: the threads and their waits, as a pure state machine; `network`: hosts, sockets and paths
-//! - `world`: the main loop, and the life cycle of processes; `calls`: the meaning of each stopped call
+//! - `world`: the main loop, and the life cycle of processes; `world::calls`: the meaning of each stopped call
 //!
 //! A process belongs to the host in its variable `SIMULATED_HOST`. A test injects faults with the ordinary signals,
-//! and with the commands of `calls::control`.
+//! and with the commands of `world::calls::control`.
 //!
 //! # Invariants
 //!
@@ -39,7 +39,6 @@ use std::process::ExitCode;
 
 std::cfg_select! {
     all(target_os = "linux", target_arch = "x86_64") => {
-        mod calls;
         mod kernel;
         mod launch;
         mod network;

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from harness.chaos.plans import Direction
 from harness.clusters.three_hosts import HostCluster
 
-# See crates/simulator/src/calls/control.rs.
+# See crates/simulator/src/world/calls/control.rs.
 CONTROL_DESCRIPTOR = 1_000_000_000
 CLIENT_ADDRESS = "10.0.0.1"
 POSTGRES_ADDRESS = "10.0.0.8"

@@ -1,5 +1,7 @@
 //! The main loop, which passes the baton, and the births and deaths of threads and processes.
 
+mod calls;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -10,7 +12,8 @@ use std::time::{Duration, Instant};
 use libc::c_int;
 use streamkeeper_test_rounds::Random;
 
-use crate::calls::{Outcome, Wait, is_switch_point};
+pub(crate) use self::calls::STOPPED_CALLS;
+use self::calls::{Outcome, Wait, is_switch_point};
 use crate::kernel::ThreadId;
 use crate::kernel::descriptors::Poller;
 use crate::kernel::process::{Process, SignalEffect};
