@@ -140,7 +140,10 @@ impl Network {
     /// The socket of a process's descriptor, if it is a simulated one.
     pub(crate) fn find(&self, end: &File) -> io::Result<Option<SocketId>> {
         let metadata = end.metadata()?;
-        Ok(self.by_inode.get(&metadata.ino()).copied().filter(|_| metadata.file_type().is_socket()))
+        if !metadata.file_type().is_socket() {
+            return Ok(None);
+        }
+        Ok(self.by_inode.get(&metadata.ino()).copied())
     }
 
     fn socket(&mut self, id: SocketId) -> SocketResult<&mut Socket> {
@@ -261,7 +264,8 @@ impl Network {
             };
             let is_moving =
                 !connection.is_blocked && !self.cuts.contains_key(&path(*host, connection.peer_host));
-            Some(connection.packets.front().filter(|_| is_moving)?.0)
+            let (arrival, _) = connection.packets.front()?;
+            is_moving.then_some(*arrival)
         });
         arrivals.chain(self.timeouts().map(|(time, _)| time)).min()
     }

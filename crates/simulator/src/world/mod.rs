@@ -20,7 +20,7 @@ use crate::kernel::process::{Process, SignalEffect};
 use crate::kernel::seccomp::{Call, Listener, Reply};
 use crate::kernel::vdso::StoredClocks;
 use crate::network::{Host, Network, TEST_HOST};
-use crate::scheduler::{Event, Scheduler, Time, Wakeup};
+use crate::scheduler::{Event, Scheduler, Thread, Time, Wakeup};
 
 const HOST_VARIABLE: &str = "SIMULATED_HOST";
 
@@ -189,7 +189,8 @@ impl World {
             self.birth.take().ok_or_else(|| io::Error::other(format!("thread {thread} has no parent")))?;
         self.newest_thread = thread;
         let parent = self.member(birth.parent);
-        let (parent_process, host) = (parent.process.id, parent.host);
+        let parent_process = parent.process.id;
+        let host = parent.host;
         if birth.flags & libc::CLONE_THREAD != 0 {
             self.scheduler.add(thread, parent_process);
             return Ok(());
@@ -266,7 +267,7 @@ impl World {
         self.stop_polling(id)?;
         let thread = &self.scheduler.threads()[&id];
         let call = thread.call.ok_or_else(|| io::Error::other(format!("thread {id} has no call")))?;
-        let (wakeup, is_interrupted, process) = (thread.wakeup, thread.is_interrupted, thread.process);
+        let Thread { wakeup, is_interrupted, process, .. } = *thread;
 
         let outcome = self.handle(&call, wakeup);
         let context = |error| io::Error::other(format!("call {} of {}: {error}", call.number, describe(id)));
