@@ -285,7 +285,9 @@ def test_partitioned_scan_is_consistent(runner):
         mover.kill()
     # The server goes on without its client.
     ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'DO %'")
-    check(ask("SELECT COUNT(*) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper') AND state = 'idle in transaction'") == ["0"], "a transaction is left")
+    # A backend ends some time after its client.
+    open_transactions = "SELECT COUNT(*) FROM pg_stat_activity WHERE starts_with(application_name, 'streamkeeper') AND state = 'idle in transaction'"
+    until("no transaction is left", lambda: ask(open_transactions) == ["0"])
 
 
 def test_scan_resumes_after_restart(runner):
