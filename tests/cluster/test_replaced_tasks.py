@@ -3,11 +3,13 @@
 import itertools
 import json
 import os
+import threading
 import time
 
 import pytest
 
 from harness.checks import until
+from harness.proxies.faulty_proxy import FaultyProxy
 from harness.proxies.kafka_proxy import LateRequest, kafka_proxy
 from harness.servers.kafka import Broker
 from processes import Cluster
@@ -204,3 +206,40 @@ def test_late_request_of_a_replaced_writer_overwrites_no_key(cluster, broker, cl
     late.is_released.set()
     assert late.has_arrived.wait(30)
     assert json.loads(broker.read("out")[-1].value()) == {"id": 0, "n": 60}
+
+
+@pytest.mark.parametrize("query", [
+    "SELECT n / 1000, COUNT(*) FROM numbers WHERE n <= 60 GROUP BY n / 1000",
+    "SELECT n / 1000, n FROM numbers WHERE n <= 60",
+], ids=["updates", "inserts"])
+def test_keys_that_a_late_request_has_overwritten_are_rewritten_when_its_host_returns(cluster, opensearch, cleanup, query, request):
+    index = request.node.callspec.id
+    proxy = FaultyProxy(int(opensearch.url.rsplit(":", 1)[1]), cleanup)
+    is_held, is_released = threading.Event(), threading.Event()
+    cleanup.callback(is_released.set)
+
+    def hold(forward):
+        is_held.set()
+        is_released.wait()
+        forward()
+
+    def stored():
+        return opensearch.documents(f"{index}*").get(f"{index}/0", {}).get("n")
+
+    cluster.submit(f"""{CHECKPOINTS}
+        CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '10',
+          'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '100000');
+        CREATE TEMPORARY TABLE counted (id BIGINT, n BIGINT, PRIMARY KEY (id) NOT ENFORCED) WITH ('connector' = 'elasticsearch-7',
+          'hosts' = 'http://127.0.0.1:{proxy.port}', 'index' = '{index}');
+        INSERT INTO counted {query}""")
+    until("a document is written", stored)
+    proxy.faults[b"doc_as_upsert"] = hold
+    assert is_held.wait(30)
+
+    cluster.freeze("tm0")
+    cluster.start("tm1")
+    until("the successor has written the last row", lambda: stored() == 60)
+    is_released.set()
+    until("the late request has overwritten it", lambda: stored() < 60)
+    cluster.thaw("tm0")
+    until("the key is rewritten", lambda: stored() == 60, 20)

@@ -31,6 +31,7 @@ pub mod inserts;
 pub mod join;
 pub mod keyed;
 pub mod keys;
+pub mod latest_changes;
 pub mod match_recognize;
 pub mod materialized;
 pub mod materialized_table;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::bad_rows::BadRows;
+use super::rewrite::HostReturns;
 use super::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fencing::{FencingToken, Lease};
@@ -90,6 +91,8 @@ pub struct OperatorContext {
     pub token: FencingToken,
     /// The task's lease, which is held only while the task cannot have been replaced.
     pub lease: Lease,
+    /// Set if the task follows tasks that may still run on a lost host.
+    pub host_returns: Option<HostReturns>,
     /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,
     /// The processing-time clock.
@@ -124,6 +127,7 @@ impl OperatorContext {
             lineage: "0".repeat(32),
             token: FencingToken { writer: "0".repeat(32), ..FencingToken::default() },
             lease: Lease::permanent(),
+            host_returns: None,
             config: Arc::default(),
             clock: Arc::new(ManualClock::new(0)),
             memory: StateMemory::of_process(),

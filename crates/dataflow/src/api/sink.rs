@@ -13,6 +13,7 @@ pub use super::committer::{Committable, Committer};
 use super::fencing::{Fencing, wait_for_lease};
 use super::node::OperatorNode;
 use super::operator::{Operator, OperatorContext, OperatorFactory, Output};
+use super::rewrite::{LatestChangesFactory, Rewriter};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fault;
 use crate::base::fencing::Lease;
@@ -169,15 +170,17 @@ pub fn node<B: Batch>(
     name: impl Into<String>,
     sink: Arc<dyn Sink<B>>,
 ) -> OperatorNode<B, B> {
-    fenced_node(uid, name, sink, Fencing::Lease)
+    fenced_node(uid, name, sink, Fencing::Lease, None)
 }
 
-/// Like [`node`], for a sink whose connector declares how it is fenced.
+/// Like [`node`], for a sink whose connector declares how it is fenced. With `latest_changes`, the sink's keys are
+/// [rewritten](super::rewrite) when a lost host returns.
 pub fn fenced_node<B: Batch>(
     uid: impl Into<String>,
     name: impl Into<String>,
     sink: Arc<dyn Sink<B>>,
     fencing: Fencing,
+    latest_changes: Option<LatestChangesFactory<B>>,
 ) -> OperatorNode<B, B> {
     let committer = sink.committer();
     let session_cleanup = sink.session_cleanup();
@@ -189,6 +192,8 @@ pub fn fenced_node<B: Batch>(
             lease: Lease::permanent(),
             name: String::new(),
             writer: None,
+            latest_changes: latest_changes.clone(),
+            rewriter: None,
             pending: BTreeMap::new(),
             metrics: None,
         })
@@ -202,6 +207,8 @@ struct SinkOperator<B> {
     lease: Lease,
     name: String,
     writer: Option<Box<dyn SinkWriter<B>>>,
+    latest_changes: Option<LatestChangesFactory<B>>,
+    rewriter: Option<Rewriter<B>>,
     /// Uncommitted output by checkpoint. The output of an aborted checkpoint is included in the next
     /// snapshot.
     pending: BTreeMap<CheckpointId, Vec<Committable>>,
@@ -235,7 +242,7 @@ impl<B: Batch> SinkOperator<B> {
             WarningKind::Limit(Limit::UnfencedWrite),
             format_args!(
                 "{}: this host lost its lease during a write, which may have arrived after those of the next \
-                 attempt. To rewrite the rows of a keyed sink, upgrade the job with --reread",
+                 attempt. If the job has ended or restarted since, run it again or upgrade it with --reread",
                 self.name
             ),
         );
@@ -252,6 +259,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             wait_for_lease(&self.lease)?;
         }
         self.writer = Some(self.sink.writer(context)?);
+        self.rewriter = self.latest_changes.as_ref().and_then(|factory| Rewriter::open(factory, context));
         self.metrics = Some(context.metrics.clone());
         Ok(())
     }
@@ -263,6 +271,9 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
             }
             metrics.num_records_out.add(batch.num_rows() as u64);
             metrics.num_bytes_out.add(batch.num_bytes() as u64);
+        }
+        if let Some(rewriter) = &mut self.rewriter {
+            rewriter.record(&batch)?;
         }
         self.write_fenced(|writer| writer.write(batch))
     }
@@ -289,10 +300,23 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.writer.as_ref().and_then(|writer| writer.next_processing_time())
+        let writer = self.writer.as_ref()?;
+        // A writer without capacity wakes the task when it has some.
+        let rewrite_at =
+            self.rewriter.as_ref().filter(|_| writer.wants_input()).and_then(Rewriter::next_time);
+        writer.next_processing_time().into_iter().chain(rewrite_at).min()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp, _out: &mut dyn Output<B>) -> OperatorResult<()> {
+        if self.wants_input()
+            && let Some(rewriter) = &mut self.rewriter
+            && let Some(changes) = rewriter.take_due(now_ms)?
+        {
+            self.write_fenced(|writer| writer.write(changes))?;
+        }
+        if self.rewriter.is_some() && self.writer()?.next_processing_time().is_none_or(|due| due > now_ms) {
+            return Ok(());
+        }
         self.write_fenced(|writer| writer.on_processing_time(now_ms))
     }
 
@@ -387,6 +411,8 @@ mod tests {
                 lease: probe.lease.clone(),
                 name: String::new(),
                 writer: Some(Box::new(probe)),
+                latest_changes: None,
+                rewriter: None,
                 pending: BTreeMap::new(),
                 metrics: None,
             };

@@ -241,6 +241,7 @@ impl ExecutorLoop {
                 chain_id: self.setup.chain_id.clone(),
                 token: deployment.writer.token(id.attempt, deployment.oldest_attempt),
                 lease: lease.clone(),
+                host_returns: deployment.follows_lost_tasks.then(|| self.host_returns.clone()),
                 clock: self.setup.clock.clone(),
                 memory: self.memory.clone(),
                 metrics: self.setup.metrics[id.vertex][id.subtask].clone(),

@@ -155,6 +155,10 @@ impl HostedTask {
         self.mailbox.send(mail);
     }
 
+    pub(super) fn wake(&self) {
+        self.mailbox.control.signal().notify();
+    }
+
     /// Returns the task's published wait and its start time, if the task has stopped making progress.
     pub(super) fn published_wait(&self) -> Option<(Wait, Instant)> {
         self.mailbox.control.published_wait()

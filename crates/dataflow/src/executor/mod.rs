@@ -56,6 +56,7 @@ use self::order::{Inventory, Order, Report, TaskState, Worker};
 use self::snapshots::Snapshots;
 use self::stall_reports::StallReports;
 use self::standby::Standby;
+use crate::api::rewrite::HostReturns;
 use crate::base::error::{Error, OperatorError};
 use crate::base::fencing::Lease;
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
@@ -266,6 +267,7 @@ struct ExecutorLoop {
     restore_reported_at: Option<Instant>,
     completed_checkpoint: CheckpointId,
     paused: bool,
+    host_returns: HostReturns,
     stall_reports: Option<StallReports>,
     activity: Activity,
     standbys: Vec<Standby>,
@@ -298,6 +300,7 @@ impl ExecutorLoop {
             restore_reported_at: None,
             completed_checkpoint: 0,
             paused: false,
+            host_returns: HostReturns::default(),
             stall_reports: None,
             activity: Activity::default(),
             standbys: Vec::new(),
@@ -420,6 +423,10 @@ impl ExecutorLoop {
                 for task in self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex)) {
                     task.adopt(&self.setup.lease);
                 }
+            }
+            Order::WorkerRegistered => {
+                self.host_returns.add();
+                self.tasks.values().for_each(HostedTask::wake);
             }
             Order::Exit => self.tasks.values().for_each(|task| task.send(Mail::Exit)),
             Order::Standby(order) => self.serve_standby(&order),

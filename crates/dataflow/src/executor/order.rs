@@ -41,6 +41,8 @@ pub struct Deployment {
     pub writer: Writer,
     /// The lowest attempt of any vertex of the job, including those of other regions.
     pub oldest_attempt: u32,
+    /// Whether earlier tasks of the job may still run on a lost worker.
+    pub follows_lost_tasks: bool,
     /// The worker of each slot: subtask `s` of every vertex runs on `slots[s]`. The length is the highest
     /// parallelism.
     pub slots: Vec<Worker>,
@@ -95,6 +97,8 @@ pub enum Order {
     AdvanceFences,
     /// A checkpoint is due, so operators must write their [backlogs](crate::spill::backlog).
     PrepareCheckpoint,
+    /// A worker has registered. It may be a lost one, so keyed sinks [rewrite](crate::api::rewrite) their first keys.
+    WorkerRegistered,
     /// The job has finished: all tasks exit.
     Exit,
     /// Serve the job's table from a checkpoint, until a later one completes.

@@ -45,6 +45,11 @@ impl BackgroundCleaner {
         self.update(Schedule::on_worker_registered);
     }
 
+    /// Whether tasks of the job may still run on a lost TaskManager.
+    pub(super) fn has_lost_tasks(&self) -> bool {
+        self.state.lock().schedule.has_lost_tasks
+    }
+
     pub(super) fn report_to(&self, notices: Option<Notices>) {
         self.state.lock().notices = notices;
     }

@@ -273,6 +273,11 @@ impl JobHandle {
         self.send(MasterEvent::WorkerLost(worker.clone()));
     }
 
+    /// Notifies the master that a worker has joined the cluster. It may be a lost one.
+    pub fn worker_registered(&self) {
+        self.send(MasterEvent::WorkerRegistered);
+    }
+
     /// Notifies the master that more slots may be available.
     pub fn resources_changed(&self) {
         self.send(MasterEvent::ResourcesChanged);

@@ -38,6 +38,7 @@ pub(crate) use self::source::{decode_split, encode_split, source_body};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
+use crate::api::rewrite::HostReturns;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fencing::{FencingToken, Lease};
@@ -118,6 +119,7 @@ pub(crate) struct TaskSetup {
     pub(crate) chain_id: String,
     pub(crate) token: FencingToken,
     pub(crate) lease: Lease,
+    pub(crate) host_returns: Option<HostReturns>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) memory: Arc<StateMemory>,
     pub(crate) metrics: Arc<TaskMetrics>,
@@ -248,6 +250,7 @@ impl TaskSetup {
             lineage: self.chain_id.clone(),
             token: self.token.clone(),
             lease: self.lease.clone(),
+            host_returns: self.host_returns.clone(),
             config: self.config.clone(),
             clock: self.clock.clone(),
             memory: self.memory.clone(),

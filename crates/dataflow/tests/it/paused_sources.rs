@@ -93,6 +93,7 @@ fn paused_source_finishes_its_transaction_for_a_barrier() {
         vertices: [(0, 0)].into(),
         writer: Writer::default(),
         oldest_attempt: 0,
+        follows_lost_tasks: false,
         slots: vec![worker],
         restore: None,
         config: Arc::default(),

@@ -246,6 +246,7 @@ fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
         writer: Writer::default(),
         oldest_attempt: 0,
+        follows_lost_tasks: false,
         slots: vec![worker.clone(), worker],
         restore: None,
         config: Arc::default(),

@@ -467,6 +467,7 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
         writer: Writer::default(),
         oldest_attempt: 0,
+        follows_lost_tasks: false,
         slots: vec![worker],
         restore: None,
         config: Arc::default(),

@@ -61,6 +61,10 @@ impl Masters {
         self.0.get(&job)?.handle.as_ref()
     }
 
+    pub(crate) fn running(&self) -> impl Iterator<Item = &JobHandle> {
+        self.0.values().filter_map(|master| master.handle.as_ref())
+    }
+
     /// Takes the handle of a terminating master, for the caller to wait on. The fence stays registered,
     /// because the master's last write may block until the fence is closed.
     pub(crate) fn take_handle(&mut self, job: JobId) -> Option<JobHandle> {

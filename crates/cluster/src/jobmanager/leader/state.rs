@@ -156,6 +156,9 @@ impl Leader {
                 for cleaner in self.cleaners.values().filter_map(Weak::upgrade) {
                     cleaner.on_worker_registered();
                 }
+                for master in self.masters.running() {
+                    master.worker_registered();
+                }
             }
             Effect::Probe(worker, address) => self.probe_liveness(worker, address),
             Effect::ProbeStorage(probe) => self.probe_storage(probe),

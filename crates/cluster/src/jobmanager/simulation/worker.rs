@@ -311,6 +311,7 @@ impl TaskManager {
             | Order::Kept(_)
             | Order::AdvanceFences
             | Order::PrepareCheckpoint
+            | Order::WorkerRegistered
             | Order::Standby(_)
             | Order::Exit => {}
         }

@@ -26,6 +26,7 @@ mod queue;
 mod recent_batches;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch};
@@ -129,6 +130,11 @@ impl BadRows {
     /// Whether any error is pending. It takes no lock while there are no bad rows.
     pub fn has_pending(&self) -> bool {
         self.errors.as_ref().is_some_and(|errors| errors.has_pending())
+    }
+
+    /// Whether the operator has reported a bad row since it was opened.
+    pub(super) fn has_reported(&self) -> bool {
+        self.errors.as_ref().is_some_and(|errors| errors.has_reported.load(Ordering::Relaxed))
     }
 
     pub fn is_pending(&self, id: u64) -> bool {

@@ -42,6 +42,8 @@ pub(super) struct OperatorErrors {
     peers: Option<Arc<PeerBatches>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
+    /// Whether the operator has ever reported a bad row.
+    pub(super) has_reported: AtomicBool,
     /// The number of dead letters that the task has emitted for the operator.
     letter_count: AtomicU64,
     pub(super) state: Mutex<MonitorState>,
@@ -86,6 +88,7 @@ impl OperatorErrors {
     ) -> OperatorResult<()> {
         let mut state = self.state.lock();
         self.is_active.store(true, Ordering::Relaxed);
+        self.has_reported.store(true, Ordering::Relaxed);
         change(&mut state.ledger).map_err(|error| self.with_remedy(error))
     }
 
@@ -197,6 +200,7 @@ impl ErrorMonitor {
             policy,
             source_batch: self.source_batch.clone(),
             is_active: AtomicBool::new(false),
+            has_reported: AtomicBool::new(false),
             letter_count: AtomicU64::new(0),
             state: Mutex::new(state),
         }));

@@ -27,6 +27,8 @@ pub(in crate::job) struct Schedule {
     entries: BTreeMap<String, Entry>,
     /// Whether a replaced task of the job may still exist.
     has_replaced_tasks: bool,
+    /// Whether one of them was on a TaskManager that was lost.
+    pub(super) has_lost_tasks: bool,
     /// When tasks were last lost, or may have returned.
     repeating_since: Option<Instant>,
     /// Since when the job has no master.
@@ -101,6 +103,7 @@ impl Schedule {
 
     pub(in crate::job) fn on_tasks_lost(&mut self, now: Instant) {
         self.has_replaced_tasks = true;
+        self.has_lost_tasks = true;
         self.start_rounds(now, now + MIN_INTERVAL);
     }
 

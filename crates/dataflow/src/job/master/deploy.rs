@@ -166,6 +166,7 @@ impl Master {
             vertices: starting.clone(),
             writer: self.config.writer.clone(),
             oldest_attempt: self.oldest_attempt(),
+            follows_lost_tasks: self.handover.cleaner().has_lost_tasks(),
             slots: slots.clone(),
             restore: self.latest,
             config,

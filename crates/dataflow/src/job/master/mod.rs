@@ -74,6 +74,8 @@ pub(super) enum MasterEvent {
     Idle(WorkerId, Option<CheckpointId>),
     /// A worker and all its tasks are gone.
     WorkerLost(WorkerId),
+    /// A worker has joined the cluster. It may be a lost one.
+    WorkerRegistered,
     /// More task slots may be available.
     ResourcesChanged,
     /// The tasks must restart on other workers, for this reason.
@@ -426,6 +428,10 @@ impl Master {
             MasterEvent::Blocked(worker, blocked) => self.on_blocked_tasks(worker, blocked),
             MasterEvent::Idle(worker, since) => self.on_idle(worker, since),
             MasterEvent::WorkerLost(worker) => self.on_worker_lost(&worker),
+            MasterEvent::WorkerRegistered => {
+                self.broadcast(&Order::WorkerRegistered);
+                None
+            }
             MasterEvent::ResourcesChanged => {
                 self.restarting.values_mut().for_each(|r| r.waits_for_slots = false);
                 None

@@ -295,6 +295,7 @@ impl Lowering<'_> {
             format!("{name}[Sink]"),
             created.sink,
             created.fencing,
+            None,
         );
         let mut sink =
             PhysicalNode::connector(OperatorKind::Sink, sink).described(&format!("table=[{}]", table.name()));

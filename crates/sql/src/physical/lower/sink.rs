@@ -6,15 +6,17 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connector_api::jar::HostedSinkRequest;
-use streamkeeper_connector_api::table::SinkRequest;
+use streamkeeper_connector_api::table::{ChangelogSupport, SinkRequest};
 use streamkeeper_connectors::table::sink_keys;
 use streamkeeper_dataflow::api::fencing::Fencing;
 use streamkeeper_dataflow::api::node::OperatorNode;
+use streamkeeper_dataflow::api::rewrite::LatestChangesFactory;
 use streamkeeper_dataflow::api::sink::Sink;
 use streamkeeper_dataflow::snapshot::plan::ChangelogConsumer;
 use streamkeeper_diagnostics::{OptIn, WarningKind};
 use streamkeeper_sql_operators::account::SqlOperator;
 use streamkeeper_sql_operators::conflict::{ConflictResolver, MaterializerOptions};
+use streamkeeper_sql_operators::latest_changes::ChangesByKey;
 use streamkeeper_sql_operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
 use streamkeeper_sql_operators::upserts::{ToUpserts, UpdateHalves};
 use streamkeeper_sql_parser::error::{ErrorKind, SqlError};
@@ -399,11 +401,20 @@ impl Lowering<'_> {
         };
 
         let attributes = format!("table=[{}]", sink.table.name());
+        let has_committer = connector.committer().is_some();
+        let is_rewritten = fencing == Fencing::Lease
+            && writers.is_none()
+            && self.early_changes(sink, &descriptor, has_committer) == Some(ChangelogSupport::Upsert);
+        let latest_changes = is_rewritten.then(|| -> LatestChangesFactory<RecordBatch> {
+            let primary_key = descriptor.primary_key.clone();
+            Arc::new(move || Box::new(ChangesByKey::new(primary_key.clone())))
+        });
         let operator = streamkeeper_dataflow::api::sink::fenced_node(
             uid,
             format!("{}[Sink]", sink.table.path[2]),
             connector,
             fencing,
+            latest_changes,
         );
         let mut node = PhysicalNode::connector(OperatorKind::Sink, operator).described(&attributes);
         if node.has_committer() {
@@ -432,7 +443,7 @@ impl Lowering<'_> {
             // An empty key sends all rows to one subtask, which partitions them or replaces the sink's contents.
             keys = Some(Vec::new());
         }
-        let has_committer = committer.is_some() || writer.has_committer();
+        let has_committer = has_committer || committer.is_some();
         let mut stream = self.connect_writer(sink, delivery, stream, writer, keys, has_committer);
         if let Some(committer) = committer {
             stream = self.gather(stream, committer);

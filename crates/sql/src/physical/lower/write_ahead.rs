@@ -156,6 +156,29 @@ impl Lowering<'_> {
         }
     }
 
+    /// The changes that a sink accepts, if it applies them by key before their checkpoint completes.
+    pub(super) fn early_changes(
+        &self,
+        sink: &SinkPlan,
+        descriptor: &TableDescriptor,
+        has_committer: bool,
+    ) -> Option<ChangelogSupport> {
+        if sink.collect.is_some() || sink.table.is_hosted_lake_table() || descriptor.primary_key.is_empty() {
+            return None;
+        }
+
+        let accepts = sink_accepts(&sink.table, descriptor).ok()?;
+        let is_jar = sink.table.jar.is_some();
+        let writes_early = match accepts {
+            // Check the delivery guarantee of a JAR sink, because Flink's Kafka and JDBC sinks always have a
+            // committer.
+            ChangelogSupport::Upsert => !has_committer || (is_jar && !declares_exactly_once(descriptor)),
+            ChangelogSupport::All => is_jar && !has_committer && !changes_by_format(&descriptor.options),
+            ChangelogSupport::InsertOnly => false,
+        };
+        writes_early.then_some(accepts)
+    }
+
     /// The specification of a sink's write-ahead operator, or `None` unless the sink applies updates by key
     /// before their checkpoint completes.
     fn write_ahead_spec(
@@ -165,28 +188,13 @@ impl Lowering<'_> {
         has_committer: bool,
     ) -> Option<WriteAheadSpec> {
         let is_disabled = self.config.batch || self.config.write_ahead.mode == WriteAheadMode::None;
-        if is_disabled
-            || sink.collect.is_some()
-            || !is_changelog(&sink.plan)
-            || sink.table.is_hosted_lake_table()
-        {
+        if is_disabled || !is_changelog(&sink.plan) {
             return None;
         }
 
         let descriptor = self.descriptor(&sink.table);
-        let accepts = sink_accepts(&sink.table, &descriptor).ok()?;
+        let accepts = self.early_changes(sink, &descriptor, has_committer)?;
         let is_jar = sink.table.jar.is_some();
-        let writes_early = match accepts {
-            // Check the delivery guarantee of a JAR sink, because Flink's Kafka and JDBC sinks always have a
-            // committer.
-            ChangelogSupport::Upsert => !has_committer || (is_jar && !declares_exactly_once(&descriptor)),
-            ChangelogSupport::All => is_jar && !has_committer && !changes_by_format(&descriptor.options),
-            ChangelogSupport::InsertOnly => false,
-        };
-        if !writes_early || descriptor.primary_key.is_empty() {
-            return None;
-        }
-
         let metadata = sink.table.written_metadata().map(|metadata| &metadata.field);
         let columns = sink.table.physical.iter().chain(metadata).zip(&sink.plan.schema);
         let columns = columns.map(|(field, column)| Field::new(field.name.clone(), column.data_type.clone()));

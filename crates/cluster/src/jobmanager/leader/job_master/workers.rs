@@ -94,6 +94,7 @@ impl JobWorkers {
             | Order::Adopt(_)
             | Order::AdvanceFences
             | Order::PrepareCheckpoint
+            | Order::WorkerRegistered
             | Order::Standby(_)
             | Order::Exit => None,
         }
