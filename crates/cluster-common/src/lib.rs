@@ -3,7 +3,7 @@
 //! - [`error`]: the error of a JobManager or TaskManager
 //! - [`journal`]: the event journal; [`logs`]: a process's log files
 //! - [`resumable`]: the remedies for a job that would repeat an ended one
-//! - [`time`]: clocks that a simulation can replace
+//! - [`time`]: the wall clock and the monotonic clock
 
 pub mod error;
 pub mod journal;

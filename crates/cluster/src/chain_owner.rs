@@ -16,7 +16,7 @@ use streamkeeper_diagnostics::warn;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
 
-use crate::planner::JobCheckpointLocation;
+use crate::checkpoint_location::JobCheckpointLocation;
 
 /// The submission of a job that owns a chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,8 @@
 //! - [`config`]: the cluster's configuration keys
 //! - [`gc`]: garbage collection of orphaned checkpoints; `chain_owner`: which job owns a checkpoint
 //!   directory
-//! - `checkpoint_directories`: which disk each checkpoint directory must be on
+//! - `checkpoint_directories`: which disk each checkpoint directory must be on; `checkpoint_location`: a job's
+//!   place in one
 //! - `job_files`: the jars and Python modules that jobs carry; `spec_details`: single settings of a spec
 //! - [`documents`]: updates of configuration documents
 //! - [`console`]: server-side SQL planning; [`lineage`]: what reads and writes a table; `trends`: recent metric history
@@ -33,6 +34,7 @@
 pub mod alerts;
 mod chain_owner;
 mod checkpoint_directories;
+mod checkpoint_location;
 mod cluster_key;
 pub mod config;
 pub mod console;

@@ -1,7 +1,6 @@
 //! The [`Planner`] trait, which turns a job's spec into its [`JobPlan`]. It is implemented outside this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamkeeper_cluster_common::journal::JobJournal;
@@ -229,13 +228,4 @@ pub trait Planner: Send + Sync {
     fn sql(&self) -> Option<Arc<dyn SqlServices>> {
         None
     }
-}
-
-/// The directory and chain id of a job's checkpoints.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct JobCheckpointLocation {
-    /// `execution.checkpointing.dir`.
-    pub(crate) directory: PathBuf,
-    /// The job's subdirectory of `directory`.
-    pub(crate) chain_id: String,
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Puts bugs into the cluster, and into what a job's master does in it, one at a time, and shows that the tests of this crate catch each.
+"""Puts bugs into the cluster, and into what a job's master does in it, one at a time, and shows that the tests of this crate or the simulated world catch each.
 
     mutations.py [--only REGEX] [--check]
 """
@@ -9,7 +9,6 @@ import sys
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../tests"))
 from mutate import main  # noqa: E402
 
-# What a job's master does is shown by the simulation of the control plane.
 MASTER = "../../dataflow/src/job/master/"
 
 # name, file, text, text in its place
@@ -117,4 +116,4 @@ MUTATIONS = [
     ("no job serves the rows of a failed one", "jobmanager/tables/supervisor/steps.rs", "!marker.is_suspended", "marker.is_suspended"),
 ]
 
-main("crates/cluster/src", MUTATIONS, ["-p", "streamkeeper-cluster*", "--lib", "--test", "it"], STREAMKEEPER_SEEDS="1000")
+main("crates/cluster/src", MUTATIONS, ["-p", "streamkeeper-cluster*", "--lib", "--test", "it"], uses_world=True, STREAMKEEPER_SEEDS="1000")

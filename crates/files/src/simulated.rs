@@ -1,4 +1,4 @@
-//! An in-memory object store for tests and simulations. It injects outages and data loss, and counts round trips.
+//! An in-memory object store for tests and simulations. It injects outages, and counts round trips.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,22 +21,11 @@ const LATENCY: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Default)]
 pub struct SimulatedObjectStore(Arc<Mutex<StoreState>>);
 
-/// A simulated failure of a write. The object is not stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteFault {
-    /// The write fails.
-    Rejected,
-    /// The write seems to succeed.
-    Dropped,
-}
-
 #[derive(Debug, Default)]
 struct StoreState {
     objects: Arc<InMemory>,
     is_down: bool,
     blocks_deletions: bool,
-    /// The fault that hits the writes of objects with this file name.
-    write_fault: Option<(&'static str, WriteFault)>,
     /// The longest chain of requests in which each began after the previous one ended; `None` unless counting.
     round_trips: Option<u64>,
 }
@@ -45,16 +34,6 @@ impl SimulatedObjectStore {
     /// Begins or ends an outage, during which all requests fail.
     pub fn set_down(&self, is_down: bool) {
         self.0.lock().is_down = is_down;
-    }
-
-    /// Sets or clears the fault for the writes of all objects named `file_name`.
-    pub fn set_write_fault(&self, file_name: &'static str, fault: Option<WriteFault>) {
-        self.0.lock().write_fault = fault.map(|fault| (file_name, fault));
-    }
-
-    /// Loses all objects.
-    pub fn wipe(&self) {
-        self.0.lock().objects = Arc::default();
     }
 
     /// Sets whether deletions hang.
@@ -97,16 +76,7 @@ impl fmt::Display for SimulatedObjectStore {
 #[async_trait]
 impl ObjectStore for SimulatedObjectStore {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let objects = self.simulate_request()?;
-        let fault = self.0.lock().write_fault.filter(|(file_name, _)| to.filename() == Some(file_name));
-        match fault {
-            None => objects.put_opts(to, content, options).await,
-            Some((_, WriteFault::Dropped)) => InMemory::new().put_opts(to, content, options).await,
-            Some((_, WriteFault::Rejected)) => Err(object_store::Error::Generic {
-                store: "simulated",
-                source: "the write is rejected".into(),
-            }),
-        }
+        self.simulate_request()?.put_opts(to, content, options).await
     }
 
     async fn put_multipart_opts(

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamkeeper_cluster::{
     Heartbeat, JobManager, JobManagerHandle, JobManagerOptions, TaskManager, TaskManagerOptions,
@@ -13,6 +13,7 @@ use streamkeeper_cluster::{
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_coordination::document::lift_size_limits;
 use streamkeeper_coordination::layout::Layout;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zookeeper::Options;
@@ -100,14 +101,8 @@ impl EmbeddedCluster {
 }
 
 fn wait_until(event: &str, has_happened: impl Fn() -> Result<bool, ClusterError>) -> Result<(), Error> {
-    let started_at = Instant::now();
-    while !has_happened().map_err(Error::failed)? {
-        if started_at.elapsed() > START_TIMEOUT {
-            return Err(Error::failed(format!(
-                "the embedded cluster has not {event} within {START_TIMEOUT:?}"
-            )));
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    if !poll_until(POLL_INTERVAL, START_TIMEOUT, has_happened).map_err(Error::failed)? {
+        return Err(Error::failed(format!("the embedded cluster has not {event} within {START_TIMEOUT:?}")));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::{GcFinding, GcVerdict, files};
 use crate::chain_owner::{self, ChainOwner};
-use crate::planner::JobCheckpointLocation;
+use crate::checkpoint_location::JobCheckpointLocation;
 
 /// The location of the chain in this directory, if it has expired.
 fn expired_chain(directory: &Path) -> Option<JobCheckpointLocation> {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::claims::ChainLocation;
 use super::files;
 use crate::chain_owner::ChainOwner;
-use crate::planner::JobCheckpointLocation;
+use crate::checkpoint_location::JobCheckpointLocation;
 
 /// Checks the owner files of checkpoint chains. Each checkpoint directory is listed once first, because the
 /// chains of most ended jobs are gone.

@@ -13,6 +13,7 @@ use streamkeeper_coordination::catalog::{Catalog, CatalogStore, Change};
 use streamkeeper_zookeeper::{SpawnedTask, block_on, spawn};
 use tokio::sync::watch;
 
+use super::activity::Activity;
 use crate::process_planner::ProcessPlanner;
 
 /// Delay before the catalog watch is re-established.
@@ -41,9 +42,14 @@ struct CatalogSnapshot {
 }
 
 impl CatalogCache {
-    pub(super) fn start(cluster: &Cluster, planner: Arc<ProcessPlanner>, journal: Journal) -> Result<Self> {
+    pub(super) fn start(
+        cluster: &Cluster,
+        planner: Arc<ProcessPlanner>,
+        journal: Journal,
+        activity: Arc<Activity>,
+    ) -> Result<Self> {
         let (sender, snapshot) = watch::channel(None);
-        let task = spawn(watch_catalog(cluster.clone(), planner.clone(), journal, sender))?;
+        let task = spawn(watch_catalog(cluster.clone(), planner.clone(), journal, sender, activity))?;
         Ok(Self { store: CatalogStore::new(cluster.clone()), planner, snapshot, _task: Arc::new(task) })
     }
 
@@ -106,6 +112,7 @@ async fn watch_catalog(
     planner: Arc<ProcessPlanner>,
     journal: Journal,
     sender: watch::Sender<Option<CatalogSnapshot>>,
+    activity: Arc<Activity>,
 ) {
     let store = CatalogStore::new(cluster);
     loop {
@@ -130,6 +137,7 @@ async fn watch_catalog(
                             .for_each(|entry| journal.record(entry));
                     }
                     sender.send_replace(Some(CatalogSnapshot { raw, valid: Arc::new(valid) }));
+                    activity.notify();
                     match watched.changed().await {
                         Ok(now) => raw = now,
                         Err(error) => break tracing::debug!("{error}; re-establishing the watch"),

@@ -23,6 +23,7 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
+use super::activity::Activity;
 use super::catalog::CatalogCache;
 use super::changes::backfill::running_comparisons::Comparisons;
 use super::changes::intent_cache::IntentCache;
@@ -58,6 +59,7 @@ pub struct JobManagerHandle {
     catalog: CatalogCache,
     journal: Journal,
     services: SharedServices,
+    pub(super) activity: Arc<Activity>,
     pub(super) intent_cache: Arc<IntentCache>,
     pub(super) comparisons: Arc<Comparisons>,
     pub(super) pipelines: Arc<PipelineRegistry>,
@@ -70,6 +72,7 @@ pub struct JobManagerHandle {
 /// The parts of a JobManager that its handles use directly, without its main thread.
 #[derive(Clone)]
 pub(super) struct SharedServices {
+    pub(super) activity: Arc<Activity>,
     pub(super) directory: Arc<TableDirectory>,
     pub(super) files: Arc<ChunkStore>,
     pub(super) rejected: Arc<RejectedPeers>,
@@ -94,6 +97,7 @@ impl JobManagerHandle {
             events,
             catalog,
             journal,
+            activity: services.activity.clone(),
             services,
             intent_cache: Arc::default(),
             comparisons: Arc::default(),

@@ -9,9 +9,11 @@
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
 //! - `submission`: new jobs; `changes`: upgrades, backfills and reruns; `backup`: backups and restores
 //! - `tables`: the jobs of materialized and plain tables; [`pipelines`]: the jobs of mirrors
-//! - `leader`: the election, and the control of jobs and TaskManagers; `periodic_task`: the leader's periodic work
+//! - `leader`: the election, and the control of jobs and TaskManagers; `periodic_task`: the leader's background work,
+//!   which `activity` wakes
 //! - [`view`]: read-only views of the cluster; `documents`: a job's ZooKeeper documents
 
+mod activity;
 pub(crate) mod backup;
 mod catalog;
 pub(crate) mod changes;
@@ -20,8 +22,6 @@ mod handle;
 mod leader;
 mod periodic_task;
 pub mod pipelines;
-#[cfg(test)]
-mod simulation;
 mod storage;
 mod submission;
 mod tables;
@@ -45,6 +45,7 @@ use streamkeeper_coordination::layout::Layout;
 use streamkeeper_dataflow::monitoring::process::incarnation;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
+use self::activity::{Activity, NextRun};
 use self::catalog::CatalogCache;
 pub use self::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus};
 pub use self::handle::JobManagerHandle;
@@ -148,7 +149,6 @@ pub struct JobManager {
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
     in_process_server: Option<InProcessServer>,
-    periodic_tasks: PeriodicTasks,
     zookeeper: ZooKeeper,
 }
 
@@ -204,7 +204,8 @@ impl JobManager {
         let details =
             serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::snapshot::plan::LATEST_VERSION });
         let zookeeper_watches = leader::watches::follow(&cluster, candidate, details, events.clone())?;
-        let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
+        let activity = Arc::new(Activity::default());
+        let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone(), activity.clone())?;
         let start_message = format!(
             "streamkeeper {}, RPC on {rpc_address}, REST API on {}",
             env!("CARGO_PKG_VERSION"),
@@ -228,6 +229,7 @@ impl JobManager {
             catalog,
             journal.clone(),
             SharedServices {
+                activity: activity.clone(),
                 directory,
                 files: Arc::new(files),
                 rejected: server.as_ref().map(Server::rejected).unwrap_or_default(),
@@ -236,62 +238,6 @@ impl JobManager {
             },
         );
 
-        let failure = "cannot delete the files of ended jobs";
-        let mut periodic_tasks = PeriodicTasks::new(handle.clone(), leader_epoch.clone());
-        periodic_tasks.start(failure, FILE_SWEEP_INTERVAL, JobManagerHandle::sweep_files)?;
-        let checkpoint_directory = options.checkpoint_directory.clone();
-        let cancel_unreferenced = JobManagerHandle::cancel_unreferenced;
-        if !options.gc_interval.is_zero() {
-            let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoint_directory);
-            periodic_tasks.start("cannot delete orphaned checkpoints", options.gc_interval, sweep)?;
-        }
-        periodic_tasks.start(
-            "cannot cancel refresh jobs that no materialized table references",
-            ORPHAN_CHECK_INTERVAL,
-            cancel_unreferenced,
-        )?;
-        periodic_tasks.start(
-            "cannot advance a backfill",
-            INTENT_CHECK_INTERVAL,
-            JobManagerHandle::supervise_backfills,
-        )?;
-        let mut releaser = changes::slot_releases::SlotReleaser::default();
-        periodic_tasks.start("cannot drop a replication slot yet", INTENT_CHECK_INTERVAL, move |handle| {
-            releaser.check(handle)
-        })?;
-        let mut pipelines = pipelines::supervisor::PipelineSupervisor::default();
-        periodic_tasks.start("cannot supervise a pipeline", INTENT_CHECK_INTERVAL, move |handle| {
-            pipelines.check(handle)
-        })?;
-        let mut readers = tables::shared_readers::ReaderSupervisor::default();
-        periodic_tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
-            readers.check(handle)
-        })?;
-        let mut storage_monitor = storage::StorageMonitor::default();
-        periodic_tasks.start(
-            "cannot use the checkpoint storage",
-            storage::CHECK_INTERVAL,
-            move |handle| storage_monitor.check(handle),
-        )?;
-        let mut outages = tables::outages::OutageMonitor::default();
-        periodic_tasks.start(
-            "cannot mark a table as stale",
-            tables::outages::CHECK_INTERVAL,
-            move |handle| outages.check(handle),
-        )?;
-        let mut queries = leader::orphaned_queries::OrphanedQueries::default();
-        periodic_tasks.start(
-            "cannot cancel an orphaned query",
-            leader::orphaned_queries::CHECK_INTERVAL,
-            move |handle| queries.check(handle),
-        )?;
-        let mut supervisor = TableSupervisor::default();
-        periodic_tasks.start(
-            "cannot maintain a materialized table",
-            TABLE_CHECK_INTERVAL,
-            move |handle| supervisor.check(handle),
-        )?;
-
         let main_thread_options = leader::main_thread::MainThreadOptions {
             id,
             rpc_address,
@@ -299,27 +245,23 @@ impl JobManager {
             heartbeat: options.heartbeat,
             tls,
             checkpoint_directory: options.checkpoint_directory,
-            directories: Some(directories),
+            directories,
             stabilization: options.stabilization,
             placement,
-            services: Arc::new(leader::services::SystemServices),
+            activity,
             journal,
         };
+        let tasks = PeriodicTasks::new(handle.clone(), leader_epoch.clone());
         let main =
             MainThread::new(main_thread_options, planner, events.clone(), leader_epoch, zookeeper_watches);
         let thread = std::thread::Builder::new()
             .name("jobmanager".into())
             .spawn(move || main.run(&inbox))
             .map_err(Error::Thread)?;
-        Ok(Self {
-            handle,
-            events,
-            thread: Some(thread),
-            server,
-            in_process_server,
-            periodic_tasks,
-            zookeeper,
-        })
+        // If a task cannot start, dropping the JobManager stops the others.
+        let job_manager = Self { handle, events, thread: Some(thread), server, in_process_server, zookeeper };
+        start_periodic_tasks(&tasks, options.gc_interval)?;
+        Ok(job_manager)
     }
 
     /// The handle that the REST API and the CLI use.
@@ -347,13 +289,66 @@ impl JobManager {
     fn stop_and_join(&mut self) {
         self.server = None;
         self.in_process_server = None;
-        self.periodic_tasks.stop();
+        self.handle.activity.stop();
         // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
+}
+
+fn start_periodic_tasks(tasks: &PeriodicTasks, gc_interval: Duration) -> Result<()> {
+    tasks.repeat(
+        "cannot delete the files of ended jobs",
+        FILE_SWEEP_INTERVAL,
+        JobManagerHandle::sweep_files,
+    )?;
+    if !gc_interval.is_zero() {
+        tasks.repeat("cannot delete orphaned checkpoints", gc_interval, |handle| {
+            gc::sweep(handle.cluster(), handle.checkpoint_directory())
+        })?;
+    }
+    tasks.repeat(
+        "cannot cancel refresh jobs that no materialized table references",
+        ORPHAN_CHECK_INTERVAL,
+        JobManagerHandle::cancel_unreferenced,
+    )?;
+    let mut storage_monitor = storage::StorageMonitor::default();
+    tasks.repeat("cannot use the checkpoint storage", storage::CHECK_INTERVAL, move |handle| {
+        storage_monitor.check(handle)
+    })?;
+
+    // An unfinished backfill reports a change itself.
+    tasks.start("cannot advance a backfill", INTENT_CHECK_INTERVAL, |handle| {
+        handle.supervise_backfills().map(|()| NextRun::AfterChange)
+    })?;
+    let mut releaser = changes::slot_releases::SlotReleaser::default();
+    tasks.start("cannot drop a replication slot yet", INTENT_CHECK_INTERVAL, move |handle| {
+        releaser.check(handle).map(|()| NextRun::polling_if(releaser.awaits_retry()))
+    })?;
+    let mut pipelines = pipelines::supervisor::PipelineSupervisor::default();
+    tasks.start("cannot supervise a pipeline", INTENT_CHECK_INTERVAL, move |handle| {
+        pipelines.check(handle).map(|()| NextRun::polling_if(pipelines.has_threads()))
+    })?;
+    let mut readers = tables::shared_readers::ReaderSupervisor::default();
+    tasks.start("cannot maintain a shared reader", INTENT_CHECK_INTERVAL, move |handle| {
+        readers.check(handle).map(|()| NextRun::polling_if(readers.has_work()))
+    })?;
+    let mut outages = tables::outages::OutageMonitor::default();
+    tasks.start("cannot mark a table as stale", tables::outages::CHECK_INTERVAL, move |handle| {
+        outages.check(handle).map(|()| NextRun::polling_if(outages.has_tables))
+    })?;
+    let mut queries = leader::orphaned_queries::OrphanedQueries::default();
+    tasks.start(
+        "cannot cancel an orphaned query",
+        leader::orphaned_queries::CHECK_INTERVAL,
+        move |handle| queries.check(handle),
+    )?;
+    let mut supervisor = TableSupervisor::default();
+    tasks.start("cannot maintain a materialized table", TABLE_CHECK_INTERVAL, move |handle| {
+        supervisor.check(handle).map(|()| NextRun::polling_if(supervisor.awaits_retry()))
+    })
 }
 
 impl Drop for JobManager {

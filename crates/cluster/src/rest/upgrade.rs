@@ -1,13 +1,14 @@
 //! REST handlers that upgrade a job to a new version. A failed or cancelled job is resumed as a new one.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use serde_json::json;
 use streamkeeper_cluster_common::error::Error;
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_start::sink_change::{SinkAction, SinkChange};
@@ -216,13 +217,8 @@ fn resume(
 
 /// Waits until the upgrade `id` is visible, so that the client's next poll finds it.
 pub(super) fn await_visibility(api: &ApiState, request: &RestRequest, id: &str) -> Result<(), RestError> {
-    let started_at = Instant::now();
-    while started_at.elapsed() < VISIBILITY_TIMEOUT
-        && api.job(request)?.upgrade.is_none_or(|last| last.id != id)
-    {
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
+    let is_visible = || api.job(request).map(|job| job.upgrade.is_some_and(|last| last.id == id));
+    poll_until(POLL_INTERVAL, VISIBILITY_TIMEOUT, is_visible).map(drop)
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: the status of the last upgrade.

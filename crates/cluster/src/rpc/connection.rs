@@ -56,14 +56,7 @@ pub(crate) enum Event<T> {
 pub(crate) struct Connection {
     queue: SyncSender<Vec<u8>>,
     queued_bytes: Arc<AtomicUsize>,
-    transport: Arc<Transport>,
-}
-
-enum Transport {
-    Stream(Stream),
-    /// A simulated connection, with its closed flag.
-    #[cfg(test)]
-    Simulated(std::sync::atomic::AtomicBool),
+    stream: Arc<Stream>,
 }
 
 impl Connection {
@@ -106,7 +99,7 @@ impl Connection {
             stream.shutdown();
             return Err(error);
         }
-        Ok(Self { queue, queued_bytes, transport: Arc::new(Transport::Stream(stream)) })
+        Ok(Self { queue, queued_bytes, stream: Arc::new(stream) })
     }
 
     /// Sends a message, or closes the connection if the peer is not reading. The reader thread reports the
@@ -139,25 +132,7 @@ impl Connection {
 
     /// Closes the connection. Queued frames that have not been written are lost.
     pub(crate) fn close(&self) {
-        match self.transport.as_ref() {
-            Transport::Stream(stream) => stream.shutdown(),
-            #[cfg(test)]
-            Transport::Simulated(closed) => closed.store(true, Ordering::Relaxed),
-        }
-    }
-
-    /// Creates a connection whose frames go to a simulation.
-    #[cfg(test)]
-    pub(crate) fn simulated() -> (Self, Receiver<Vec<u8>>) {
-        let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
-        let transport = Arc::new(Transport::Simulated(Default::default()));
-        (Self { queue, queued_bytes: Arc::default(), transport }, frames)
-    }
-
-    /// Whether this side has closed a simulated connection.
-    #[cfg(test)]
-    pub(crate) fn is_closed(&self) -> bool {
-        matches!(self.transport.as_ref(), Transport::Simulated(closed) if closed.load(Ordering::Relaxed))
+        self.stream.shutdown();
     }
 }
 

@@ -47,9 +47,3 @@ pub fn reencode_frame(bytes: &[u8]) -> std::io::Result<Vec<Vec<u8>>> {
     ];
     frames.into_iter().flatten().map(|frame| frame.map_err(std::io::Error::other)).collect()
 }
-
-/// Decodes the message in a complete frame, for simulations.
-#[cfg(test)]
-pub(crate) fn read_frame<T: serde::de::DeserializeOwned>(mut frame: &[u8]) -> T {
-    frame::read(&mut frame, &mut Vec::new()).expect("a frame")
-}

@@ -6,7 +6,7 @@
 //! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
-//! - [`concurrent`]: overlapping blocking requests
+//! - [`concurrent`]: overlapping blocking requests; [`poll`]: the polling loop
 //! - [`shared_file`]: immutable files that state stores share with checkpoints
 
 pub mod concurrent;
@@ -17,6 +17,7 @@ pub mod ids;
 pub mod job_id;
 pub mod monotonic;
 pub mod notice;
+pub mod poll;
 pub mod print;
 pub mod random;
 pub mod read_ahead;

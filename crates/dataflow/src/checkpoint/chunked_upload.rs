@@ -179,7 +179,7 @@ mod tests {
     fn chunks_are_stored_in_order_across_part_boundaries() {
         let directory = tempfile::tempdir().unwrap();
         let local = CheckpointStorage::directory(directory.path(), "l").unwrap();
-        let remote = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).unwrap();
+        let remote = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l").unwrap();
         for (storage, part_bytes) in [(local, LOCAL_PART_BYTES), (remote, FIRST_PART_BYTES)] {
             let content = Bytes::from(Vec::from_iter(0..251).repeat(part_bytes / 100));
             let sizes = [0, 300_001, part_bytes, part_bytes + 1, 2 * part_bytes, content.len()];

@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn operations_stay_within_their_budget_of_sequential_round_trips() {
         let store = SimulatedObjectStore::default();
-        let mut storage = CheckpointStorage::simulated(&store, "l", true).expect("simulated storage");
+        let mut storage = CheckpointStorage::simulated(&store, "l").expect("simulated storage");
         storage.has_threads = true;
         let chain = write_chain(&storage, 1..=CHAIN_LENGTH);
         let full = write_chain(&storage, CHAIN_LENGTH + 1..=CHAIN_LENGTH + 1);
@@ -107,7 +107,7 @@ mod tests {
     fn checkpoints_expire_without_waiting_for_a_blocked_deletion() {
         let store = SimulatedObjectStore::default();
         let storage =
-            std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("simulated storage"));
+            std::sync::Arc::new(CheckpointStorage::simulated(&store, "l").expect("simulated storage"));
         let cleaner = CheckpointCleaner::new(storage.clone(), true, 0);
         store.block_deletions(true);
         for checkpoint in 1..=20 {
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn late_deletion_by_a_replaced_master_spares_the_files_of_later_checkpoints() {
-        let storage = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true)
-            .expect("simulated storage");
+        let storage =
+            CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l").expect("simulated storage");
         let latest = write_chain(&storage, 1..=3);
         storage.delete_but_for(&[1], [2].into_iter(), true);
         storage.verify(&latest).expect("the checkpoint is intact");

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use object_store::{ObjectStoreExt, PutPayload};
 use streamkeeper_diagnostics::warn;
@@ -18,6 +18,7 @@ use super::pointer::{POINTER_FILE, PointerFile};
 use super::storage::CheckpointStorage;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
+use crate::base::poll::{poll, poll_until};
 use crate::snapshot::manifest::Manifest;
 
 /// How long to wait for the lock. A process that was just killed holds it until its memory is freed.
@@ -144,14 +145,7 @@ impl CheckpointStorage {
         if self.is_remote && !lease::has_exited(&seen.process) && self.owner_responds(seen)? {
             return Ok(None);
         }
-        let deadline = Instant::now() + lock_timeout;
-        loop {
-            let lease = self.try_lease()?;
-            if lease.is_some() || Instant::now() >= deadline {
-                return Ok(lease);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        poll(POLL_INTERVAL, lock_timeout, || self.try_lease())
     }
 
     /// Probes an owner in S3. A new checkpoint counts as a response too, because it shows that the owner is
@@ -159,15 +153,10 @@ impl CheckpointStorage {
     fn owner_responds(&self, seen: &PointerFile) -> Result<bool, String> {
         let probe = self.path(&lease::probe_name(&seen.writer));
         self.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
-        let deadline = Instant::now() + PROBE_TIMEOUT;
-        let responded = loop {
-            std::thread::sleep(POLL_INTERVAL);
+        let responded = poll_until(POLL_INTERVAL, PROBE_TIMEOUT, || -> Result<bool, String> {
             let has_advanced = self.read_pointer()?.is_some_and(|now| now.version != seen.version);
-            let responded = has_advanced || self.version_of(&probe)?.is_none();
-            if responded || Instant::now() >= deadline {
-                break responded;
-            }
-        };
+            Ok(has_advanced || self.version_of(&probe)?.is_none())
+        })?;
         self.delete_object(&probe);
         Ok(responded)
     }

@@ -114,14 +114,13 @@ impl CheckpointStorage {
         Self::new(Arc::new(InMemory::new()), "memory".into(), chain_id, false)
     }
 
-    /// Opens a chain in a simulated store. Unless `durable` is set, a master treats it as in-memory
-    /// storage.
+    /// Opens a chain in a simulated store.
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
-    pub fn simulated(store: &SimulatedObjectStore, chain_id: &str, durable: bool) -> Result<Self, Error> {
-        let storage = Self::new(Arc::new(store.clone()), "simulated".into(), chain_id, durable)?;
-        Ok(Self { is_remote: durable, has_threads: false, ..storage })
+    pub fn simulated(store: &SimulatedObjectStore, chain_id: &str) -> Result<Self, Error> {
+        let storage = Self::new(Arc::new(store.clone()), "simulated".into(), chain_id, true)?;
+        Ok(Self { is_remote: true, has_threads: false, ..storage })
     }
 
     /// Opens the storage of one savepoint. Its directory is created on the first write.

@@ -34,7 +34,7 @@ use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
 use self::progress::ProgressReporter;
-pub(crate) use self::source::{decode_split, encode_split, source_body};
+pub(crate) use self::source::{decode_split, source_body};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;

@@ -507,7 +507,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
     }
 }
 
-pub(crate) fn encode_split(split: &Split) -> OperatorResult<Vec<u8>> {
+fn encode_split(split: &Split) -> OperatorResult<Vec<u8>> {
     postcard::to_vec(split)
         .map_err(|e| OperatorError::fatal(format!("cannot encode split {}: {e}", split.id)))
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_coordination::catalog::{Catalog, CatalogStore};
 use streamkeeper_coordination::jobs::{JobStore, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_queryable::TableName;
 use streamkeeper_queryable::writes::{WriteRequest, WriteResponse, WriteSession};
@@ -80,14 +81,12 @@ fn find_busy_table(gates: &mut [Gate]) -> BackupResult<Option<TableName>> {
 }
 
 fn await_quiet(gates: &mut [Gate]) -> BackupResult<()> {
-    let started_at = Instant::now();
-    while let Some(table) = find_busy_table(gates)? {
-        if started_at.elapsed() > DRAIN_TIMEOUT {
-            return Err(interrupted(&table, "one of its commits does not complete"));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
+    let mut busy = None;
+    poll_until(POLL_INTERVAL, DRAIN_TIMEOUT, || -> BackupResult<bool> {
+        busy = find_busy_table(gates)?;
+        Ok(busy.is_none())
+    })?;
+    busy.map_or(Ok(()), |table| Err(interrupted(&table, "one of its commits does not complete")))
 }
 
 fn check_still_quiet(gates: &mut [Gate]) -> BackupResult<()> {

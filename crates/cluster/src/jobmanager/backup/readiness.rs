@@ -6,6 +6,7 @@ use streamkeeper_cluster_common::error::Result;
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{JobState, JobStore, JobsView};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll;
 use streamkeeper_zookeeper::block_on;
 
 use super::manifest::{Manifest, SavedJob};
@@ -88,15 +89,8 @@ impl JobManagerHandle {
         waited: Duration,
     ) -> Result<Option<Vec<RestoredJob>>> {
         let started_at = Instant::now();
-        while started_at.elapsed() < REQUEST_DURATION {
-            if let Some(problems) =
-                self.check_restored_jobs(manifest, restored, waited + started_at.elapsed())?
-            {
-                return Ok(Some(problems));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(None)
+        let check = || self.check_restored_jobs(manifest, restored, waited + started_at.elapsed());
+        poll(POLL_INTERVAL, REQUEST_DURATION, check)
     }
 
     fn check_restored_jobs(

@@ -33,6 +33,7 @@ impl JobManagerHandle {
     /// Makes the intents due at the next check.
     pub(crate) fn revisit_intents(&self, kind: IntentKind) {
         self.intent_cache.of(kind).checked = None;
+        self.activity.notify();
     }
 
     /// Reads the intents from ZooKeeper.

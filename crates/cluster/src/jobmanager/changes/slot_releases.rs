@@ -77,6 +77,12 @@ pub(crate) struct SlotReleaser {
 }
 
 impl SlotReleaser {
+    pub(crate) fn awaits_retry(&self) -> bool {
+        // The last check must come after the delay.
+        let failures = [self.failed_at, self.insert_job_slots.planning_failed_at];
+        failures.into_iter().flatten().any(|at| at.elapsed() < 2 * RETRY_DELAY)
+    }
+
     pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };
         if self.insert_job_slots.update(handle, &jobs) {

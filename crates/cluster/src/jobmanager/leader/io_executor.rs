@@ -12,19 +12,14 @@ use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_diagnostics::warn;
 
 /// A closure that may block.
-pub(crate) type BlockingWork = Box<dyn FnOnce() + Send>;
+type BlockingWork = Box<dyn FnOnce() + Send>;
 
 /// Maximum number of jobs whose work runs concurrently. If that many hang, the others wait.
 const MAX_THREADS: usize = 32;
 
 /// Runs each job's work sequentially. Threads exit when they run out of work.
-pub(crate) struct IoExecutor(IoBackend);
-
-enum IoBackend {
-    Threads(Arc<Mutex<WorkQueues>>),
-    #[cfg(test)]
-    Simulated(std::sync::mpsc::Sender<BlockingWork>),
-}
+#[derive(Default)]
+pub(crate) struct IoExecutor(Arc<Mutex<WorkQueues>>);
 
 #[derive(Default)]
 struct WorkQueues {
@@ -53,27 +48,9 @@ impl WorkQueues {
 }
 
 impl IoExecutor {
-    pub(crate) fn start() -> Self {
-        Self(IoBackend::Threads(Arc::default()))
-    }
-
-    /// Creates an executor whose work the simulation receives and runs.
-    #[cfg(test)]
-    pub(crate) fn simulated() -> (Self, std::sync::mpsc::Receiver<BlockingWork>) {
-        let (work, inbox) = std::sync::mpsc::channel();
-        (Self(IoBackend::Simulated(work)), inbox)
-    }
-
     /// Queues `work` after the job's earlier work.
     pub(crate) fn run(&self, job: JobId, work: impl FnOnce() + Send + 'static) {
-        #[cfg(test)]
-        if let IoBackend::Simulated(inbox) = &self.0 {
-            // The send cannot fail, because the simulation outlives the executor.
-            let _ = inbox.send(Box::new(work));
-            return;
-        }
-        #[cfg_attr(not(test), expect(irrefutable_let_patterns, reason = "there is no simulation then"))]
-        let IoBackend::Threads(queues) = &self.0 else { return };
+        let queues = &self.0;
         {
             let mut queues = queues.lock();
             match queues.jobs.entry(job) {
@@ -117,7 +94,7 @@ mod tests {
 
     #[test]
     fn blocked_work_of_one_job_does_not_block_other_jobs() {
-        let executor = IoExecutor::start();
+        let executor = IoExecutor::default();
         let (release, blocked) = mpsc::channel::<()>();
         let (sender, receiver) = mpsc::channel();
         let [stuck, other] = [1, 2].map(|n| JobId([n; 16]));

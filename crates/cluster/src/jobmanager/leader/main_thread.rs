@@ -21,13 +21,13 @@ use super::dispatcher;
 use super::event::{Event, LeaderEpoch};
 use super::job_master::LeaderContext;
 use super::overview::Overview;
-use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::standby::Standby;
 use super::state::Leader;
 use super::store::LeaderStore;
 use super::watches::JobManagerWatches;
 use crate::checkpoint_directories::CheckpointDirectories;
+use crate::jobmanager::activity::Activity;
 use crate::lease::{GrantorEvent, LeaseGrantor};
 use crate::process_planner::ProcessPlanner;
 use crate::rpc::Heartbeat;
@@ -44,10 +44,10 @@ pub(crate) struct MainThreadOptions {
     pub(crate) heartbeat: Heartbeat,
     pub(crate) tls: RpcTls,
     pub(crate) checkpoint_directory: PathBuf,
-    pub(crate) directories: Option<Arc<CheckpointDirectories>>,
+    pub(crate) directories: Arc<CheckpointDirectories>,
     pub(crate) stabilization: Duration,
     pub(crate) placement: PlacementOptions,
-    pub(crate) services: Arc<dyn Services>,
+    pub(crate) activity: Arc<Activity>,
     pub(crate) journal: Journal,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct MainThread {
     /// The leaders that this JobManager has deposed as dead, and has not reached since.
     presumed_dead: Vec<String>,
     /// Leadership that was granted, but is waiting for the first snapshots from ZooKeeper.
-    pending_leadership: Option<Arc<dyn LeaderStore>>,
+    pending_leadership: Option<LeaderStore>,
     leader: Option<Leader>,
     /// Whether this JobManager lost its ZooKeeper connection while it was the leader.
     suspended: bool,
@@ -166,6 +166,9 @@ impl MainThread {
             }
             Event::Jobs(jobs) => {
                 self.jobs = Some(jobs.clone());
+                if self.leader.is_some() {
+                    self.options.activity.notify();
+                }
                 self.start_leading_if_ready();
                 return dispatcher::Event::Jobs(jobs);
             }
@@ -283,7 +286,9 @@ impl MainThread {
                         .subject(epoch)
                         .reason(self.describe_previous_leader()),
                 );
-                self.accept_leadership(Arc::new(leadership));
+                self.pending_leadership = Some(LeaderStore::new(leadership));
+                self.suspended = false;
+                self.start_leading_if_ready();
             }
             ElectionEvent::Suspended => {
                 let reason =
@@ -319,13 +324,6 @@ impl MainThread {
         }
     }
 
-    /// Accepts leadership after winning the election.
-    fn accept_leadership(&mut self, store: Arc<dyn LeaderStore>) {
-        self.pending_leadership = Some(store);
-        self.suspended = false;
-        self.start_leading_if_ready();
-    }
-
     /// Becomes the leader, once leadership is granted and the TaskManagers, jobs and drains are loaded.
     fn start_leading_if_ready(&mut self) {
         let (Some(task_managers), Some(jobs)) = (self.task_managers.clone(), self.jobs.clone()) else {
@@ -341,7 +339,6 @@ impl MainThread {
         let context = LeaderContext {
             connections: Arc::new(Connections::new(epoch)),
             slots: Arc::new(Mutex::new(slots)),
-            services: self.options.services.clone(),
             planner: self.planner.clone(),
             checkpoint_directory: self.options.checkpoint_directory.clone(),
             directories: self.options.directories.clone(),
@@ -358,6 +355,7 @@ impl MainThread {
         }
         self.leader = Some(leader);
         *self.leader_epoch.lock() = Some(epoch);
+        self.options.activity.notify();
     }
 
     fn step_down(&mut self, why: &str) {
@@ -387,6 +385,7 @@ impl MainThread {
             self.depose(&leader, "this process now listens on its port");
         }
         self.leader_document = Some(leader);
+        self.options.activity.notify();
         self.watch_leader();
         self.depose_leader_if_needed();
     }
@@ -445,50 +444,5 @@ impl MainThread {
             jobs: self.jobs.as_deref(),
             dispatcher: self.leader.as_ref().map(Leader::dispatcher),
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn simulated(&mut self) -> Simulated<'_> {
-        Simulated(self)
-    }
-}
-
-/// Lets the simulation drive the main thread without sockets or sessions.
-#[cfg(test)]
-pub(crate) struct Simulated<'a>(&'a mut MainThread);
-
-#[cfg(test)]
-impl Simulated<'_> {
-    /// Handles an event, or a timer tick for `None`.
-    pub(crate) fn handle_event_or_tick(self, event: Option<Event>) {
-        self.0.handle_event_or_tick(event);
-    }
-
-    pub(crate) fn next_tick(&self) -> Option<u64> {
-        self.0.leader.as_ref().and_then(Leader::next_tick)
-    }
-
-    /// A summary of the state, for simulation traces.
-    pub(crate) fn describe(self) -> String {
-        let Some(leader) = &self.0.leader else { return "it does not lead".into() };
-        format!("epoch {}, {}", leader.epoch(), leader.dispatcher().describe())
-    }
-
-    /// Grants leadership.
-    pub(crate) fn grant(self, store: Arc<dyn LeaderStore>) {
-        self.0.accept_leadership(store);
-    }
-
-    /// The epoch in which a handshake would be accepted, if any.
-    pub(crate) fn accepting_epoch(&self) -> Option<u64> {
-        *self.0.leader_epoch.lock()
-    }
-
-    /// Adds a TaskManager connection that was accepted in `epoch`, and returns its number.
-    pub(crate) fn connected(self, epoch: u64, worker: String, connection: Connection) -> Option<u64> {
-        let leader = self.0.leader.as_ref().filter(|leader| leader.epoch() == epoch)?;
-        self.0.connection_counter += 1;
-        leader.add_connection(worker, self.0.connection_counter, connection);
-        Some(self.0.connection_counter)
     }
 }

@@ -10,7 +10,7 @@
 //! - `state`: the state of a leading JobManager; executes the effects of `dispatcher`
 //! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services
 //! - `event`: the main thread's events; `masters`, each with a `fence`; `connections` to TaskManagers;
-//!   `io_executor`, `services`: threads and storage; `store`: the leader's ZooKeeper writes
+//!   `io_executor`: threads for blocking work; `store`: the leader's ZooKeeper writes
 //! - `dispatcher`: the state machine of jobs and TaskManagers (no I/O from here on)
 //! - `job`: one job and its phases
 //! - `slot_manager`: available TaskManagers and their slots
@@ -28,7 +28,6 @@ pub(super) mod main_thread;
 pub(super) mod masters;
 pub(super) mod orphaned_queries;
 pub(super) mod overview;
-pub(super) mod services;
 pub(super) mod slot_manager;
 pub(super) mod standby;
 pub(super) mod state;

@@ -10,6 +10,7 @@ use streamkeeper_coordination::jobs::DesiredState;
 use streamkeeper_dataflow::base::job_id::JobId;
 use streamkeeper_zookeeper::block_on;
 
+use crate::jobmanager::activity::NextRun;
 use crate::jobmanager::handle::JobManagerHandle;
 
 /// A JobManager that has lost its ZooKeeper session has this long to open another.
@@ -20,7 +21,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct OrphanedQueries(BTreeSet<JobId>);
 
 impl OrphanedQueries {
-    pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
+    pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<NextRun> {
         let suspects = std::mem::take(&mut self.0);
         let jobs = handle.job_documents()?.unwrap_or_default();
         let wanted = jobs.live().filter(|(_, job)| {
@@ -31,7 +32,7 @@ impl OrphanedQueries {
             (client != handle.id()).then_some((id.parse::<JobId>().ok()?, client))
         }));
         if fetched_elsewhere.is_empty() {
-            return Ok(());
+            return Ok(NextRun::AfterChange);
         }
 
         let job_managers = block_on(handle.cluster().candidates())?;
@@ -46,6 +47,6 @@ impl OrphanedQueries {
                 handle.journal().record(entry.reason(format!("its client, JobManager {client}, is gone")));
             }
         }
-        Ok(())
+        Ok(NextRun::AfterInterval)
     }
 }

@@ -48,16 +48,14 @@ pub(crate) struct Leader {
 impl Leader {
     pub(crate) fn new(context: LeaderContext, members: Arc<TaskManagers>, stabilization: Duration) -> Self {
         let stabilization_ms = u64::try_from(stabilization.as_millis()).unwrap_or(u64::MAX / 2);
-        let probed_directory = context.directories.as_ref().map(|directories| {
-            directories.clear();
-            context.checkpoint_directory.clone()
-        });
+        context.directories.clear();
         let dispatcher = Dispatcher::new(context.slots.clone(), members, stabilization_ms);
         Self {
-            dispatcher: dispatcher.with_health_checks(context.store.epoch(), probed_directory),
+            dispatcher: dispatcher
+                .with_health_checks(context.store.epoch(), context.checkpoint_directory.clone()),
             masters: Masters::default(),
             cleaners: BTreeMap::new(),
-            io: context.services.io_executor(),
+            io: IoExecutor::default(),
             lease_stamp_read: None,
             context,
         }
@@ -85,9 +83,7 @@ impl Leader {
     pub(crate) fn abandon(self) {
         self.masters.abandon();
         self.context.connections.close();
-        if let Some(directories) = &self.context.directories {
-            directories.clear();
-        }
+        self.context.directories.clear();
     }
 
     /// Passes an event to the dispatcher, and executes the resulting effects.
@@ -212,10 +208,8 @@ impl Leader {
             }
             Effect::DropMaster(job) => {
                 drop(self.masters.replace(job));
-                if let Some(directories) = self.context.directories.clone() {
-                    // Queue the release, so that the job's last work still checks the directory.
-                    self.io.run(job, move || directories.release(job));
-                }
+                // Queue the release, so that the job's last work still checks the directory.
+                self.run_blocking(job, move |context| context.directories.release(job));
             }
             Effect::RestoreSpec(job, spec) => {
                 self.run_blocking(job, move |context| recover::restore_spec(context, job, &spec));
@@ -236,7 +230,9 @@ impl Leader {
 
     /// Reads the lease stamp in the background.
     fn read_lease_stamp(&mut self, requested_at: u64, revokes: bool) {
-        let Some((cluster, leader)) = self.context.store.membership() else { return };
+        let leadership = self.context.store.leadership();
+        let cluster = leadership.cluster().clone();
+        let leader = leadership.document().leader.clone();
         let events = self.context.events.clone();
         let epoch = self.epoch();
         let read = async move {
@@ -262,7 +258,7 @@ impl Leader {
         let directory = probe.directory.clone();
         let context = self.context.clone();
         let run = move || {
-            let id = context.directories.as_ref().and_then(|known| known.id_for_probe(&probe.directory));
+            let id = context.directories.id_for_probe(&probe.directory);
             let results = probe.run(id.as_deref(), |worker, file| {
                 context.connections.try_send(worker, Command::ProbeStorage(file.into(), id.clone()))
             });

@@ -1,4 +1,4 @@
-//! The leader's reads and writes in ZooKeeper, behind a trait that the simulation also implements.
+//! The leader's reads and writes in ZooKeeper.
 //!
 //! Invariant: a write that returns `Ok` happened while its epoch was the latest. After
 //! [`StoreError::Deposed`], the caller does not need to know the outcome.
@@ -7,7 +7,7 @@ use std::future::Future;
 
 use streamkeeper_coordination::election::Leadership;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec, JobStore, JobUpdate};
-use streamkeeper_coordination::{Cluster, Error, Result as CoordinationResult};
+use streamkeeper_coordination::{Error, Result as CoordinationResult};
 use streamkeeper_zookeeper::{Error as ZkError, block_on};
 
 /// The name of the operation, for diagnostics when it is blocked.
@@ -24,72 +24,60 @@ pub(crate) enum StoreError {
 
 /// The job documents, as the leader of one epoch accesses them. Every call blocks until its outcome is known
 /// or leadership is lost.
-pub(crate) trait LeaderStore: Send + Sync {
-    /// The leader epoch.
-    fn epoch(&self) -> u64;
+#[derive(Clone)]
+pub(crate) struct LeaderStore(Leadership);
 
-    /// The cluster's address in ZooKeeper: the servers, and its path there.
-    fn cluster_address(&self) -> String {
-        String::new()
+impl LeaderStore {
+    pub(crate) fn new(leadership: Leadership) -> Self {
+        Self(leadership)
     }
 
-    /// The cluster in ZooKeeper and the leader's id, for confirming the leadership. A simulation has none.
-    fn membership(&self) -> Option<(Cluster, String)> {
-        None
+    pub(crate) fn leadership(&self) -> &Leadership {
+        &self.0
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.0.epoch()
+    }
+
+    /// The cluster's address in ZooKeeper: the servers, and its path there.
+    pub(crate) fn cluster_address(&self) -> String {
+        let cluster = self.0.cluster();
+        format!("{}{}", cluster.zookeeper().options().quorum, cluster.layout().base())
     }
 
     /// Reads a job's current documents.
-    fn read(&self, job: &str) -> Result<Job, StoreError>;
-
-    /// Replaces documents of a job.
-    fn update(&self, update: JobUpdate) -> Result<(), StoreError>;
-
-    /// Restores a job's spec if it was modified or deleted externally. Returns whether it restored the spec.
-    fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError>;
-
-    /// Replaces a job's checkpoint pointer.
-    fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<(), StoreError>;
-
-    /// Replaces a job's documents with its result.
-    fn end(&self, job: &str, result: &JobResult) -> Result<(), StoreError>;
-}
-
-impl LeaderStore for Leadership {
-    fn epoch(&self) -> u64 {
-        self.epoch()
-    }
-
-    fn cluster_address(&self) -> String {
-        format!("{}{}", self.cluster().zookeeper().options().quorum, self.cluster().layout().base())
-    }
-
-    fn membership(&self) -> Option<(Cluster, String)> {
-        Some((self.cluster().clone(), self.document().leader.clone()))
-    }
-
-    fn read(&self, job: &str) -> Result<Job, StoreError> {
-        let store = JobStore::new(self.cluster().clone());
-        retry_while_leading(self, || async {
-            self.cluster().sync().await?;
+    pub(crate) fn read(&self, job: &str) -> Result<Job, StoreError> {
+        let store = JobStore::new(self.0.cluster().clone());
+        retry_while_leading(&self.0, || async {
+            self.0.cluster().sync().await?;
             store.get(job).await
         })
     }
 
-    fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
+    /// Replaces documents of a job.
+    pub(crate) fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
         let updates = [update];
-        retry_while_leading(self, || self.update_jobs(&updates))
+        retry_while_leading(&self.0, || self.0.update_jobs(&updates))
     }
 
-    fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError> {
-        retry_while_leading(self, || self.put_back_spec(job, spec))
+    /// Restores a job's spec if it was modified or deleted externally. Returns whether it restored the spec.
+    pub(crate) fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError> {
+        retry_while_leading(&self.0, || self.0.put_back_spec(job, spec))
     }
 
-    fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<(), StoreError> {
-        retry_while_leading(self, || self.complete_checkpoint(job, pointer)).map(|_| ())
+    /// Replaces a job's checkpoint pointer.
+    pub(crate) fn complete_checkpoint(
+        &self,
+        job: &str,
+        pointer: &CheckpointPointer,
+    ) -> Result<(), StoreError> {
+        retry_while_leading(&self.0, || self.0.complete_checkpoint(job, pointer)).map(|_| ())
     }
 
-    fn end(&self, job: &str, result: &JobResult) -> Result<(), StoreError> {
-        retry_while_leading(self, || self.end_job(job, result))
+    /// Replaces a job's documents with its result.
+    pub(crate) fn end(&self, job: &str, result: &JobResult) -> Result<(), StoreError> {
+        retry_while_leading(&self.0, || self.0.end_job(job, result))
     }
 }
 

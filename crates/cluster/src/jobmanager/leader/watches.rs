@@ -37,16 +37,6 @@ impl JobManagerWatches {
     }
 }
 
-#[cfg(test)]
-impl JobManagerWatches {
-    /// A stub for the simulation, which injects watch events itself. The receiver yields the leaders to
-    /// depose.
-    pub(crate) fn simulated() -> (Self, mpsc::Receiver<String>) {
-        let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
-        (Self { _tasks: Vec::new(), depose }, deposed)
-    }
-}
-
 /// Starts all watches, and joins the leader election.
 pub(crate) fn follow(
     cluster: &Cluster,

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{abort_pending_output, commit_pending_output};
 
 use crate::chain_owner::ChainOwner;
-use crate::planner::JobCheckpointLocation;
+use crate::checkpoint_location::JobCheckpointLocation;
 
 fn directory_error(directory: &Path) -> impl Fn(io::Error) -> Error {
     move |reason| Error::CheckpointDirectory { location: directory.display().to_string(), reason }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use streamkeeper_cluster_common::error::{Error, Result};
@@ -17,6 +17,7 @@ use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
 use streamkeeper_cluster_common::time::now_ms;
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_dataflow::config::Choice;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_diagnostics::{CodedError, warn};
@@ -69,6 +70,10 @@ fn needs_controller(job: &Job) -> bool {
 }
 
 impl PipelineSupervisor {
+    pub(crate) fn has_threads(&self) -> bool {
+        !self.threads.is_empty()
+    }
+
     /// Starts the missing threads.
     pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };
@@ -296,10 +301,9 @@ impl JobManagerHandle {
 
         let entry = self.pipelines.entry(job);
         let _step_guard = entry.step_lock.lock();
-        let started_at = Instant::now();
-        while self.is_upgrading(job)? && started_at.elapsed() < UPGRADE_TIMEOUT {
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        poll_until(POLL_INTERVAL, UPGRADE_TIMEOUT, || {
+            self.is_upgrading(job).map(|is_upgrading| !is_upgrading)
+        })?;
 
         let spec = self.spec_of(job)?.filter(is_pipeline);
         let (Some(spec), Ok(mut controller)) =

@@ -7,7 +7,7 @@
 //! A job's claims follow from its spec, so they need no znode. Invariant: a job with claims is stored only if no
 //! other such job was stored since its check, whichever JobManager accepts them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::Error as CoordinationError;
@@ -15,6 +15,7 @@ use streamkeeper_coordination::jobs::{
     DesiredState, Job, JobIds, JobSpec, JobState, JobStore, JobsView, SubmitOutcome,
 };
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_dataflow::config::{FROM_NOW, RECOVERY_PATH, START_OVER};
 use streamkeeper_dataflow::snapshot::sink_results::SinkResult;
 use streamkeeper_diagnostics::warn;
@@ -411,16 +412,15 @@ impl JobManagerHandle {
 
     /// Reads a job's spec from ZooKeeper. If the job is ending, waits for its end first.
     pub(crate) fn spec_unless_ended(&self, job: JobId) -> Result<Option<LiveSpec>> {
-        let started_at = Instant::now();
-        loop {
-            let Some(documents) = self.read_job_documents(job)? else { return Ok(None) };
-            let is_ending = is_ending(&documents);
-            let Some(spec) = documents.spec else { return Ok(None) };
-            if !is_ending || started_at.elapsed() >= RELEASE_TIMEOUT {
-                return Ok(Some(LiveSpec { spec: spec.value, is_ending }));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let mut live = None;
+        poll_until(POLL_INTERVAL, RELEASE_TIMEOUT, || -> Result<bool> {
+            live = self.read_job_documents(job)?.and_then(|documents| {
+                let is_ending = is_ending(&documents);
+                Some(LiveSpec { spec: documents.spec?.value, is_ending })
+            });
+            Ok(live.as_ref().is_none_or(|live| !live.is_ending))
+        })?;
+        Ok(live)
     }
 }
 

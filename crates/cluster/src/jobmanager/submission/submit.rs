@@ -21,11 +21,12 @@ use super::default_interval;
 use super::key_groups;
 use super::restore_refusals::state_refusal;
 use crate::chain_owner::ChainOwner;
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::job_files::content::PackedFile;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::pipelines::abandoned;
 use crate::plan_version;
-use crate::planner::{JobCheckpointLocation, JobPlan};
+use crate::planner::JobPlan;
 use crate::sealed;
 use crate::spec_details::event_time_reset;
 

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_cluster_common::journal::{JournalEntry, Kind};
@@ -21,6 +21,7 @@ use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobRole, JobSpec, JobState, JobStore};
 use streamkeeper_dataflow::api::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_diagnostics::warn;
 use streamkeeper_queryable::TableName;
@@ -519,14 +520,11 @@ impl JobManagerHandle {
 
     /// Waits until a job's documents satisfy `condition`, and returns them. Returns `None` on timeout.
     pub(crate) fn wait_for(&self, job: JobId, condition: impl Fn(&Job) -> bool) -> Result<Option<Job>> {
-        let started = Instant::now();
-        loop {
+        let settled = poll(POLL_INTERVAL, APPLY_TIMEOUT, || -> Result<_> {
             let documents = self.read_job_documents(job)?;
-            if documents.as_ref().is_none_or(&condition) || started.elapsed() > APPLY_TIMEOUT {
-                return Ok(documents.filter(condition));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            Ok(documents.as_ref().is_none_or(&condition).then_some(documents))
+        })?;
+        Ok(settled.flatten())
     }
 
     /// Cancels a job unless its table references it. Returns whether the job was cancelled. With

@@ -70,6 +70,8 @@ pub(crate) struct OutageMonitor {
     /// When each interruption was first observed, by the id of the table's job.
     interrupted_ms: BTreeMap<String, u64>,
     reasons_updated_ms: u64,
+    /// Whether there is a materialized table. Its job can be disturbed without a change in ZooKeeper.
+    pub(crate) has_tables: bool,
     /// The catalog and the jobs at the last check that left nothing to do.
     last_idle_inputs: Option<(Weak<Catalog>, Weak<JobsView>)>,
 }
@@ -97,6 +99,7 @@ impl OutageMonitor {
 
         let mut tables =
             table_graph(catalog.objects().map(|(database, name, object)| (database, name, &object.value)));
+        self.has_tables = catalog.objects().any(|(.., object)| is_materialized(&object.value));
         let earlier = std::mem::take(&mut self.interrupted_ms);
         let mut is_idle = true;
         let mut result = Ok(());

@@ -42,6 +42,10 @@ pub(crate) struct TableSupervisor {
 }
 
 impl TableSupervisor {
+    pub(crate) fn awaits_retry(&self) -> bool {
+        !self.failed_at.is_empty()
+    }
+
     /// Runs any maintenance that the tables need. An error in one table does not affect the others.
     pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };

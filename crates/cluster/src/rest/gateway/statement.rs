@@ -2,13 +2,14 @@
 //!
 //! All of this goes through ZooKeeper, so it needs no leader. Only savepoints do.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamkeeper_cluster_access::audit::catalog_object;
 use streamkeeper_cluster_common::journal::{self, JournalEntry};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_files::path::uri;
 
 use super::super::api::{ApiState, RestError, RestRequest};
@@ -136,12 +137,9 @@ pub(super) fn submit(
 /// Waits until the job is listed, because the next statement may be `SHOW JOBS`. A timeout does not undo
 /// the submission.
 fn wait_until_listed(api: &ApiState, job: JobId) {
-    let started_at = Instant::now();
-    while api.handle.job(job).is_ok_and(|job| job.is_none_or(|job| job.submitted_ms == 0))
-        && started_at.elapsed() < VISIBILITY_TIMEOUT
-    {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let is_listed = || api.handle.job(job).map(|job| job.is_some_and(|job| job.submitted_ms != 0));
+    // The job is submitted, even if this JobManager stops meanwhile.
+    let _ = poll_until(POLL_INTERVAL, VISIBILITY_TIMEOUT, is_listed);
 }
 
 fn jobs_table(api: &ApiState) -> Result<ResultTable, RestError> {

@@ -125,7 +125,7 @@ impl Simulation {
         Self {
             key_count: random.pick(&[30, 300, 3_000]),
             random,
-            master: Arc::new(CheckpointStorage::simulated(&store, "l", true).unwrap()),
+            master: Arc::new(CheckpointStorage::simulated(&store, "l").unwrap()),
             store,
             workers: Vec::new(),
             started_workers: 0,
@@ -142,7 +142,7 @@ impl Simulation {
 
     fn new_worker(&mut self) -> Worker {
         self.started_workers += 1;
-        let storage = Arc::new(CheckpointStorage::simulated(&self.store, "l", true).unwrap());
+        let storage = Arc::new(CheckpointStorage::simulated(&self.store, "l").unwrap());
         let shared = SharedFiles::new(&storage, &format!("w{}", self.started_workers));
         let directory = if self.random.one_in(6) { "/dev/null/spill".into() } else { std::env::temp_dir() };
         let memory = Arc::new(StateMemory::new(self.random.pick(&[1 << 12, 1 << 18, 1 << 30]), directory));

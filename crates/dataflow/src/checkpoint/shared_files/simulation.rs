@@ -136,7 +136,7 @@ impl Simulation {
         Self {
             max_retained: random.between(1, 3),
             random,
-            master: Arc::new(CheckpointStorage::simulated(&store, "l", true).unwrap()),
+            master: Arc::new(CheckpointStorage::simulated(&store, "l").unwrap()),
             store,
             workers: Vec::new(),
             zombies: Vec::new(),
@@ -163,9 +163,7 @@ impl Simulation {
             let key_groups = range_of(subtask, parallelism, KEY_GROUPS);
             let mut worker = match self.zombies.pop_if(|_| self.random.chance(50)) {
                 Some(survivor) => Worker { key_groups, files: Vec::new(), merged: None, ..survivor },
-                None => {
-                    Worker::new(CheckpointStorage::simulated(&self.store, "l", true).unwrap(), key_groups)
-                }
+                None => Worker::new(CheckpointStorage::simulated(&self.store, "l").unwrap(), key_groups),
             };
             if self.latest() > 0 {
                 worker.restore(self.latest());
@@ -386,7 +384,7 @@ fn savepoint_outlives_its_job_and_the_restored_job_outlives_the_savepoint() {
 fn local_copy_serves_range_reads_unless_it_is_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     let store = SimulatedObjectStore::default();
-    let storage = CheckpointStorage::simulated(&store, "l", true).unwrap();
+    let storage = CheckpointStorage::simulated(&store, "l").unwrap();
     let mut worker = worker_with_files(storage.with_local_copies(directory.path().into()), &[LARGE + 8]);
     let model = read_model(&worker.files);
     let manifest = complete(&worker, 1, 0);

@@ -1,63 +1,14 @@
-//! A job master without threads or a clock of its own, for cluster simulations. The caller decides when it
-//! handles its next event, when time advances, and when a checkpoint is written.
+//! A job master without threads or a clock of its own, for `streamkeeper test` and the data plane's
+//! simulation. The caller decides when it handles its next event, when time advances, and when a checkpoint is written.
 
 use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
 
 use super::{Master, MasterEnvironment, MasterEvent, StopReason, WriteHandle, WriteJob};
-use crate::api::sink::COMMITTABLES;
-use crate::api::source::Split;
 use crate::base::error::Error;
-use crate::base::ids::CheckpointId;
 use crate::base::time::{Clock, Timestamp};
-use crate::checkpoint::storage::CheckpointStorage;
-use crate::executor::order::Order;
-use crate::job::{JobHandle, JobStatus, MasterSetup, start_with};
-use crate::snapshot::entry::StateEntry;
-use crate::snapshot::state::SnapshotFn;
-use crate::task::{SPLITS, encode_split};
-
-/// The state of a subtask in a simulation that runs no real tasks.
-#[derive(Debug, Clone)]
-pub enum ModelState {
-    /// A split that a reader holds.
-    Split(Split),
-    /// A sink's uncommitted output.
-    Committable(Vec<u8>),
-}
-
-/// Writes a simulated worker's state for a checkpoint, each item under its operator's uid.
-///
-/// # Errors
-/// When the storage fails.
-pub fn write_model_state(
-    storage: &CheckpointStorage,
-    checkpoint: CheckpointId,
-    worker: &str,
-    states: Vec<(String, ModelState)>,
-) -> Result<Vec<StateEntry>, Error> {
-    let snapshot = |(uid, state): (String, ModelState)| {
-        let write: SnapshotFn = Box::new(move |writer| {
-            match state {
-                ModelState::Split(split) => writer.list(SPLITS.0, SPLITS.1, encode_split(&split)?),
-                ModelState::Committable(bytes) => writer.list(COMMITTABLES.0, COMMITTABLES.1, bytes),
-            }
-            Ok(())
-        });
-        (uid, write)
-    };
-    storage.write_state(checkpoint, worker, states.into_iter().map(snapshot).collect())
-}
-
-/// The committables in a checkpoint.
-///
-/// # Errors
-/// When the checkpoint cannot be read.
-pub fn committables(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<Vec<Vec<u8>>, Error> {
-    let restored = storage.read_where(checkpoint, |entry| entry.name == COMMITTABLES.0)?;
-    Ok(restored.segments.iter().flat_map(|s| s.frames.iter().map(|(_, bytes)| bytes.to_vec())).collect())
-}
+use crate::job::{JobHandle, MasterSetup, start_with};
 
 /// A job master that the caller drives step by step. Dropping it simulates a crash.
 pub struct SteppedMaster {
@@ -128,26 +79,9 @@ impl SteppedMaster {
         matches!(self.stop, Some(StopReason::Canceled | StopReason::Failed(_)))
     }
 
-    /// Ends the job of a master that [is ending](Self::is_ending), without waiting for its tasks.
-    pub fn end(&mut self) {
-        self.master.broadcast(&Order::Cancel(self.master.attempts.clone()));
-        let status = if self.failure().is_some() { JobStatus::Failed } else { JobStatus::Canceled };
-        self.master.set_status(status);
-    }
-
-    /// Whether the master has stopped because it lost leadership.
-    pub fn is_abandoned(&self) -> bool {
-        matches!(self.stop, Some(StopReason::Abandoned))
-    }
-
     /// Whether the job's last checkpoint is complete.
     pub fn is_finished(&self) -> bool {
         matches!(self.stop, Some(StopReason::Finished))
-    }
-
-    /// Whether the master has stopped because it cannot read the latest checkpoint.
-    pub fn cannot_restore(&self) -> bool {
-        matches!(self.stop, Some(StopReason::Failed(Error::CheckpointRead { .. })))
     }
 
     /// The cause of the job's failure, if it has failed.

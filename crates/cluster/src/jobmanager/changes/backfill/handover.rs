@@ -13,6 +13,7 @@ use streamkeeper_cluster_common::error::{Error, Result};
 use streamkeeper_coordination::jobs::{Job, JobState};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::job_id::JobId;
+use streamkeeper_dataflow::base::poll::poll_until;
 use streamkeeper_queryable::versions::ShardDetails;
 use streamkeeper_queryable::{ExpectedSchema, ShardError, ShardQuery};
 
@@ -94,14 +95,7 @@ impl<'a> Handover<'a> {
         std::thread::sleep(QUIET_PERIOD);
         let checkpoint = self.handle.checkpoint_while(shadow, should_wait)?;
 
-        let completed_at = Instant::now();
-        while completed_at.elapsed() < VISIBILITY_TIMEOUT {
-            if self.handle.has_caught_up_at(shadow, checkpoint)? {
-                return Ok(true);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(false)
+        poll_until(POLL_INTERVAL, VISIBILITY_TIMEOUT, || self.handle.has_caught_up_at(shadow, checkpoint))
     }
 }
 

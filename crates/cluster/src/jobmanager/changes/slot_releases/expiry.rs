@@ -38,7 +38,7 @@ use crate::planner::{PlanError, ReplicationSlot};
 pub(super) struct InsertJobSlots {
     /// The version of each job's spec, and its slots.
     by_job: BTreeMap<JobId, (i32, Vec<ReplicationSlot>)>,
-    planning_failed_at: Option<Instant>,
+    pub(super) planning_failed_at: Option<Instant>,
 }
 
 impl InsertJobSlots {

@@ -34,10 +34,10 @@ const MAX_OFFER_DELAY_MS: u64 = 2_000;
 const MAX_PROBED_PEERS: usize = 4;
 
 impl Dispatcher {
-    /// Sets the leader's epoch, and the default checkpoint directory if storage is to be probed.
-    pub(crate) fn with_health_checks(mut self, epoch: u64, directory: Option<PathBuf>) -> Self {
+    /// Sets the leader's epoch, and the default checkpoint directory. Without this call, no storage is probed.
+    pub(crate) fn with_health_checks(mut self, epoch: u64, directory: PathBuf) -> Self {
         self.health.epoch = epoch;
-        self.health.default_directory = directory;
+        self.health.default_directory = Some(directory);
         self
     }
 

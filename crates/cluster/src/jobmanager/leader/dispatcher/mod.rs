@@ -305,24 +305,6 @@ impl Dispatcher {
         self.operations.get(id)
     }
 
-    /// A summary of the state, for simulation traces.
-    #[cfg(test)]
-    pub(crate) fn describe(&self) -> String {
-        let jobs = self.jobs.values();
-        let jobs: Vec<_> = jobs
-            .map(|job| {
-                (
-                    job.phase.name(),
-                    job.status,
-                    job.all_tasks_run(),
-                    job.scaling.target_parallelism,
-                    &job.rescale,
-                )
-            })
-            .collect();
-        format!("{jobs:?}, {:?}, {:?}", self.task_managers, self.slots.lock())
-    }
-
     fn record(&mut self, entry: JournalEntry) {
         self.effects.push(Effect::Record(entry));
     }

@@ -1,4 +1,4 @@
-//! Unit tests of single dispatcher steps. The simulation covers long sequences with faults.
+//! Unit tests of single dispatcher steps. The simulated world covers long sequences with faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

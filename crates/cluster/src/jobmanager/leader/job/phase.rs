@@ -112,19 +112,6 @@ pub(crate) enum InventoryStatus {
 }
 
 impl Phase {
-    /// The phase's name, for simulation traces.
-    #[cfg(test)]
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Self::Recovering(_) => "recovering",
-            Self::Reconciling(_) => "reconciling",
-            Self::Starting(_) => "starting",
-            Self::Running(_) => "running",
-            Self::Waiting(_) => "waiting",
-            Self::Ending(_) => "ending",
-        }
-    }
-
     /// The buffered reports, in the phases that collect inventories.
     pub(crate) fn reported(&mut self) -> Option<&mut BufferedReports> {
         match self {

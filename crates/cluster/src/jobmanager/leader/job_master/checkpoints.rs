@@ -26,10 +26,9 @@ use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files, job_co
 
 use super::LeaderContext;
 use crate::chain_owner::ChainOwner;
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::leader::job::backoff::StartError;
-use crate::jobmanager::leader::services::Services;
-use crate::planner::JobCheckpointLocation;
 use crate::tables::plain;
 
 /// Whether TaskManagers have running or exited tasks of a job that is being started.
@@ -91,9 +90,9 @@ impl JobCheckpoints {
                     directory: details.directory.clone(),
                     chain_id: details.chain_id.clone(),
                 };
-                context.acquire_directory(job, &location.directory).map_err(directory_start_error)?;
-                let storage = context.services.storage(&location)?;
-                check_owner(context, &owner, &location, false)?;
+                context.directories.acquire(job, &location.directory).map_err(directory_start_error)?;
+                let storage = location.storage()?;
+                check_owner(&owner, &location, false)?;
                 Self { location, storage, restored: details.restored }
             }
         };
@@ -124,9 +123,9 @@ impl JobCheckpoints {
             chain_id: details.chain_id.clone(),
         };
         // The running tasks do not need the storage yet, and the periodic check reports that it is missing.
-        let _ = context.acquire_directory(job, &location.directory);
-        check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location, true)?;
-        let storage = context.services.unchecked_storage(&location)?;
+        let _ = context.directories.acquire(job, &location.directory);
+        check_owner(&context.owner(job, recovered.spec.submitted_ms), &location, true)?;
+        let storage = location.unchecked_storage()?;
         Ok(Self { location, storage, restored: details.restored })
     }
 
@@ -138,14 +137,14 @@ impl JobCheckpoints {
         directory: PathBuf,
         preferred: &str,
     ) -> Result<Self, StartError> {
-        context.acquire_directory(job, &directory).map_err(directory_start_error)?;
+        context.directories.acquire(job, &directory).map_err(directory_start_error)?;
         let taken = directory.join(preferred);
         for chain_id in [preferred.to_owned(), owner.alternative_chain_id()] {
             let path = directory.join(&chain_id).display().to_string();
             let location = JobCheckpointLocation { directory: directory.clone(), chain_id };
-            let storage = context.services.storage(&location)?;
+            let storage = location.storage()?;
             let failed = |reason| RuntimeError::CheckpointDirectory { location: path.clone(), reason };
-            if !context.services.claim_new(&location, owner).map_err(failed)? {
+            if !owner.claim_new(&location).map_err(failed)? {
                 continue;
             }
             if location.chain_id != preferred {
@@ -179,13 +178,12 @@ fn directory_start_error(error: ClusterError) -> StartError {
 /// Makes sure that no other job has claimed the chain that a job's documents name. A job whose tasks still
 /// run passed this check when they started, so it survives an outage of the storage.
 fn check_owner(
-    context: &LeaderContext,
     owner: &ChainOwner,
     location: &JobCheckpointLocation,
     is_running: bool,
 ) -> Result<(), StartError> {
     let path = location.directory.join(&location.chain_id);
-    match context.services.claim_existing(location, owner) {
+    match owner.claim_existing(location) {
         Ok(None) => Ok(()),
         Ok(Some(other)) => Err(StartError::Recoverable(format!(
             "checkpoint directory {} belongs to another job with the same id, of the cluster at {}; put this job's checkpoints back \
@@ -212,24 +210,20 @@ pub(super) fn locate_resume_checkpoint(
 ) -> Result<(), StartError> {
     let checkpoint = recovered.resume_checkpoint();
     if let (Some(details), Some(checkpoint)) = (&mut recovered.details, checkpoint) {
-        let services = &*context.services;
         let cluster_directory = &context.checkpoint_directory;
         let stored = JobCheckpointLocation {
             directory: details.directory.clone(),
             chain_id: details.chain_id.clone(),
         };
         // Existing tasks keep writing to their original directory.
-        let location = if has_tasks {
-            stored
-        } else {
-            current_location(services, cluster_directory, stored, checkpoint)
-        };
-        let acquired = context.acquire_directory(job, &location.directory);
+        let location =
+            if has_tasks { stored } else { current_location(cluster_directory, stored, checkpoint) };
+        let acquired = context.directories.acquire(job, &location.directory);
         let remedy = match &acquired {
             Err(ClusterError::Gc { reason, .. }) => reason.to_string(),
             _ => remedy_for_loss(&recovered.spec),
         };
-        check_exists(services, cluster_directory, &location, checkpoint, &remedy)?;
+        check_exists(cluster_directory, &location, checkpoint, &remedy)?;
         acquired.map_err(directory_start_error)?;
         details.directory = location.directory;
     }
@@ -248,7 +242,6 @@ pub(super) fn directory_for_new_job(
 /// Locates a checkpoint of a job without tasks. A copy in `cluster_directory` is preferred to the location in
 /// the job's documents.
 pub(super) fn current_location(
-    services: &dyn Services,
     cluster_directory: &Path,
     stored: JobCheckpointLocation,
     checkpoint: CheckpointId,
@@ -261,8 +254,7 @@ pub(super) fn current_location(
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is_submission(&ours.job, ours.submitted_ms),
         _ => false,
     };
-    if own_location != stored && services.has_checkpoint(&own_location, checkpoint) && !belongs_to_other_job()
-    {
+    if own_location != stored && own_location.has_checkpoint(checkpoint) && !belongs_to_other_job() {
         own_location
     } else {
         stored
@@ -284,13 +276,12 @@ fn remedy_for_loss(spec: &JobSpec) -> String {
 /// # Errors
 /// If it is missing. The message lists the searched paths and the remedy.
 pub(super) fn check_exists(
-    services: &dyn Services,
     cluster_directory: &Path,
     location: &JobCheckpointLocation,
     checkpoint: CheckpointId,
     remedy: &str,
 ) -> Result<(), String> {
-    if services.has_checkpoint(location, checkpoint) {
+    if location.has_checkpoint(checkpoint) {
         return Ok(());
     }
 
@@ -318,7 +309,6 @@ pub(super) fn check_exists(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jobmanager::leader::services::SystemServices;
 
     #[test]
     fn moved_or_copied_checkpoint_is_used_at_its_new_location() {
@@ -333,29 +323,25 @@ mod tests {
         let cluster_directory = root.path().join("new");
         let stored = location("old");
 
-        let reason = check_exists(&SystemServices, &cluster_directory, &stored, 6, "")
+        let reason = check_exists(&cluster_directory, &stored, 6, "")
             .expect_err("the checkpoint exists in neither directory");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
 
         complete("old");
         assert_eq!(
-            current_location(&SystemServices, &cluster_directory, stored.clone(), 6),
+            current_location(&cluster_directory, stored.clone(), 6),
             stored,
             "a job may have a directory of its own"
         );
-        assert_eq!(check_exists(&SystemServices, &cluster_directory, &stored, 6, ""), Ok(()));
+        assert_eq!(check_exists(&cluster_directory, &stored, 6, ""), Ok(()));
 
         complete("new");
         assert_eq!(
-            current_location(&SystemServices, &cluster_directory, stored.clone(), 6),
+            current_location(&cluster_directory, stored.clone(), 6),
             location("new"),
             "a copy leaves the original alone"
         );
-        assert_eq!(
-            current_location(&SystemServices, &cluster_directory, stored.clone(), 7),
-            stored,
-            "an old copy"
-        );
+        assert_eq!(current_location(&cluster_directory, stored.clone(), 7), stored, "an old copy");
 
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
             ChainOwner::new("l", submitted_ms, String::new())
@@ -363,7 +349,7 @@ mod tests {
                 .expect("writable");
         }
         assert_eq!(
-            current_location(&SystemServices, &cluster_directory, stored.clone(), 6),
+            current_location(&cluster_directory, stored.clone(), 6),
             stored,
             "another job with the same id"
         );

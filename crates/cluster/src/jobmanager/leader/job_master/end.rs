@@ -30,6 +30,7 @@ use streamkeeper_diagnostics::warn;
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
 use crate::chain_owner::{self, ChainOwner};
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::stop_savepoint::{self, StopSavepoint};
 use crate::jobmanager::documents::{
@@ -42,7 +43,6 @@ use crate::jobmanager::leader::job::phase::Termination;
 use crate::jobmanager::leader::store::StoreError;
 use crate::jobmanager::view::CheckpointSettingsView;
 use crate::plan_version::generations;
-use crate::planner::JobCheckpointLocation;
 use crate::tables::plain;
 
 /// Maximum length of the error text in a job's result.
@@ -83,7 +83,7 @@ pub(crate) fn end(context: &LeaderContext, mut termination: Termination, status:
     };
     context.notify_dispatcher(event);
     if let Some((remaining, is_retained)) = remaining {
-        remaining.clean_up(context, is_retained);
+        remaining.clean_up(is_retained);
     }
 }
 
@@ -110,7 +110,7 @@ fn write_result(
         .or_claimed_chain(context, termination.settings.as_ref());
     let is_discarded =
         documents.desired.as_ref().is_some_and(|request| desired::discards_checkpoints(&request.value));
-    let is_pointer_outdated = remaining.roll_forward(context);
+    let is_pointer_outdated = remaining.roll_forward();
     let has_final_barrier = termination.state == JobState::Finished;
     remaining.export_for_stop(context, termination);
 
@@ -172,7 +172,7 @@ fn write_result(
     if *state == JobState::Finished
         && let Some(backfill) = generations(&spec).backfill
     {
-        let takeover = match remaining.has_generation(context, &backfill.generation) {
+        let takeover = match remaining.has_generation(&backfill.generation) {
             Some(true) => FinalTakeover::Complete,
             Some(false) if !has_final_barrier => FinalTakeover::Incomplete,
             _ => FinalTakeover::Unknown,
@@ -254,7 +254,7 @@ pub(crate) fn check_export(context: &LeaderContext, job: JobId, savepoint: &Path
         let recovered = RecoveredJob::from_documents(documents)?;
         let Some(point) = restore_point(&recovered.documents, now_ms()) else { return Ok(()) };
         let location = JobCheckpointLocation { directory: point.directory, chain_id: point.chain_id };
-        let storage = context.services.storage(&location);
+        let storage = location.storage();
         storage
             .and_then(|storage| storage.check_readable(point.checkpoint))
             .map_err(|error| error.to_string())
@@ -326,12 +326,7 @@ impl RemainingCheckpoints {
         if let Some(latest) = self.pointer.latest() {
             let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
             let stored = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
-            let location = checkpoints::current_location(
-                &*context.services,
-                &context.checkpoint_directory,
-                stored,
-                latest,
-            );
+            let location = checkpoints::current_location(&context.checkpoint_directory, stored, latest);
             self.pointer.directory = location.directory.display().to_string();
         }
         self
@@ -357,15 +352,15 @@ impl RemainingCheckpoints {
 
     /// Advances the job's checkpoint pointer to the newest checkpoint that has a completion marker. Returns
     /// whether the pointer was outdated.
-    fn roll_forward(&mut self, context: &LeaderContext) -> bool {
+    fn roll_forward(&mut self) -> bool {
         let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
         let location = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
-        if chain_id.is_empty() || !context.services.may_exist(&location) {
+        if chain_id.is_empty() || !location.may_exist() {
             return false;
         }
 
         // Ignore storage errors, because unreachable storage must not prevent the end of a job.
-        let Ok(storage) = context.services.storage(&location) else { return false };
+        let Ok(storage) = location.storage() else { return false };
         let Ok(listing) = storage.list() else { return false };
         let newer = CompletionMarker::read_if_newer(
             self.pointer.latest(),
@@ -380,11 +375,11 @@ impl RemainingCheckpoints {
     }
 
     /// Whether the version that wrote the last checkpoint had this generation. `None` if that cannot be read.
-    fn has_generation(&self, context: &LeaderContext, generation: &str) -> Option<bool> {
+    fn has_generation(&self, generation: &str) -> Option<bool> {
         let CheckpointPointer { directory, chain_id, .. } = &self.pointer;
         let location = JobCheckpointLocation { directory: directory.into(), chain_id: chain_id.clone() };
         let checkpoint = self.pointer.latest()?;
-        let manifest = context.services.storage(&location).ok()?.manifest(checkpoint).ok()?;
+        let manifest = location.storage().ok()?.manifest(checkpoint).ok()?;
         Some(recorded_generations(&manifest).contains(generation))
     }
 
@@ -417,7 +412,7 @@ impl RemainingCheckpoints {
 
     /// Deletes the checkpoints unless they are retained, and releases the chain if none remain. Files that
     /// cannot be deleted are left to `gc`, which finds their directory in the job's result.
-    fn clean_up(self, context: &LeaderContext, is_retained: bool) {
+    fn clean_up(self, is_retained: bool) {
         let CheckpointPointer { chain_id, directory, retained, kept } = self.pointer;
         if chain_id.is_empty() {
             return;
@@ -442,8 +437,8 @@ impl RemainingCheckpoints {
         let latest = retained.iter().copied().max();
         let (to_keep, to_delete): (Vec<CheckpointId>, Vec<CheckpointId>) =
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
-        if context.services.may_exist(&location) {
-            let storage = context.services.storage(&location);
+        if location.may_exist() {
+            let storage = location.storage();
             if let Err(error) = storage.and_then(|storage| storage.complete_archive(latest)) {
                 failed(&error);
             }
@@ -452,7 +447,7 @@ impl RemainingCheckpoints {
         // an unplaced job, they may be the checkpoint that it was to start from.
         let is_unused = latest.is_none() && kept.is_empty() && owner.is_some() && !self.is_unplaced;
         if !to_delete.is_empty() || (is_unused && !is_retained) {
-            match context.services.storage(&location) {
+            match location.storage() {
                 Ok(storage) => storage.delete_after_end(&to_delete, &kept, self.restored.is_none()),
                 Err(error) => return failed(&error),
             }

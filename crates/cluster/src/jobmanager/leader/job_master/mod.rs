@@ -1,5 +1,5 @@
 //! The leader's blocking work for a job, which runs on `io_executor` threads, and the services that a job
-//! master uses. The simulation runs the same code on its single thread.
+//! master uses.
 //!
 //! - `recover`: reads a job's documents, and other ZooKeeper access; `end`: writes the result and cleans up
 //!   checkpoints
@@ -22,19 +22,17 @@ pub(crate) mod start;
 mod version;
 mod workers;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use parking_lot::Mutex;
-use streamkeeper_cluster_common::error::Error;
 use streamkeeper_cluster_common::journal::{Journal, JournalEntry};
 use streamkeeper_dataflow::base::job_id::JobId;
 
 use super::connections::Connections;
 use super::dispatcher;
 use super::event::Event;
-use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::store::LeaderStore;
 use crate::chain_owner::ChainOwner;
@@ -44,15 +42,14 @@ use crate::process_planner::ProcessPlanner;
 /// The services that all jobs of a leader share.
 #[derive(Clone)]
 pub(crate) struct LeaderContext {
-    pub(crate) store: Arc<dyn LeaderStore>,
-    pub(crate) services: Arc<dyn Services>,
+    pub(crate) store: LeaderStore,
     pub(crate) connections: Arc<Connections>,
     pub(crate) slots: Arc<Mutex<SlotManager>>,
     pub(crate) planner: Arc<ProcessPlanner>,
     /// The cluster's `execution.checkpointing.dir`.
     pub(crate) checkpoint_directory: PathBuf,
-    /// The identities of the checkpoint directories. `None` in a simulation, whose storage is not probed either.
-    pub(crate) directories: Option<Arc<CheckpointDirectories>>,
+    /// The identities of the checkpoint directories.
+    pub(crate) directories: Arc<CheckpointDirectories>,
     pub(crate) events: Sender<Event>,
     pub(crate) journal: Journal,
 }
@@ -67,11 +64,6 @@ impl LeaderContext {
     /// Builds the record that identifies a job of this cluster as the owner of a checkpoint chain.
     fn owner(&self, job: JobId, submitted_ms: u64) -> ChainOwner {
         ChainOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
-    }
-
-    /// Records that a job uses a checkpoint directory, and checks that the directory is on the right disk.
-    fn acquire_directory(&self, job: JobId, directory: &Path) -> Result<(), Error> {
-        self.directories.as_ref().map_or(Ok(()), |directories| directories.acquire(job, directory))
     }
 
     /// Appends an entry to the journal.

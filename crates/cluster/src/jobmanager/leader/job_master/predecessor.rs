@@ -13,7 +13,7 @@ use crate::jobmanager::leader::store::{LeaderStore, StoreError};
 const MAX_READ_ATTEMPTS: usize = 5;
 
 /// The progress in the latest checkpoint of `job`. Empty if it has none.
-pub(super) fn read_progress(store: &dyn LeaderStore, job: &str) -> Result<Vec<SourceProgress>, String> {
+pub(super) fn read_progress(store: &LeaderStore, job: &str) -> Result<Vec<SourceProgress>, String> {
     let mut failure = String::new();
     for _ in 0..MAX_READ_ATTEMPTS {
         let documents = match store.read(job) {

@@ -16,8 +16,9 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use super::LeaderContext;
 use super::checkpoints::ExistingTasks;
 use super::marker::CompletionMarker;
+use crate::chain_owner::ChainOwner;
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
-use crate::planner::JobCheckpointLocation;
 
 /// How many attempt numbers are skipped, to cover any restarts that happened after the newest checkpoint.
 /// Sinks abort only the pending output of lower attempts.
@@ -56,9 +57,9 @@ pub(super) fn roll_forward_unplaced_job(
     let owner = context.owner(job, recovered.spec.submitted_ms);
     for chain_id in [owner.job.clone(), owner.alternative_chain_id()] {
         let location = JobCheckpointLocation { directory: directory.to_owned(), chain_id };
-        if context
-            .services
-            .owner(&location)
+        if ChainOwner::read(&location)
+            .ok()
+            .flatten()
             .is_some_and(|found| found.is_submission(&owner.job, owner.submitted_ms))
         {
             let details = AssignmentDetails {
@@ -82,14 +83,14 @@ fn has_own_copy(
 ) -> bool {
     let directory = context.checkpoint_directory.clone();
     let location = JobCheckpointLocation { directory, chain_id: details.chain_id.clone() };
-    if location.directory == details.directory || !context.services.may_exist(&location) {
+    if location.directory == details.directory || !location.may_exist() {
         return false;
     }
 
-    let Ok(listing) = context.services.storage(&location).and_then(|storage| storage.list()) else {
+    let Ok(listing) = location.storage().and_then(|storage| storage.list()) else {
         return false;
     };
-    let is_of_job = match context.services.owner(&location) {
+    let is_of_job = match ChainOwner::read(&location).ok().flatten() {
         Some(owner) => owner.is_submission(&job.to_string(), recovered.spec.submitted_ms),
         None => !listing.manifests.is_empty(),
     };
@@ -109,10 +110,10 @@ fn roll_forward(
     let submitted_ms = recovered.spec.submitted_ms;
 
     // Skip a chain that is missing or belongs to another job, because the caller reports that.
-    if !context.services.may_exist(&location) {
+    if !location.may_exist() {
         return Ok(false);
     }
-    match context.services.owner(&location) {
+    match ChainOwner::read(&location).ok().flatten() {
         Some(owner) if !owner.is_submission(&job.to_string(), submitted_ms) => return Ok(false),
         Some(owner) if owner.has_ended => {
             return Err(format!(
@@ -123,7 +124,7 @@ fn roll_forward(
         _ => {}
     }
 
-    let storage = context.services.storage(&location).map_err(|error| error.to_string())?;
+    let storage = location.storage().map_err(|error| error.to_string())?;
     let listing = storage.list().map_err(|error| error.to_string())?;
     let Some(marker) =
         CompletionMarker::read_if_newer(recovered.resume_checkpoint(), submitted_ms, &storage, &listing)?

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::base::random::new_chain_id;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::graph::pacing::aligned_timeout;
-use streamkeeper_dataflow::job::{JobConfig, MasterSetup, job_config};
+use streamkeeper_dataflow::job::{JobConfig, MasterSetup, job_config, start_master};
 use streamkeeper_diagnostics::{relay_warning, warn};
 
 use super::LeaderContext;
@@ -139,7 +139,7 @@ fn try_start(
     let job_plan = version::plan(context, job, &mut version, parallelism)?;
     let config = context.planner.read_config(&version.spec, &job_plan)?;
     let JobPlan { name, graph, settings, flows, .. } = job_plan.clone();
-    version::check_program_plan(context, &recovered, &graph).map_err(StartError::Recoverable)?;
+    version::check_program_plan(&recovered, &graph).map_err(StartError::Recoverable)?;
     let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled, .. } = version;
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
@@ -276,7 +276,7 @@ fn try_start(
         graph,
     };
 
-    let mut master = context.services.start_master(setup).map_err(|e| e.to_string())?;
+    let mut master = start_master(setup).map_err(|e| e.to_string())?;
     let journal = JobJournal { job, journal: context.journal.clone() };
     if let Some(guard) = context.planner.follow_config(&spec, &job_plan, master.reconfigurer(), journal) {
         master.keep(guard);

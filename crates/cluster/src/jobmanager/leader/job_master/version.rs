@@ -26,6 +26,7 @@ use streamkeeper_diagnostics::warn;
 
 use super::LeaderContext;
 use super::recover::write_upgrade_status;
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::job_files;
 use crate::jobmanager::documents::desired::{SpecDigest, UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::retained_spec::inherit_restore_path;
@@ -37,7 +38,7 @@ use crate::jobmanager::leader::job::pipeline_rules::survives_rollback;
 use crate::jobmanager::leader::job::upgrade::{NextVersion, SwitchPoint};
 use crate::pending_output::{self, FirstCommitter};
 use crate::plan_version::{self, plan_record};
-use crate::planner::{JobCheckpointLocation, JobPlan, PlanError};
+use crate::planner::{JobPlan, PlanError};
 use crate::spec_details::event_time_reset;
 
 /// The spec and parallelism that a job master runs.
@@ -138,7 +139,7 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
     if spec.kind != JobKind::Sql || plan_version::is_versioned(spec) {
         return;
     }
-    let Some(manifest) = latest_manifest(context, recovered) else { return };
+    let Some(manifest) = latest_manifest(recovered) else { return };
 
     let record = plan_version::infer_unversioned_plan(&context.planner, spec, &manifest);
     if record != plan_record(spec) {
@@ -147,14 +148,10 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
 }
 
 /// Checks the graph of a compiled program, which was planned before the program knew the job's checkpoint.
-pub(super) fn check_program_plan(
-    context: &LeaderContext,
-    recovered: &RecoveredJob,
-    graph: &JobGraph,
-) -> Result<(), String> {
+pub(super) fn check_program_plan(recovered: &RecoveredJob, graph: &JobGraph) -> Result<(), String> {
     if recovered.spec.kind == JobKind::Program
         && let Some(info) = graph.plan_info()
-        && let Some(manifest) = latest_manifest(context, recovered)
+        && let Some(manifest) = latest_manifest(recovered)
     {
         return plan_version::check_database_values(info, recorded(&manifest).as_ref());
     }
@@ -162,11 +159,11 @@ pub(super) fn check_program_plan(
 }
 
 /// The manifest from which the job resumes. An unreadable one is ignored here, because the restore reports it.
-fn latest_manifest(context: &LeaderContext, recovered: &RecoveredJob) -> Option<Manifest> {
+fn latest_manifest(recovered: &RecoveredJob) -> Option<Manifest> {
     let details = recovered.details.as_ref()?;
     let location =
         JobCheckpointLocation { directory: details.directory.clone(), chain_id: details.chain_id.clone() };
-    context.services.storage(&location).ok()?.manifest(recovered.resume_checkpoint()?).ok()
+    location.storage().ok()?.manifest(recovered.resume_checkpoint()?).ok()
 }
 
 /// Prepares the switch to `next`. Returns `None` if the current version continues.
@@ -318,7 +315,7 @@ fn prepare_checkpoint(
 
     let location =
         JobCheckpointLocation { directory: details.directory.clone(), chain_id: details.chain_id.clone() };
-    let storage = context.services.storage(&location)?;
+    let storage = location.storage()?;
     if point.fallback == Some(Obstacle::Backpressure)
         && loses_in_flight_rows(graph, &storage.manifest(checkpoint)?)
     {

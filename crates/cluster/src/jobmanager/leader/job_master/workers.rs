@@ -27,6 +27,7 @@ use streamkeeper_diagnostics::{Limit, WarningKind};
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, predecessor};
+use crate::checkpoint_location::JobCheckpointLocation;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{self, AssignmentDetails, PreviousVersion, SharedStatus, start_positions};
 use crate::jobmanager::leader::dispatcher::Event;
@@ -34,7 +35,6 @@ use crate::jobmanager::leader::fence::Fence;
 use crate::jobmanager::leader::job::journal_entries;
 use crate::jobmanager::leader::job::messages::MasterAction;
 use crate::jobmanager::leader::store::{LeaderStore, StoreError};
-use crate::planner::JobCheckpointLocation;
 use crate::rpc::message::{Command, OpenJob};
 
 /// The TaskManagers of one job master.
@@ -279,7 +279,7 @@ impl Workers for JobWorkers {
 
     fn predecessor_progress(&self) -> OperatorResult<Vec<SourceProgress>> {
         let Some(job) = &self.spec.details.predecessor else { return Ok(Vec::new()) };
-        predecessor::read_progress(&*self.context.store, job).or_else(|reason| {
+        predecessor::read_progress(&self.context.store, job).or_else(|reason| {
             let failure =
                 format!("cannot determine the order in which job {job} has read its files: {reason}");
             if !self.spec.role().is_table() {
@@ -337,8 +337,7 @@ impl Workers for JobWorkers {
                     self.unwritten_spec.is_none(),
                     "deploying tasks of a version that is not stored in ZooKeeper"
                 );
-                let directories = self.context.directories.as_ref();
-                let storage_id = directories.and_then(|known| known.expected_id(&self.location.directory));
+                let storage_id = self.context.directories.expected_id(&self.location.directory);
                 self.context
                     .connections
                     .send(worker, Command::Open(Box::new(OpenJob { storage_id, ..self.open.clone() })));
@@ -356,7 +355,7 @@ impl Workers for JobWorkers {
 /// storage.
 pub(super) struct PointerInZooKeeper {
     pub(super) job: JobId,
-    pub(super) store: Arc<dyn LeaderStore>,
+    pub(super) store: LeaderStore,
     pub(super) fence: Arc<Fence>,
     pub(super) location: JobCheckpointLocation,
     pub(super) storage: Arc<CheckpointStorage>,

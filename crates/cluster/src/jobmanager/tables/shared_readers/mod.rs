@@ -39,6 +39,13 @@ pub(crate) struct ReaderSupervisor {
 }
 
 impl ReaderSupervisor {
+    pub(crate) fn has_work(&self) -> bool {
+        let has_readers = |stored: &StoredRegistry| {
+            !stored.registry.readers.is_empty() || !stored.registry.retired.is_empty()
+        };
+        self.stored.as_ref().is_some_and(has_readers) || self.subscribers.awaits_retry()
+    }
+
     /// Advances all readers. An error in one does not affect the others.
     pub(crate) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };

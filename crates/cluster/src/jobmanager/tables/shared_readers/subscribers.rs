@@ -43,6 +43,10 @@ struct ServedTable {
 }
 
 impl Subscribers {
+    pub(super) fn awaits_retry(&self) -> bool {
+        !self.failed_at.is_empty()
+    }
+
     pub(super) fn update(&mut self, handle: &JobManagerHandle, jobs: &Arc<JobsView>) -> Result<()> {
         let catalog = handle.catalog()?;
         let inputs = (Arc::downgrade(&catalog), Arc::downgrade(jobs));
