@@ -9,6 +9,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::calc::{calc_over, partition_pushable, with_filter};
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 
 /// Converts `ROW_NUMBER()` with an upper bound into a Top-N, a window Top-N or a deduplication.
@@ -16,9 +17,10 @@ use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 pub(super) fn plan_rank(
     plan: Plan,
     conditions: Vec<ScalarExpr>,
+    features: PlanFeatures,
     push_down: impl FnOnce(Plan, Vec<ScalarExpr>) -> Plan,
 ) -> Plan {
-    let Plan { node: Node::RowNumber { input, function, partition, order }, schema } = plan else {
+    let Plan { node: Node::RowNumber { input, function, mut partition, order }, schema } = plan else {
         return plan;
     };
 
@@ -53,6 +55,10 @@ pub(super) fn plan_rank(
     });
 
     let is_top_n = last < u64::MAX && function == AggregateFunction::RowNumber;
+    if is_top_n && features.has(Feature::KeptPartitioning) {
+        // A key's hash depends on the order of its columns, and most keys list them in the order of their table.
+        partition.sort_unstable();
+    }
     let window_bounds = if is_top_n { bounds } else { None };
     let Some((start, end)) = window_bounds else {
         // The first or the last row by event time is a deduplication.

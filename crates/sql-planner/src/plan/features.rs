@@ -77,6 +77,7 @@ features! {
     FinalAggregation since 3 as "final-aggregation": "aggregations that emit only the final rows of bounded input",
     FinalTopN since 4 as "final-top-n": "Top-Ns that emit only the final rows of bounded input",
     ChainedWriters since 4 as "chained-writers": "no shuffle before an upsert sink whose keys are already partitioned",
+    KeptPartitioning since 6 as "kept-partitioning": "no shuffle before an aggregation, Top-N or undo log whose input has its key",
     WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 

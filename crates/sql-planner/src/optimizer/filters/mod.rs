@@ -56,7 +56,9 @@ impl TopDownRule for FilterPushdown {
                 with_filter(calc_over(input, None, projection, schema), remaining)
             }
             node @ Node::RowNumber { .. } => {
-                plan_rank(Plan { node, schema }, conditions, |input, below| walk.adapt(input, below))
+                plan_rank(Plan { node, schema }, conditions, self.features, |input, below| {
+                    walk.adapt(input, below)
+                })
             }
             Node::Join { left, right, kind, condition, ttl, build, algorithm } => {
                 let JoinPredicates { kind, on, pushed: [pushed_left, pushed_right], remaining } =

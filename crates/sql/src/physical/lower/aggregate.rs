@@ -103,7 +103,8 @@ impl Lowering<'_> {
         let phases = self.config.aggregate_phases;
         let is_enabled =
             self.config.features.has(Feature::LocalAggregation) && phases != AggregatePhases::One;
-        if !is_enabled || stream.parallelism == 1 || !LocalGroupAggregate::supports(spec) {
+        let is_shuffled = stream.parallelism > 1 && !self.is_partitioned_by(&stream, &spec.keys);
+        if !is_enabled || !is_shuffled || !LocalGroupAggregate::supports(spec) {
             return stream;
         }
 

@@ -16,7 +16,7 @@ use streamkeeper_sql_planner::plan::fields;
 use streamkeeper_sql_planner::plan::sink::SinkPlan;
 
 use super::Lowering;
-use super::stream::{HashPartitioning, Stream};
+use super::stream::Stream;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{NodeId, PhysicalNode};
 use crate::physical::sink_audit::{ExternalSink, ServedResult};
@@ -39,7 +39,6 @@ impl Lowering<'_> {
 
         let shape = Shape { columns: fields(&sink.plan.schema), key: key.to_vec() };
         let first_shard = self.config.is_shadow().then(|| self.add_stage_audit(sink, &shape));
-        let partitioning = HashPartitioning(key.to_vec());
         let make = move |_| -> Box<dyn SqlOperator> {
             Box::new(BackfillStage::new(&shape, has_changes, first_shard))
         };
@@ -56,7 +55,7 @@ impl Lowering<'_> {
 
         // The stage starts a task, because the upstream task may be restored as finished.
         let stream = self.close(stream);
-        Stream { uid: stream.uid.clone(), ..self.connect(vec![(stream, partitioning)], node) }
+        Stream { uid: stream.uid.clone(), ..self.connect_keyed(stream, key.to_vec(), node) }
     }
 
     /// Lets the leader compare the next stage's rows with its sink. Returns the number of the stage's first shard.

@@ -148,6 +148,7 @@ impl Lowering<'_> {
             Some(_) => suspect_columns(projection.iter().chain(&filter)),
             None => Vec::new(),
         };
+        let partitioning = stream.partitioning.as_ref().and_then(|of_input| of_input.after(&projection));
         let projection = (!is_identity).then_some(projection);
         let mut spec =
             CalcSpec { live: None, filter: None, projection: None, output, changelog: is_changelog };
@@ -169,7 +170,7 @@ impl Lowering<'_> {
         if !arguments.is_empty() {
             self.trace_rows(&node.uid, input, received, &arguments);
         }
-        Ok(self.chain(stream, node))
+        Ok(Stream { partitioning, ..self.chain(stream, node) })
     }
 
     /// Removes the watermark column from the stream of `plan`, if it has one. The stream keeps its uid.
@@ -182,10 +183,8 @@ impl Lowering<'_> {
         let width = plan.schema.len();
         let uid = self.uid(OperatorKind::DropWatermarkColumn, "", &[&input_uid]);
         let make = move |_| -> Box<dyn SqlOperator> { Box::new(Project { columns: (0..width).collect() }) };
-        Stream {
-            uid: input_uid,
-            ..self.chain(stream, PhysicalNode::operator(OperatorKind::DropWatermarkColumn, uid, make))
-        }
+        let node = PhysicalNode::operator(OperatorKind::DropWatermarkColumn, uid, make);
+        Stream { uid: input_uid, ..self.chain_keeping_key(stream, node) }
     }
 }
 

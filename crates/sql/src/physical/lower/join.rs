@@ -15,6 +15,7 @@ use super::Lowering;
 use super::join_indexes::condition_text;
 use super::join_keys::{KeyedJoin, not_in_columns};
 use super::operators::{attached_window_clock, with_processing_time};
+use super::partitioning::Partitioning;
 use super::stream::{HashPartitioning, Stream};
 use crate::physical::distribution::join_partitioning;
 use crate::physical::kind::OperatorKind;
@@ -125,8 +126,11 @@ impl Lowering<'_> {
         if join.strategy == JoinStrategy::Regular {
             node.ttls = ttl.map(|hint| self.config.ttl(hint));
         }
-        let stream =
+        let mut stream =
             self.connect(streams.into_iter().zip(partitioning.map(HashPartitioning)).collect(), node);
+        if join.strategy == JoinStrategy::Regular && !has_computed_keys {
+            stream.partitioning = Partitioning::of_join(&keyed.spec);
+        }
         Ok(self.join_output(&keyed, plan, stream))
     }
 

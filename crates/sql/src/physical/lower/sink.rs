@@ -31,7 +31,7 @@ use streamkeeper_sql_planner::plan::versions::projected_table;
 use streamkeeper_sql_planner::plan::{Node, Plan};
 use streamkeeper_types::ConnectorError;
 
-use super::stream::{HashPartitioning, Stream};
+use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::delivery::{Delivery, SinkKind, continues_changelog};
@@ -181,7 +181,7 @@ impl Lowering<'_> {
         }
         node.state_options = Some(self.state_options(&sink.plan));
         node.canonical_state = Some(meaning::canonical_materializer_state(sink, on_conflict, &delivery.key));
-        self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
+        self.connect_keyed(stream, delivery.key.clone(), node)
     }
 
     /// Whether the sink receives each update as one upsert. Updates are not merged if changes can arrive out of
@@ -215,7 +215,7 @@ impl Lowering<'_> {
         let own_uid = self.uid(OperatorKind::Upserts, "", &[&uid]);
         let node =
             PhysicalNode::operator(OperatorKind::Upserts, own_uid, make).emitting(ChangelogMode::UPSERT);
-        Stream { uid, ..self.chain(stream, node) }
+        Stream { uid, ..self.chain_keeping_key(stream, node) }
     }
 
     /// Appends the enforcer of the sink's constraints, if it has any.
@@ -259,7 +259,11 @@ impl Lowering<'_> {
         let mut node = PhysicalNode::operator(OperatorKind::ConstraintEnforcer, uid, make);
         node.pacing.is_order_insensitive = true;
         node.inexact_columns = self.inexact_columns(&sink.plan);
-        Ok(self.chain(stream, node))
+        Ok(if self.keeps_sink_keys() {
+            self.chain_keeping_key(stream, node)
+        } else {
+            self.chain(stream, node)
+        })
     }
 
     /// Plans a query and its sink. Returns the end of the pipeline.

@@ -5,6 +5,7 @@ use streamkeeper_sql_planner::plan::Plan;
 use streamkeeper_sql_planner::plan::changelog::is_changelog;
 
 use super::Lowering;
+use super::partitioning::Partitioning;
 use crate::physical::dag::Task;
 use crate::physical::distribution::distribution;
 use crate::physical::node::{Distribution, Edge, Implementation, NodeId, PhysicalNode};
@@ -18,6 +19,8 @@ pub(super) struct Stream {
     pub(super) parallelism: usize,
     /// The uid from which downstream operators derive theirs. It is usually that of the last node.
     pub(super) uid: String,
+    /// `None` if it is unknown. Whoever appends an operator that keeps it must set it again.
+    pub(super) partitioning: Option<Partitioning>,
 }
 
 /// Hash partitioning by these columns. With no columns, all rows go to one subtask.
@@ -38,7 +41,7 @@ impl Lowering<'_> {
     pub(super) fn start_task(&mut self, inputs: Vec<Edge>, node: PhysicalNode, parallelism: usize) -> Stream {
         let uid = node.uid.clone();
         let last = self.plan.add(node, inputs);
-        Stream { last, open_chain: vec![last], parallelism, uid }
+        Stream { last, open_chain: vec![last], parallelism, uid, partitioning: None }
     }
 
     /// Appends an operator with the same parallelism. It starts a new task if the stream's task is closed.
@@ -48,7 +51,13 @@ impl Lowering<'_> {
         stream.uid.clone_from(&node.uid);
         stream.last = self.plan.add(node, vec![Edge { from: stream.last, distribution, index: 0 }]);
         stream.open_chain.push(stream.last);
+        stream.partitioning = None;
         stream
+    }
+
+    /// Like [`Self::chain`], for an operator that leaves the columns of the stream's key unchanged and in place.
+    pub(super) fn chain_keeping_key(&mut self, stream: Stream, node: PhysicalNode) -> Stream {
+        Stream { partitioning: stream.partitioning.clone(), ..self.chain(stream, node) }
     }
 
     /// Ends the stream's task, so that no further operator is chained to it.
@@ -68,10 +77,17 @@ impl Lowering<'_> {
     pub(super) fn distribute(&mut self, plan: &Plan, inputs: Vec<Stream>, node: PhysicalNode) -> Stream {
         match distribution(plan) {
             Some(keys) => {
-                self.connect(inputs.into_iter().zip(keys.into_iter().map(HashPartitioning)).collect(), node)
+                let inputs = inputs.into_iter().zip(keys.into_iter().map(HashPartitioning)).collect();
+                Stream { partitioning: Partitioning::of_output(plan), ..self.connect(inputs, node) }
             }
             None => self.merge(inputs, node, is_changelog(plan)),
         }
+    }
+
+    /// Connects an operator whose state is keyed by `key`, and whose output has the columns of its input.
+    pub(super) fn connect_keyed(&mut self, stream: Stream, key: Vec<usize>, node: PhysicalNode) -> Stream {
+        let partitioning = Partitioning::by(&key);
+        Stream { partitioning, ..self.connect(vec![(stream, HashPartitioning(key))], node) }
     }
 
     /// Connects an operator to its inputs, each hash-partitioned by its keys.
@@ -82,8 +98,9 @@ impl Lowering<'_> {
     ) -> Stream {
         let is_single_subtask = inputs.iter().any(|(_, HashPartitioning(keys))| keys.is_empty());
         let parallelism = if is_single_subtask { 1 } else { self.config.parallelism };
-        if inputs.len() == 1 && parallelism == 1 && inputs[0].0.parallelism == 1 {
-            // Both sides have a single subtask, so no exchange is needed.
+        if let [(stream, HashPartitioning(keys))] = &inputs[..]
+            && ((parallelism == 1 && stream.parallelism == 1) || self.can_chain_keyed(stream, keys, &node))
+        {
             return self.chain(inputs.remove(0).0, node);
         }
 

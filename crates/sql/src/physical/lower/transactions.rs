@@ -9,7 +9,7 @@ use streamkeeper_sql_planner::plan::sink::{ResultDestination, SinkPlan};
 use streamkeeper_sql_planner::plan::{Table, fields};
 
 use super::Lowering;
-use super::stream::{HashPartitioning, Stream};
+use super::stream::Stream;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::readers::tears_transactions;
 use crate::analysis::tables::tables;
@@ -121,6 +121,6 @@ impl Lowering<'_> {
             return Stream { uid, ..self.chain(stream, node) };
         }
         writer_keys.take_if(|keys| *keys == partition_key);
-        Stream { uid, ..self.connect(vec![(stream, HashPartitioning(partition_key))], node) }
+        Stream { uid, ..self.connect_keyed(stream, partition_key, node) }
     }
 }

@@ -250,7 +250,7 @@ impl Lowering<'_> {
         );
         let semantics = meaning::of_pending_changes(OperatorKind::WriteAhead, sink, &key_text);
 
-        let partitioning = HashPartitioning(spec.primary_key.clone());
+        let key = spec.primary_key.clone();
         let is_resnapshot = self.replaces_contents(sink);
         let make = move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
             Box::new(WriteAhead::new(spec.clone(), settings.undo_scope).with_resnapshot(is_resnapshot))
@@ -259,7 +259,7 @@ impl Lowering<'_> {
             .described(&format!("table=[{}]", sink.table.name()))
             .with_state(semantics);
         node.undo_scope = scope;
-        self.connect(vec![(stream, partitioning)], node)
+        self.connect_keyed(stream, key, node)
     }
 }
 
