@@ -41,9 +41,8 @@ pub struct Settings {
     pub fetch_max_wait: Duration,
     /// Whether `fetch.min.bytes` or `fetch.max.wait.ms` is set. Fetches are then not paced.
     pub(crate) has_fetch_timing: bool,
-    /// How long a consumer that has caught up may delay records, to fetch them together. With a budget of
-    /// zero, only a dense stream is delayed. With `None`, the default, nothing is.
-    pub latency_budget: Option<Duration>,
+    /// How long a consumer that has caught up may delay records, to fetch them together. The default is zero.
+    pub latency_budget: Duration,
     /// `fetch.max.bytes`.
     pub fetch_max_bytes: i32,
     /// `max.partition.fetch.bytes`.
@@ -238,7 +237,7 @@ impl Settings {
             fetch_max_wait: p.millis("fetch.max.wait.ms", 500)?,
             has_fetch_timing: configured.contains_key("fetch.min.bytes")
                 || configured.contains_key("fetch.max.wait.ms"),
-            latency_budget: None,
+            latency_budget: Duration::ZERO,
             fetch_max_bytes: p.number("fetch.max.bytes", 50 << 20)?,
             has_partition_fetch_limit: configured.contains_key("max.partition.fetch.bytes"),
             partition_max_bytes: p.number("max.partition.fetch.bytes", 1 << 20)?,

@@ -75,7 +75,9 @@ impl Source<RecordBatch> for KafkaSource {
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
         let mut source = self.clone();
-        source.settings.latency_budget = (!self.is_bounded()).then(|| context.latency_budget());
+        if !self.is_bounded() {
+            source.settings.latency_budget = context.latency_budget();
+        }
         Ok(Box::new(Reader {
             source,
             context: context.without_state(),

@@ -339,6 +339,7 @@ impl Config {
         if graph.is_unbounded() && !settings.buffer_timeout.is_zero() {
             let interval = settings.early_checkpoint_interval.or(settings.checkpoint_interval);
             graph.derive_latency_budgets(interval, sees_processing_time);
+            graph.derive_steps(settings.buffer_timeout);
         }
     }
 

@@ -4,12 +4,15 @@
 //! rows enter the job: a source that has caught up fetches once per budget. Exchanges wait for fuller batches only
 //! if a barrier or a watermark pushes their rows along in time anyway.
 //!
+//! A source without a budget still takes steps under load. They are shorter than the buffer timeout for which Flink
+//! holds the same rows in a shuffle.
+//!
 //! Invariant: the budget changes when rows are processed, and never which results they give.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::{JobGraph, Vertex};
+use super::{JobGraph, OutEdge, Vertex};
 
 /// Longer delays save little more, and make a source's metrics jump.
 const MAX_BUDGET: Duration = Duration::from_secs(1);
@@ -19,6 +22,13 @@ const MAX_BUDGET_WITH_PROCESSING_TIME: Duration = Duration::from_millis(100);
 
 /// A row that a source delays can miss a checkpoint, so the budget is only this fraction of the interval.
 const BUDGETS_PER_CHECKPOINT: u32 = 10;
+
+/// The longest step under load of rows that are shuffled, as a share of the buffer timeout. The rest is left for
+/// processing them.
+const SHUFFLED_STEP: f64 = 0.8;
+
+/// The same for rows that go straight to a sink. Flink delays those only in the sink's client.
+const DIRECT_STEP: f64 = 0.08;
 
 /// Why no reader notices a delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +68,7 @@ fn duration(budget: &Option<LatencyBudget>) -> Duration {
 impl Vertex {
     /// How long a source may delay its rows.
     pub(crate) fn source_delay(&self) -> Duration {
-        duration(&self.latency_budget)
+        self.latency_budget.map_or(self.longest_step, |budget| budget.duration)
     }
 
     /// Whether the exchanges into this vertex need not send partial batches when their input runs dry.
@@ -69,6 +79,12 @@ impl Vertex {
     /// Unlike [`Self::is_sink`], this ignores side outputs.
     fn ends_in_sink(&self) -> bool {
         self.ports[0].edges.is_empty()
+    }
+
+    /// Omits the edges of dead letters, for which no reader waits.
+    fn awaited_edges(&self) -> impl Iterator<Item = &OutEdge> {
+        let ports = self.ports.iter().enumerate().filter(|(port, _)| self.dead_letter_port != Some(*port));
+        ports.flat_map(|(_, port)| &port.edges)
     }
 
     fn has_output_at_checkpoints(&self) -> bool {
@@ -89,7 +105,8 @@ impl JobGraph {
 
         for id in (0..self.vertices.len()).rev() {
             let vertex = &self.vertices[id];
-            let mut observers = self.budgets_of_consumers(vertex);
+            let mut observers =
+                Vec::from_iter(vertex.awaited_edges().map(|edge| self.vertices[edge.to].latency_budget));
             if vertex.ends_in_sink() {
                 observers.push(if vertex.has_output_at_checkpoints() { until_checkpoint } else { None });
             }
@@ -101,12 +118,23 @@ impl JobGraph {
         }
     }
 
-    /// Omits the consumer of dead letters, for which no reader waits.
-    fn budgets_of_consumers(&self, vertex: &Vertex) -> Vec<Option<LatencyBudget>> {
-        let ports =
-            vertex.ports.iter().enumerate().filter(|(port, _)| vertex.dead_letter_port != Some(*port));
-        let edges = ports.flat_map(|(_, port)| &port.edges);
-        edges.map(|edge| self.vertices[edge.to].latency_budget).collect()
+    /// Gives each vertex the longest step that all paths to its sinks allow. It must have its budget.
+    pub(crate) fn derive_steps(&mut self, buffer_timeout: Duration) {
+        let buffer_timeout = buffer_timeout.min(MAX_BUDGET_WITH_PROCESSING_TIME);
+        for id in (0..self.vertices.len()).rev() {
+            let vertex = &self.vertices[id];
+            let step_through = |edge: &OutEdge| {
+                let downstream = self.vertices[edge.to].source_delay();
+                if self.vertices[edge.to].inputs[edge.gate].is_keyed() {
+                    downstream.max(buffer_timeout.mul_f64(SHUFFLED_STEP))
+                } else {
+                    downstream
+                }
+            };
+            let own_sink = vertex.ends_in_sink().then(|| buffer_timeout.mul_f64(DIRECT_STEP));
+            let shortest = vertex.awaited_edges().map(step_through).chain(own_sink).min();
+            self.vertices[id].longest_step = shortest.unwrap_or_default();
+        }
     }
 
     /// The largest budget of the job's unbounded sources, or `None` if all rows are passed on at once.

@@ -43,7 +43,7 @@ use crate::task;
 use crate::task::inputs::{AnyInput, ConvertingReceiver, SamplingReceiver};
 use crate::task::{BodyFactory, TaskFactory};
 use crate::transport::channel::Receiver;
-use crate::transport::exchange::{EdgeInput, Exchange, MakeEdge, connect};
+use crate::transport::exchange::{EdgeInput, Exchange, HASH_NAME, MakeEdge, connect};
 
 /// The output of a vertex, or one of its side outputs, to connect inputs to.
 pub struct Port<O> {
@@ -134,6 +134,12 @@ pub struct Edge {
     pub exchange: &'static str,
 }
 
+impl Edge {
+    fn is_keyed(&self) -> bool {
+        self.exchange == HASH_NAME
+    }
+}
+
 /// An outgoing edge: its consumer, which of the consumer's inputs it is, and its channels.
 #[derive(Clone)]
 pub(crate) struct OutEdge {
@@ -197,6 +203,8 @@ pub struct Vertex {
     pub serves_checkpoints: bool,
     /// How long its input may be delayed, given its own operators and all that follow.
     latency_budget: Option<LatencyBudget>,
+    /// How long its input may be delayed under load, if it has no budget.
+    longest_step: std::time::Duration,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,
     /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
@@ -256,6 +264,7 @@ impl Vertex {
             tolerated_delay: None,
             serves_checkpoints: false,
             latency_budget: None,
+            longest_step: std::time::Duration::ZERO,
             first_input: None,
             aligns_transactions: false,
             cuts_frequently: false,

@@ -42,6 +42,9 @@ const WIDE_EDGE_CHANNELS: usize = 8;
 /// On average, a producer sends at most this many watermarks per buffer timeout to remote channels without rows.
 const MAX_REMOTE_WATERMARKS: usize = 32;
 
+/// The [name](Exchange::name) of an exchange by key.
+pub(crate) const HASH_NAME: &str = "HASH";
+
 /// Assigns each row to one of the consumer's subtasks.
 pub trait Partitioner<B>: Send + Sync {
     /// Replaces `targets` by one subtask (`< parallelism`) per row of `batch`.
@@ -89,7 +92,7 @@ impl<B> Exchange<B> {
             Self::Rebalance => "REBALANCE",
             Self::Rescale => "RESCALE",
             Self::Broadcast => "BROADCAST",
-            Self::Hash(_) => "HASH",
+            Self::Hash(_) => HASH_NAME,
             Self::Custom(_) => "CUSTOM",
         }
     }

@@ -4,11 +4,12 @@
 //! per-partition limit only if it comes first. So the partitions that have waited longest are requested
 //! first, which keeps reading fair.
 //!
-//! With a latency budget, a fetcher that has caught up pauses until the clock's next multiple of the budget. All
-//! readers of a job then deliver at the same moment, and wake the downstream tasks once. The pause is not left to
-//! `fetch.min.bytes`, with which the broker would check the waiting fetch after every produce request.
+//! A fetcher that has caught up follows a [`Tick`]. The pause is not left to `fetch.min.bytes`, with which the broker
+//! would check the waiting fetch after every produce request.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Instant;
+
+use streamkeeper_net::tick::Tick;
 
 use super::buffers::{BufferPool, ResponseSlice};
 use super::{Event, FetchedBatches, Position, Shared, State};
@@ -17,12 +18,6 @@ use crate::connection::Connection;
 use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
-
-/// Without a budget, a fetcher that has caught up still starts its fetches this far apart. That delays only dense
-/// streams, whose cost would otherwise follow the number of produce requests.
-const MIN_FETCH_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum pause between fetches. A longer one would save nothing, and leave the lag stale.
-const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While the caller keeps up, its partitions may return this much in all per round trip. A slower caller would only
 /// buffer the larger responses.
@@ -44,18 +39,8 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 
 impl Shared {
     /// Pauses until the next paced fetch is due, unless one of the broker's partitions has a backlog.
-    fn pace(&self, broker: i32, requested_at: Instant) {
-        let Some(budget) = self.settings.latency_budget else { return };
+    fn pace(&self, broker: i32, tick: &mut Tick) {
         if self.settings.has_fetch_timing {
-            return;
-        }
-
-        let pause = if budget > MIN_FETCH_INTERVAL {
-            until_next_multiple(budget.min(MAX_FETCH_INTERVAL))
-        } else {
-            MIN_FETCH_INTERVAL.saturating_sub(requested_at.elapsed())
-        };
-        if pause.is_zero() {
             return;
         }
 
@@ -63,6 +48,7 @@ impl Shared {
             let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
             !state.closed && assigned.all(Position::has_caught_up)
         };
+        let pause = tick.pause_after_step();
         self.changed.wait_while_for(&mut self.state.lock(), may_pause, pause);
     }
 
@@ -147,12 +133,6 @@ impl State {
     }
 }
 
-/// The time until the wall clock reaches a multiple of `interval`.
-fn until_next_multiple(interval: Duration) -> Duration {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    interval.saturating_sub(Duration::from_nanos((now.as_nanos() % interval.as_nanos()) as u64))
-}
-
 fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> {
     let settings = &shared.settings;
     let limits = FetchLimits {
@@ -164,6 +144,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
     let mut connection = Connection::open(address, settings)?;
     let supports_topic_ids = connection.supports(Api::FetchById);
     let mut buffers = BufferPool::new();
+    let mut tick = Tick::new(settings.latency_budget);
     loop {
         let buffer = buffers.take();
         let is_limited = buffers.was_exhausted || settings.has_partition_fetch_limit;
@@ -180,7 +161,6 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         };
 
         let by_id = supports_topic_ids && requested.iter().all(|requested| requested.topic_id.is_some());
-        let requested_at = Instant::now();
         connection.send(messages::fetch(&requested, &limits, by_id))?;
         let Response { version, body } = connection.receive_into(buffer)?;
         shared.state.lock().fetches_sent_at.remove(&broker);
@@ -197,7 +177,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
 
         // The next fetch of a quiet partition waits at the broker, so that its first record is not delayed.
         if has_records {
-            shared.pace(broker, requested_at);
+            shared.pace(broker, &mut tick);
         }
     }
 }

@@ -155,11 +155,13 @@ pub(crate) struct ReaderSignals {
     suspensions: Mutex<Vec<(usize, String)>>,
     /// The task's lease. The default needs none.
     lease: Option<Lease>,
+    /// How long the thread may delay changes, to read them together.
+    pub(crate) latency_budget: Duration,
 }
 
 impl ReaderSignals {
-    pub(super) fn new(lease: Lease) -> Self {
-        Self { lease: Some(lease), ..Self::default() }
+    pub(super) fn new(lease: Lease, latency_budget: Duration) -> Self {
+        Self { lease: Some(lease), latency_budget, ..Self::default() }
     }
 
     /// Whether the task cannot have been replaced.

@@ -283,7 +283,8 @@ impl<L: ChangeLogReader> Reader<L> {
 
         if let Some(stage) = self.stored.next_stage(&self.spec.tables)? {
             let (send, events) = sync_channel(4);
-            let signals = Arc::new(ReaderSignals::new(self.context.lease.clone()));
+            let signals =
+                Arc::new(ReaderSignals::new(self.context.lease.clone(), self.context.latency_budget()));
             let sender = ChangeSender {
                 events: send,
                 waker: Arc::clone(&self.context.waker),

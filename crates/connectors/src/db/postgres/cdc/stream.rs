@@ -110,7 +110,7 @@ impl<'a> Stream<'a> {
                         signals,
                         connection,
                         slot,
-                        pacing: Pacing::new(now),
+                        pacing: Pacing::new(now, signals.latency_budget),
                         read_lsn: next,
                         confirmed: 0,
                         status_sent_at: now,
