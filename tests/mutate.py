@@ -6,6 +6,7 @@ there, or that does not compile.
 """
 import argparse
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -13,6 +14,8 @@ import sys
 import tempfile
 
 ROOT = os.path.abspath(os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."))
+WORLD_SEEDS = 400
+SAMPLE_SIZE = 3
 
 
 def run(command, folder, environment):
@@ -30,13 +33,27 @@ def caught(folder, environment, build, arguments, timeout_s):
     return failed or (["it does not end"] if code == 124 else []), out
 
 
-def main(below, mutations, build, arguments=(), timeout_s=120, **environment):
+def caught_in_world(folder, environment):
+    """The first short history of the simulated world that failed, in a list; None if the binary does not compile."""
+    code, out = run(["cargo", "build", "-q", "--bin", "streamkeeper", "--bin", "streamkeeper-simulator"], folder, environment)
+    if code != 0:
+        return None, out
+    binary = os.path.join(environment["CARGO_TARGET_DIR"], "debug/streamkeeper")
+    command = [sys.executable, "-m", "pytest", "-q", "-x", "tests/cluster/test_world.py", "-k", "short", f"--param=seeds=0..{WORLD_SEEDS}"]
+    _, out = run(command, ROOT, {**environment, "STREAMKEEPER_BINARY": binary})
+    return re.findall(r"^FAILED \S+::(\S+)", out, re.M), out
+
+
+def main(below, mutations, build, arguments=(), timeout_s=120, uses_world=False, **environment):
     """Tries those that `--only REGEX` names, or all: files are `below` a directory of the repository, tests those of
-    `cargo test BUILD ARGUMENTS`. Prints which tests caught each, and `N passed, N failed`; exits with 1 if one has failed."""
+    `cargo test BUILD ARGUMENTS`, and then the world's if `uses_world` is set. Prints which tests caught each, and `N passed, N failed`; exits with 1 if one has failed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--only")
     parser.add_argument("--check", action="store_true", help="run no test, only see whether each text is there once")
+    parser.add_argument("--sample", type=int, metavar="SEED", help="try only a few, which the seed selects")
     options = parser.parse_args()
+    if options.sample is not None:
+        mutations = random.Random(options.sample).sample(mutations, SAMPLE_SIZE)
     only, check = options.only, options.check
     # A directory of its own: cargo tells the crates of a copy apart from the real ones by nothing.
     target = os.path.join(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")), "mutations")
@@ -46,8 +63,11 @@ def main(below, mutations, build, arguments=(), timeout_s=120, **environment):
         if not check:
             for name in ("Cargo.toml", "Cargo.lock", "crates"):
                 source = os.path.join(ROOT, name)
-                copy = shutil.copytree if os.path.isdir(source) else shutil.copy
-                copy(source, os.path.join(folder, name))
+                # New modification times, or cargo would keep the last mutation of an earlier run.
+                if os.path.isdir(source):
+                    shutil.copytree(source, os.path.join(folder, name), copy_function=shutil.copy)
+                else:
+                    shutil.copy(source, os.path.join(folder, name))
         for name, file, old, new in mutations:
             if only and not re.search(only, name):
                 continue
@@ -63,7 +83,9 @@ def main(below, mutations, build, arguments=(), timeout_s=120, **environment):
                 continue
             with open(path, "w") as f:
                 f.write(text.replace(old, new))
-            tests, out = caught(folder, environment, build, arguments, timeout_s)
+            tests, out = caught(folder, environment, build, arguments, timeout_s) if build else ([], "")
+            if uses_world and tests == []:
+                tests, out = caught_in_world(folder, environment)
             with open(path, "w") as f:
                 f.write(text)
             if tests:

@@ -12,7 +12,7 @@ from harness.chaos.gaps import DEFAULT_FILE, longest_gaps, record_gaps
 from harness.chaos.oracles import find_violations
 from harness.chaos.plans import draw_plan
 from harness.chaos.scenario import Scenario
-from harness.chaos.systems import Systems
+from harness.chaos.systems import Database, Systems
 from harness.checks import check
 from harness.clusters.three_hosts import BRIDGE_ADDRESS, ApacheHostCluster, HostCluster
 from harness.sampling import parse_seeds
@@ -38,7 +38,7 @@ def test_faults_do_no_harm(plan, parameters, directory, cleanup):
     print(f"{plan}\nrepeat it with: pytest tests/cluster/test_chaos.py --param seeds={plan.seed}", flush=True)
     cluster_type = ApacheHostCluster if plan.has_apache_zookeeper else HostCluster
     scenario = Scenario(plan, args.binary, directory, cleanup, cluster_type,
-                        lambda: Systems(directory, cleanup, BRIDGE_ADDRESS, ApacheBroker(directory, BRIDGE_ADDRESS, cleanup)))
+                        lambda: Systems(ApacheBroker(directory, BRIDGE_ADDRESS, cleanup), Database(directory, cleanup, BRIDGE_ADDRESS)))
     try:
         scenario.run()
     finally:

@@ -6,8 +6,8 @@ import pytest
 
 from harness.chaos import oracles
 from harness.chaos.gaps import format_table, longest_gaps
-from harness.chaos.history import Account, Delta, History, Outage, Outcome, Output, Progress, Read, Transfer, Write
-from harness.chaos.plans import Fault, Operation, draw_plan
+from harness.chaos.history import Account, Delta, History, Outage, Outcome, Output, Progress, Read, Ruling, Transfer, Write
+from harness.chaos.plans import HOST_FAULTS, Fault, Operation, draw_plan
 
 UNTOUCHED = tuple(Account(id, 1000, 0) for id in range(2, 8))
 # The bank before the transfers, and after each of the two.
@@ -133,6 +133,25 @@ def test_time_until_output_resumes(history, fault, periods, expected):
     assert rejecting_oracles(history) == expected
 
 
+@pytest.mark.parametrize(("rulings", "acknowledged", "expected"), [
+    pytest.param([Ruling(1, 1, 1), Ruling(2, 2, 2)], 5, set(), id="a new rule"),
+    pytest.param([Ruling(1, 1, 1), Ruling(2, 1, 1)], 15, set(), id="a rule on its way"),
+    pytest.param([Ruling(1, 1, 1), Ruling(2, 1, 1)], 5, {"check_rulings"}, id="an ignored rule"),
+    pytest.param([Ruling(1, 1, 2)], 5, {"check_rulings"}, id="two revisions in one row"),
+    pytest.param([Ruling(1, 2, 2), Ruling(2, 1, 1)], 15, {"check_rulings"}, id="back to an older rule"),
+])
+def test_rules_in_committed_rows(history, rulings, acknowledged, expected):
+    history.rules = {1: 0, 2: acknowledged}
+    history.rulings = rulings
+    assert rejecting_oracles(history) == expected
+
+
+def test_forbidden_restarts_and_leftover_jobs_are_rejected(history):
+    history.outages = [Outage(Fault.SHUTDOWN, 10, 20, forbidden_restarts=1)]
+    history.leftover_jobs = ["balances"]
+    assert len(list(oracles.check_jobs(history))) == 2
+
+
 def test_old_rows_are_no_progress(history):
     history.progress[Output.BALANCES] = [Progress(time, as_of=min(time, 10)) for time in range(100)]
     assert rejecting_oracles(history) == {"check_resumption"}
@@ -154,7 +173,7 @@ def test_table_has_the_longest_gaps_of_each_seeds_latest_run(history):
 
 
 def test_plans_are_repeatable_and_cover_each_fault_on_both_zookeepers():
-    plans = [draw_plan(seed) for seed in range(2 * len(Fault))]
+    plans = [draw_plan(seed) for seed in range(2 * len(HOST_FAULTS))]
     assert plans == [draw_plan(plan.seed) for plan in plans]
-    assert len({(step.fault, plan.has_apache_zookeeper) for plan in plans for step in plan.steps}) == 2 * len(Fault)
+    assert len({(step.fault, plan.has_apache_zookeeper) for plan in plans for step in plan.steps}) == 2 * len(HOST_FAULTS)
     assert {step.operation for plan in plans for step in plan.steps} == {None, Operation.APPLY, Operation.BACKFILL, Operation.BACKUP}

@@ -48,13 +48,21 @@ command("repair")
 print(accepted.recv(4).decode())
 """
 
+# The number of seeds, without and with --long.
+SEED_COUNTS = {"short_seed": (100, 2000), "full_seed": (2, 100)}
+
 
 def pytest_generate_tests(metafunc):
-    if "world_seed" in metafunc.fixturenames:
-        option = metafunc.config.option
-        overrides = dict(each.split("=", 1) for each in option.param)
-        count = 100 if option.long else 2
-        metafunc.parametrize("world_seed", parse_seeds(overrides.get("seeds", f"{option.seed * count}..{(option.seed + 1) * count}")))
+    option = metafunc.config.option
+    overrides = dict(each.split("=", 1) for each in option.param)
+    for name in SEED_COUNTS.keys() & metafunc.fixturenames:
+        count = SEED_COUNTS[name][option.long]
+        metafunc.parametrize(name, parse_seeds(overrides.get("seeds", f"{option.seed * count}..{(option.seed + 1) * count}")))
+
+
+def run_plan(binary, directory, kind, seed):
+    done = simulate(seed, Path(directory), "-m", "harness.world", binary, kind, seed)
+    check(done.returncode == 0, f"{done.stdout}\nrepeat it with: pytest tests/cluster/test_world.py -k {kind} --param seeds={seed}")
 
 
 def run_twice(directory, *arguments):
@@ -79,11 +87,14 @@ def test_seed_repeats_a_crash_and_its_recovery(binary, directory):
 @pytest.mark.nightly
 @pytest.mark.needs("postgres")
 def test_seed_repeats_a_leader_kill_a_backfill_and_a_restore(binary, directory):
-    assert "restore exits with 0" in run_twice(directory, "-m", "harness.world", binary, "tour")
+    assert "restore exits with 0" in run_twice(directory, "-m", "harness.world", binary, "tour", 0)
+
+
+def test_short_history(binary, directory, short_seed):
+    run_plan(binary, directory, "short", short_seed)
 
 
 @pytest.mark.nightly
 @pytest.mark.needs("postgres")
-def test_faults_do_no_harm(binary, directory, world_seed):
-    done = simulate(world_seed, Path(directory), "-m", "harness.world", binary, world_seed)
-    check(done.returncode == 0, f"{done.stdout}\nrepeat it with: pytest tests/cluster/test_world.py -k harm --param seeds={world_seed}")
+def test_full_history(binary, directory, full_seed):
+    run_plan(binary, directory, "full", full_seed)

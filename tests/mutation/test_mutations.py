@@ -15,6 +15,7 @@ SCRIPTS = {
     "keyed-state": "tests/mutation/keyed_state.py",
     "postgres-cdc": "tests/mutation/postgres_cdc.py",
     "transactions": "tests/mutation/transactions.py",
+    "world": "tests/mutation/world.py",
     "zookeeper-sessions": "tests/mutation/zookeeper_sessions.py",
 }
 each_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=list(SCRIPTS))
@@ -29,3 +30,13 @@ def test_mutations_match_the_source(script):
 @each_script
 def test_mutations_are_caught(parameters, script):
     run_python(script, "--only", parameters(only=".").only, PYTHONPATH=str(ROOT / "tests"))
+
+
+@pytest.mark.nightly
+def test_sample_of_one_script_is_caught(request):
+    """The seed is the date, so the scripts take turns."""
+    option = request.config.option
+    if not option.long:
+        pytest.skip("it builds the workspace again, so it needs --long")
+    script = list(SCRIPTS.values())[option.seed % len(SCRIPTS)]
+    run_python(script, "--sample", str(option.seed), PYTHONPATH=str(ROOT / "tests"))

@@ -7,15 +7,15 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 
 import psycopg
 
-from harness.chaos.history import ACCOUNT_COUNT, Account, Delta, History, Outcome, Output, Progress, Read, Transfer, Write
+from harness.chaos.history import ACCOUNT_COUNT, OPENING_BALANCE, Account, Delta, History, Outcome, Output, Progress, Read, Ruling, Transfer, Write
 from harness.chaos.oracles import version_of
 from harness.chaos.sessions import NO_RESPONSE, Session, describe
-from harness.chaos.systems import Systems
+from harness.chaos.systems import Database, Systems
 
 TRANSFER_INTERVAL_S = 0.25
 # The pause between two requests of a client. Each host has its own clients.
@@ -57,13 +57,22 @@ class Clients:
         self.states[client] = state
 
     def start(self) -> None:
+        outputs = self.history.progress
         self.bank = self.spawn(self.transfer_money)
-        self.spawn(self.subscribe)
-        self.spawn(self.watch_database)
         self.spawn(self.watch_topics)
+        if Output.SUBSCRIPTION in outputs:
+            self.spawn(self.subscribe)
+        if self.systems.database:
+            self.spawn(self.watch_database, self.systems.database)
         for host in self.addresses:
-            for request in (self.write_ledger, self.read_ledger, self.read_balances):
+            for request in self.readers():
                 self.spawn(self.repeat, request, host)
+            if Output.WRITES in outputs:
+                self.spawn(self.repeat, self.write_ledger, host)
+
+    def readers(self) -> list[Callable[[Session], None]]:
+        by_output = {Output.LEDGER_READS: self.read_ledger, Output.BALANCE_READS: self.read_balances}
+        return [read for output, read in by_output.items() if output in self.history.progress]
 
     def spawn(self, function: Callable[..., object], *arguments: object) -> Future:
         """Runs a function in a thread. A pool would join its threads in the order of their addresses, which no seed determines."""
@@ -106,20 +115,33 @@ class Clients:
     def record_transfer_seen(self, output: Output, number: int) -> None:
         # An output can show a transfer before the bank's thread has recorded its commit.
         number = min(number, len(self.history.transfers))
-        if number > 0:
+        if number > 0 and output in self.history.progress:
             self.history.progress[output].append(Progress(self.now(), self.history.transfers[number - 1].committed))
 
+    def book(self, number: int, legs: Sequence[tuple[int, int]]) -> None:
+        """Without PostgreSQL, the balances are the sums of a topic's records. Each has a whole transfer."""
+        booking = {"number": number, "legs": [{"id": account, "delta": change} for account, change in legs]}
+        self.systems.kafka.send("bookings", json.dumps(booking))
+
+    def open_accounts(self) -> None:
+        if not self.systems.database:
+            self.book(0, [(account, OPENING_BALANCE) for account in range(ACCOUNT_COUNT)])
+
     def transfer_money(self) -> None:
-        """Commits each transfer to PostgreSQL, and then sends it to Kafka."""
-        with self.systems.connect() as database:
+        """Commits each transfer to the bank, and then sends it to Kafka."""
+        with self.systems.database.connect() if self.systems.database else contextlib.nullcontext() as database:
             while not self.stop_transfers.wait(TRANSFER_INTERVAL_S):
                 number = len(self.history.transfers) + 1
                 payer, payee = self.rng.sample(range(ACCOUNT_COUNT), 2)
                 amount = self.rng.randint(1, 99)
-                with database.transaction():
-                    for account, change in ((payer, -amount), (payee, amount)):
-                        database.execute("UPDATE accounts SET balance = balance + %s, version = %s WHERE id = %s", (change, number, account))
-                    database.execute("INSERT INTO transfers VALUES (%s, %s)", (number, amount))
+                legs = [(payer, -amount), (payee, amount)]
+                if database:
+                    with database.transaction():
+                        for account, change in legs:
+                            database.execute("UPDATE accounts SET balance = balance + %s, version = %s WHERE id = %s", (change, number, account))
+                        database.execute("INSERT INTO transfers VALUES (%s, %s)", (number, amount))
+                else:
+                    self.book(number, legs)
                 self.history.transfers.append(Transfer(number, payer, payee, amount, self.now()))
                 self.systems.kafka.send("transfers", json.dumps({"number": number, "amount": amount}))
         self.systems.kafka.flush()
@@ -218,8 +240,8 @@ class Clients:
         self.rows[output] = rows
         self.record_transfer_seen(output, max((number for number, _ in rows), default=0))
 
-    def watch_database(self) -> None:
-        with self.systems.connect() as database:
+    def watch_database(self, server: Database) -> None:
+        with server.connect() as database:
             for _ in self.ticks(SINK_POLL_INTERVAL_S):
                 self.record_batches(Output.KEYED_JDBC, database.execute("SELECT batch, newest, total FROM batches").fetchall())
                 self.record_copies(Output.KEYLESS_JDBC, database.execute("SELECT number, amount FROM copies").fetchall())
@@ -232,6 +254,7 @@ class Clients:
                 row = json.loads(value or "null")
                 if topic == "copies":
                     copies.append((row["number"], row["amount"]))
+                    self.history.rulings.append(Ruling(row["number"], row["rule"], row["same_rule"]))
                 elif row is None:
                     batches.pop(key, None)
                 else:

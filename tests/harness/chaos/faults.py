@@ -13,6 +13,14 @@ def inject(step: Step, host: str, cluster: HostCluster, systems: Systems) -> con
     repairs = contextlib.ExitStack()
     victims = cluster.names if step.fault.is_total else [host]
     match step.fault:
+        case Fault.ZOOKEEPER:
+            [keeper] = cluster.zookeeper_hosts
+            cluster.kill(keeper)
+            repairs.callback(cluster.start, keeper)
+        case Fault.SHUTDOWN:
+            cluster.send_signal(host, signal.SIGTERM)
+            repairs.callback(cluster.start, host)
+            repairs.callback(cluster.await_shutdown, host)
         case Fault.KILL | Fault.KILL_ALL:
             for victim in victims:
                 cluster.kill(victim)
@@ -31,7 +39,8 @@ def inject(step: Step, host: str, cluster: HostCluster, systems: Systems) -> con
         case Fault.PAIR:
             cluster.cut_off_peers(host, cluster.peers(host)[:1], step.direction, repairs)
         case Fault.POSTGRES:
-            cluster.cut_off_server(host, systems.postgres_address, systems.postgres.port, step.direction, repairs)
+            assert systems.database
+            cluster.cut_off_server(host, systems.database.address, systems.database.port, step.direction, repairs)
         case Fault.KAFKA:
             cluster.cut_off_server(host, systems.kafka.host, systems.kafka.port, step.direction, repairs)
     return repairs

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from harness.chaos.plans import Fault
+from harness.chaos.plans import Fault, Plan, Target
 
 ACCOUNT_COUNT = 8
 OPENING_BALANCE = 1000
@@ -24,6 +24,17 @@ class Output(StrEnum):
     KEYED_KAFKA = "upsert-kafka sink"
     KEYLESS_JDBC = "keyless JDBC sink"
     KEYLESS_KAFKA = "kafka sink"
+
+
+def outputs_of(plan: Plan) -> list[Output]:
+    by_job = {
+        Target.LEDGER: [Output.LEDGER_READS, Output.WRITES],
+        Target.BALANCES: [Output.BALANCE_READS, Output.BALANCES, Output.SUBSCRIPTION],
+        Target.KEYED: [Output.KEYED_KAFKA, Output.KEYED_JDBC],
+        Target.KEYLESS: [Output.KEYLESS_KAFKA, Output.KEYLESS_JDBC],
+    }
+    outputs = [output for job in plan.jobs for output in by_job[job]]
+    return [output for output in outputs if plan.has_postgres or output not in (Output.KEYED_JDBC, Output.KEYLESS_JDBC)]
 
 
 class Outcome(StrEnum):
@@ -86,6 +97,14 @@ class Delta:
     is_snapshot: bool = False
 
 
+class Ruling(NamedTuple):
+    """A committed row with two keys of the live configuration, which every revision sets to the same rule."""
+
+    transfer: int
+    rule: int
+    same_rule: int
+
+
 class Progress(NamedTuple):
     """At the time `seen`, an output has served a request, or shown a transfer, of the time `as_of`."""
 
@@ -100,6 +119,8 @@ class Outage:
     fault: Fault
     started: float
     repaired: float
+    # The restarts of jobs until the recovery, if the manual promises that this fault causes none.
+    forbidden_restarts: int = 0
 
 
 @dataclass
@@ -109,7 +130,11 @@ class History:
     writes: list[Write] = field(default_factory=list)
     ledger_reads: list[Read[int]] = field(default_factory=list)
     deltas: list[Delta] = field(default_factory=list)
-    progress: dict[Output, list[Progress]] = field(default_factory=lambda: {output: [] for output in Output})
+    rulings: list[Ruling] = field(default_factory=list)
+    # The time at which the cluster has acknowledged each rule. Rules only grow.
+    rules: dict[int, float] = field(default_factory=dict)
+    # It has an entry for each output of the plan.
+    progress: dict[Output, list[Progress]] = field(default_factory=dict)
     outages: list[Outage] = field(default_factory=list)
     # The period in which all output must flow. The clients stop at its end.
     started: float = 0
@@ -117,6 +142,8 @@ class History:
 
     # The content of the tables and sinks after the last fault. An upsert topic is reduced to its last row of each key.
     final_rows: dict[Output, list[tuple]] = field(default_factory=dict)
+    # The jobs that should have ended by then, such as shadow jobs.
+    leftover_jobs: list[str] = field(default_factory=list)
     # The revision of the queries that was applied last. Each backfill raises it.
     revision: int = 1
     # Human-readable events with their times, which no oracle reads.

@@ -12,6 +12,8 @@ from harness.chaos.history import ACCOUNT_COUNT, BATCH_SIZE, OPENING_BALANCE, Ac
 
 # Output resumes within this time. It also limits how old the rows of a read without the stale notice may be.
 RESUME_TIMEOUT_S = 30
+# A change of the configuration reaches a healthy job within a checkpoint interval.
+RULE_DELAY_S = 12
 MAX_SHOWN = 5
 
 
@@ -132,7 +134,7 @@ def expected_rows(history: History) -> dict[Output, list[tuple]]:
 
     accounts = bank_states(history.transfers)[-1]
     copies = [(transfer.number, transfer.amount) for transfer in history.transfers]
-    return {
+    rows: dict[Output, list[tuple]] = {
         Output.BALANCES: [(*account, history.revision) for account in accounts],
         Output.SUBSCRIPTION: [tuple(account) for account in accounts],
         Output.KEYED_JDBC: batches,
@@ -140,6 +142,7 @@ def expected_rows(history: History) -> dict[Output, list[tuple]]:
         Output.KEYLESS_JDBC: copies,
         Output.KEYLESS_KAFKA: copies,
     }
+    return {output: rows[output] for output in history.progress if output in rows}
 
 
 def check_final_rows(history: History) -> Iterator[str]:
@@ -160,7 +163,31 @@ def check_resumption(history: History) -> Iterator[str]:
                 yield f"{output}: no progress from {gap.started:.1f} to {gap.ended:.1f} s"
 
 
-ORACLES = (check_transfers, check_balance_order, check_ledger_order, check_ledger_rows, check_subscription, check_final_rows, check_resumption)
+def check_rulings(history: History) -> Iterator[str]:
+    """Each row sees one revision of the configuration. Revisions never decrease, and reach the job in time."""
+    newest = 0
+    for transfer, rule, same_rule in history.rulings:
+        committed = history.transfers[transfer - 1].committed
+        repairs = [outage.repaired for outage in history.outages if outage.started < committed]
+        due = [number for number, acknowledged in history.rules.items() if max([acknowledged, *repairs]) + RULE_DELAY_S < committed]
+        if rule != same_rule:
+            yield f"transfer {transfer} has seen the rules {rule} and {same_rule}"
+        elif rule < max([newest, *due]):
+            yield f"transfer {transfer} has seen rule {rule}, instead of rule {max([newest, *due])}"
+        newest = max(newest, rule)
+
+
+def check_jobs(history: History) -> Iterator[str]:
+    """A leader's failover, an outage of ZooKeeper and a shutdown restart no job. No job outlives its purpose."""
+    for outage in history.outages:
+        if outage.forbidden_restarts:
+            yield f"{outage.fault} at {outage.started:.2f} s, and jobs restart {outage.forbidden_restarts} times"
+    if history.leftover_jobs:
+        yield f"these jobs still run: {history.leftover_jobs}"
+
+
+ORACLES = (check_transfers, check_balance_order, check_ledger_order, check_ledger_rows, check_subscription, check_final_rows, check_resumption,
+           check_rulings, check_jobs)
 
 
 def find_violations(history: History) -> list[str]:

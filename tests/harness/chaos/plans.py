@@ -19,11 +19,13 @@ class Fault(StrEnum):
     DISK = "a host loses the checkpoint disk"
     ALL_DISKS = "all hosts lose the checkpoint disk"
     KILL_ALL = "all hosts are killed"
+    SHUTDOWN = "a host is shut down"
+    ZOOKEEPER = "the only ZooKeeper server is killed"
 
     @property
     def is_total(self) -> bool:
         """Whether the fault leaves no majority or no other path, so that output cannot resume before it is repaired."""
-        return self in (Fault.ALL_DISKS, Fault.KILL_ALL)
+        return self in (Fault.ALL_DISKS, Fault.KILL_ALL, Fault.ZOOKEEPER)
 
 
 class Target(StrEnum):
@@ -52,10 +54,16 @@ class Operation(StrEnum):
     BACKFILL = "backfill"
     BACKUP = "backup"
     RESCALE = "rescale"
+    UPGRADE = "upgrade"
+    CONFIGURE = "change of the configuration"
+    DRAIN = "drain"
 
 
+JOBS = (Target.BALANCES, Target.LEDGER, Target.KEYED, Target.KEYLESS)
+# The faults that depend on the network or the disk. The simulator has the others too.
+HOST_FAULTS = [fault for fault in Fault if fault not in (Fault.SHUTDOWN, Fault.ZOOKEEPER)]
 # Pauses and partitions leave a replaced host running, so they are drawn more often.
-FAULT_WEIGHTS = dict.fromkeys(Fault, 1) | {Fault.PAUSE: 4, Fault.ISOLATED: 2, Fault.ONE_WAY: 2}
+FAULT_WEIGHTS = dict.fromkeys(HOST_FAULTS, 1) | {Fault.PAUSE: 4, Fault.ISOLATED: 2, Fault.ONE_WAY: 2}
 TARGETS = {Fault.POSTGRES: [Target.READER, Target.KEYED, Target.KEYLESS], Fault.KAFKA: [Target.KEYED, Target.KEYLESS]}
 DIRECTIONS = {
     Fault.ONE_WAY: [Direction.OUTGOING, Direction.INCOMING],
@@ -104,11 +112,26 @@ class Plan:
     has_keyed_cdc: bool
     parallelism: int
     steps: tuple[Step, ...]
+    jobs: tuple[Target, ...] = JOBS
+    # Without PostgreSQL, all jobs read and write Kafka.
+    has_postgres: bool = True
+    # Whether the keeper, two JobManagers and three TaskManagers each have a host.
+    has_separate_roles: bool = False
+    # The timeout of sessions and heartbeats. None is the default.
+    timeout_s: int | None = None
+    # The time in which the clients run without a fault, at the start and after each recovery.
+    calm_s: float = 3
 
     def __str__(self) -> str:
         zookeeper = "Apache ZooKeeper" if self.has_apache_zookeeper else "the keeper"
-        source = "CDC" if self.has_keyed_cdc else "Kafka"
-        heading = f"plan {self.seed}: on {zookeeper}, parallelism {self.parallelism}, keyed sinks from {source}"
+        parts = [f"on {zookeeper}", f"jobs: {' and '.join(self.jobs)}", f"parallelism {self.parallelism}"]
+        if self.has_keyed_cdc:
+            parts.append("keyed sinks from CDC")
+        if self.has_separate_roles:
+            parts.append("a host for each role")
+        if self.timeout_s:
+            parts.append(f"timeouts of {self.timeout_s} s")
+        heading = f"plan {self.seed}: {', '.join(parts)}"
         return "\n".join([heading, *(f"  {number}. {step}" for number, step in enumerate(self.steps, 1))])
 
 
@@ -127,8 +150,7 @@ def draw_step(fault: Fault, rng: random.Random) -> Step:
 def draw_plan(seed: int) -> Plan:
     """Consecutive seeds alternate between the two ZooKeepers, and take turns in the kind of their first fault."""
     rng = random.Random(seed)
-    kinds = list(Fault)
-    faults = [kinds[seed // 2 % len(kinds)], *rng.choices(list(FAULT_WEIGHTS), list(FAULT_WEIGHTS.values()))]
+    faults = [HOST_FAULTS[seed // 2 % len(HOST_FAULTS)], *rng.choices(list(FAULT_WEIGHTS), list(FAULT_WEIGHTS.values()))]
     if Fault.DISK in faults or Fault.ALL_DISKS in faults:
         # Only a restore shows whether the checkpoints are on the right disk.
         faults.append(Fault.KILL_ALL)

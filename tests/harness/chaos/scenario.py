@@ -8,7 +8,7 @@ import re
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -16,8 +16,8 @@ import psycopg
 
 from harness.chaos.clients import Clients
 from harness.chaos.faults import inject
-from harness.chaos.history import History, Outage, Output, Read
-from harness.chaos.oracles import RESUME_TIMEOUT_S, expected_rows
+from harness.chaos.history import History, Outage, Output, Read, outputs_of
+from harness.chaos.oracles import RESUME_TIMEOUT_S, bank_states, expected_rows
 from harness.chaos.plans import Fault, Operation, Plan, Step, Target
 from harness.chaos.sessions import SQL_PORT, USER, Session
 from harness.chaos.systems import Systems
@@ -31,8 +31,9 @@ SETUP_TIMEOUT_S = 120
 COMMAND_TIMEOUT_S = 90
 # A held fault is repaired after this time at the latest, so that a stall ends with a violation instead of a timeout.
 MAX_FAULT_DURATION_S = RESUME_TIMEOUT_S + 10
-# The time in which the clients run without a fault, at the start and after each recovery.
-CALM_S = 3
+TIMEOUT_KEYS = ("high-availability.zookeeper.client.session-timeout", "heartbeat.timeout")
+# They cost a JobManager its leadership, or end its process.
+FAILOVERS = (Fault.KILL, Fault.PAUSE, Fault.UNPLUGGED, Fault.ISOLATED, Fault.SHUTDOWN)
 
 
 class Scenario:
@@ -42,15 +43,16 @@ class Scenario:
                  start_systems: Callable[[], Systems]) -> None:
         """`start_systems` is called once the cluster's network exists."""
         self.plan, self.binary, self.directory, self.cleanup = plan, binary, directory, cleanup
-        self.history = History()
+        self.history = History(progress={output: [] for output in outputs_of(plan)})
         self.keys = self.write_credentials()
         savepoints = f"execution.checkpointing.savepoint-dir={directory}/disk/savepoints"
-        self.cluster = cluster_type(binary, directory, [*self.keys, savepoints, "taskmanager.numberOfTaskSlots=4"])
+        timeouts = [f"{key}={plan.timeout_s}s" for key in TIMEOUT_KEYS if plan.timeout_s]
+        self.cluster = cluster_type(binary, directory, [*self.keys, *timeouts, savepoints, "taskmanager.numberOfTaskSlots=4"])
         self.cluster.headers = {"Authorization": "Basic " + base64.b64encode(LOGIN.encode()).decode()}
         cleanup.callback(self.cluster.stop)
 
         self.systems = start_systems()
-        addresses = {host: self.cluster.net.address(host) for host in self.cluster.names}
+        addresses = {host: self.cluster.net.address(host) for host in self.cluster.job_manager_hosts}
         self.clients = Clients(self.history, self.systems, addresses, plan.seed)
         cleanup.callback(self.clients.close)
         self.log = self.clients.log
@@ -59,8 +61,9 @@ class Scenario:
         self.project = Path(directory, "project")
         self.project.mkdir()
         (self.project / "project.yaml").write_text("name: bank\n")
-        self.command_hosts = itertools.cycle(self.cluster.names)
+        self.command_hosts = itertools.cycle(self.cluster.job_manager_hosts)
         self.parallelisms = itertools.cycle([3 - plan.parallelism, plan.parallelism])
+        self.upgrades = 0
         self.backup_numbers = itertools.count(1)
         # The last backup that has reported success, with the times of its start and end.
         self.backup: tuple[str, float, float] | None = None
@@ -77,24 +80,31 @@ class Scenario:
         for host in self.cluster.names:
             self.cluster.start(host)
         self.wait_for_hosts()
+        if Target.KEYLESS in self.plan.jobs:
+            self.change_rule()
+        self.clients.open_accounts()
         self.apply_revision(1)
         self.clients.start()
         check(self.wait_for_output(SETUP_TIMEOUT_S), "the output does not flow before the first fault")
         self.history.started = self.clients.now()
         self.log("all output flows")
-        time.sleep(CALM_S)
+        time.sleep(self.plan.calm_s)
 
         for step in self.plan.steps:
             self.run_step(step)
         self.collect_final_rows()
+        self.wait(lambda: not self.find_leftover_jobs(), RESUME_TIMEOUT_S)
+        self.history.leftover_jobs = self.find_leftover_jobs()
         self.check_processes()
         if self.backup:
             self.read_backup(*self.backup)
 
     def run_step(self, step: Step) -> None:
         host = self.find_host(step.target)
-        with contextlib.closing(WaitingReaders(self.clients, host)) as waiting_readers:
-            operation = self.start_operation(step)
+        restarts_before = self.count_restarts() if self.forbids_restarts(step) else None
+        is_read = step.fault == Fault.PAUSE and host in self.cluster.job_manager_hosts
+        with contextlib.closing(WaitingReaders(self.clients, host, self.clients.readers() if is_read else [])) as waiting_readers:
+            operation = self.start_operation(step, host)
             started = self.clients.now()
             self.log(f"FAULT on {'all hosts' if step.fault.is_total else host}: {step}")
             repairs = inject(step, host, self.cluster, self.systems)
@@ -102,12 +112,12 @@ class Scenario:
             time.sleep(step.duration_s)
             if step.is_held:
                 self.wait_for_output(MAX_FAULT_DURATION_S - step.duration_s)
-            reads = waiting_readers.send() if step.fault == Fault.PAUSE else []
+            reads = waiting_readers.send() if is_read else []
             repairs.close()
             if step.fault == Fault.KILL_ALL and self.plan.has_apache_zookeeper:
                 # No majority works until the JVMs have started.
                 until("the ensemble has a leader", lambda: any(map(self.cluster.keeper_leads, self.cluster.names)), SETUP_TIMEOUT_S)
-            self.history.outages.append(Outage(step.fault, started, self.clients.now()))
+            repaired = self.clients.now()
             self.log("REPAIRED")
             for read in reads:
                 read.result()
@@ -115,9 +125,29 @@ class Scenario:
         self.wait_for_hosts()
         if operation:
             operation.result()
-        time.sleep(CALM_S)
+        time.sleep(self.plan.calm_s)
         self.wait_for_output(RESUME_TIMEOUT_S)
         self.check_processes()
+        restarts = 0 if restarts_before is None else self.count_restarts() - restarts_before
+        self.history.outages.append(Outage(step.fault, started, repaired, restarts))
+
+    def forbids_restarts(self, step: Step) -> bool:
+        is_failover = self.plan.has_separate_roles and step.target == Target.LEADER and step.fault in FAILOVERS
+        return step.operation is None and (is_failover or step.fault in (Fault.SHUTDOWN, Fault.ZOOKEEPER))
+
+    def live_jobs(self) -> list[dict]:
+        """The details of the jobs that have not ended."""
+        overview = until("a leader lists the jobs", lambda: self.cluster.ask_any("/jobs/overview"), SETUP_TIMEOUT_S)
+        ids = [job["jid"] for job in overview["jobs"] if job["state"] not in ("FINISHED", "CANCELED", "FAILED")]
+        return [until("a leader describes a job", lambda id=id: self.cluster.job(id), SETUP_TIMEOUT_S) for id in ids]
+
+    def count_restarts(self) -> int:
+        return sum(job["restarts"] for job in self.live_jobs())
+
+    def find_leftover_jobs(self) -> list[str]:
+        jobs = self.live_jobs()
+        names = Counter(job["name"] for job in jobs)
+        return [job["name"] for job in jobs if job["is_shadow"] or names[job["name"]] > 1]
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
         """Waits for a condition, and returns whether it holds."""
@@ -146,9 +176,9 @@ class Scenario:
 
         def is_member(host: str) -> bool:
             overview = self.cluster.ask(host, "/overview") or {}
-            return overview.get("taskmanagers") == len(self.cluster.names)
+            return overview.get("taskmanagers") == len(self.cluster.task_manager_hosts)
 
-        check(self.wait(lambda: all(map(is_member, self.cluster.names)), SETUP_TIMEOUT_S), "not all hosts have joined the cluster")
+        check(self.wait(lambda: all(map(is_member, self.cluster.job_manager_hosts)), SETUP_TIMEOUT_S), "not all hosts have joined the cluster")
         self.log("all hosts have joined")
 
     def check_processes(self) -> None:
@@ -161,7 +191,7 @@ class Scenario:
     def find_roles(self) -> dict[Target, str]:
         """The host of each role that has one."""
         roles = {}
-        if leader := next(filter(self.cluster.job_manager_leads, self.cluster.names), None):
+        if leader := next(filter(self.cluster.job_manager_leads, self.cluster.job_manager_hosts), None):
             roles[Target.LEADER] = leader
         for job in (self.cluster.ask_any("/jobs/overview") or {}).get("jobs", []):
             target = next((target for target in Target if target in job["name"]), None)
@@ -176,7 +206,7 @@ class Scenario:
         self.log("roles: " + ", ".join(f"{role} on {host}" for role, host in roles.items()))
         return roles[target]
 
-    def start_operation(self, step: Step) -> Future | None:
+    def start_operation(self, step: Step, host: str) -> Future | None:
         if step.operation is None:
             return None
         functions = {
@@ -184,6 +214,9 @@ class Scenario:
             Operation.BACKFILL: lambda: self.apply_revision(self.history.revision + 1),
             Operation.BACKUP: self.take_backup,
             Operation.RESCALE: self.rescale,
+            Operation.UPGRADE: self.upgrade,
+            Operation.CONFIGURE: self.change_rule,
+            Operation.DRAIN: lambda: self.drain(host),
         }
         operation = self.clients.spawn(functions[step.operation])
         time.sleep(step.delay_s)
@@ -214,7 +247,7 @@ class Scenario:
         self.repeat_command("apply", lambda address: self.command(address, "apply", self.project.name))
 
     def apply_revision(self, revision: int) -> None:
-        (self.project / "bank.sql").write_text(self.systems.project_sql(self.plan, revision))
+        (self.project / "bank.sql").write_text(self.systems.project_sql(self.plan, revision, self.upgrades))
         self.apply()
         self.history.revision = revision
 
@@ -225,8 +258,24 @@ class Scenario:
 
     def rescale(self) -> None:
         parallelism = next(self.parallelisms)
-        for job in (Target.KEYED, Target.KEYLESS):
-            self.repeat_command("rescale", lambda address, job=job: self.command(address, "rescale", job, "-p", parallelism))
+        for job in self.plan.jobs:
+            if job in (Target.KEYED, Target.KEYLESS):
+                self.repeat_command("rescale", lambda address, job=job: self.command(address, "rescale", job, "-p", parallelism))
+
+    def upgrade(self) -> None:
+        self.upgrades += 1
+        self.apply_revision(self.history.revision)
+
+    def change_rule(self) -> None:
+        rule = len(self.history.rules) + 1
+        self.repeat_command("config set", lambda address: self.command(address, "config", "set", "rules", f"rule={rule}", f"same_rule={rule}"))
+        self.history.rules[rule] = self.clients.now()
+
+    def drain(self, host: str) -> None:
+        """Drains the host that the fault will hit, or a TaskManager's."""
+        drained = host if host in self.cluster.task_manager_hosts else self.cluster.task_manager_hosts[0]
+        for verb in ("drain", "undrain"):
+            self.repeat_command(verb, lambda address, verb=verb: self.command(address, verb, drained))
 
     def take_backup(self) -> None:
         def attempt(address: str) -> bool:
@@ -247,16 +296,17 @@ class Scenario:
         self.log(f"the bank stops after {len(self.history.transfers)} transfers")
         expected = expected_rows(self.history)
 
-        with contextlib.closing(self.clients.session(self.cluster.names[0])) as session:
+        with contextlib.closing(self.clients.session(self.cluster.job_manager_hosts[0])) as session:
             def has_converged() -> bool:
                 self.history.final_rows = dict(self.clients.rows)
                 # If the query fails, the oracle reports that all rows are missing.
                 with contextlib.suppress(psycopg.Error):
-                    self.history.final_rows[Output.BALANCES] = session.execute("SELECT id, balance, version, revision FROM balances")
+                    if Output.BALANCES in expected:
+                        self.history.final_rows[Output.BALANCES] = session.execute("SELECT id, balance, version, revision FROM balances")
                 return all(Counter(self.history.final_rows.get(output)) == Counter(rows) for output, rows in expected.items())
 
             if self.wait(has_converged, RESUME_TIMEOUT_S):
-                time.sleep(CALM_S)
+                time.sleep(self.plan.calm_s)
                 has_converged()
         self.clients.close()
         self.clients.raise_errors()
@@ -274,16 +324,22 @@ class Scenario:
         until("the new cluster listens", lambda: is_listening(REST_PORT), SETUP_TIMEOUT_S)
         check(self.command("127.0.0.1", "restore", path, "--allow-repeated-rows"), "the backup cannot be restored")
         with contextlib.closing(Session("the restored backup", "127.0.0.1", SETUP_TIMEOUT_S)) as session:
-            ids = tuple(id for (id,) in session.execute("SELECT id FROM ledger"))
-            self.history.ledger_reads.append(Read(session.host, started, finished, ids))
+            if Target.LEDGER in self.plan.jobs:
+                ids = tuple(id for (id,) in session.execute("SELECT id FROM ledger"))
+                self.history.ledger_reads.append(Read(session.host, started, finished, ids))
+            # PostgreSQL has discarded the changes since the backup.
+            if Target.BALANCES in self.plan.jobs and not self.plan.has_postgres:
+                accounts = bank_states(self.history.transfers)[-1]
+                until("the restored balances catch up", lambda: sorted(session.execute("SELECT id, balance, version FROM balances")) == accounts,
+                      RESUME_TIMEOUT_S)
 
 
 class WaitingReaders:
     """Connections to a host that is about to be frozen. It finds their queries when it wakes up, before it learns of its replacement."""
 
-    def __init__(self, clients: Clients, host: str) -> None:
+    def __init__(self, clients: Clients, host: str, readers: Sequence[Callable[[Session], None]]) -> None:
         self.clients = clients
-        self.sessions = {read: clients.session(host) for read in (clients.read_ledger, clients.read_balances)}
+        self.sessions = {read: clients.session(host) for read in readers}
         for read, session in self.sessions.items():
             read(session)
 

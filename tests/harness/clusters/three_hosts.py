@@ -12,10 +12,11 @@ from pathlib import Path
 import apache
 import hosts
 from harness.chaos.plans import Direction
-from harness.checks import fail
+from harness.checks import check, fail
 from harness.clusters.network_faults import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, add_rules, remove_rules
 
 REST_PORT = 8081
+SHUTDOWN_TIMEOUT_S = 60
 # The address at which the hosts reach the test's own namespace.
 BRIDGE_ADDRESS = "10.77.0.1"
 
@@ -29,13 +30,16 @@ class HostCluster:
     """Each host runs `streamkeeper standalone --hosts`, in a mount namespace of its own."""
 
     hosts_type: type = hosts.Hosts
+    zookeeper_hosts: Sequence[str] = ("a", "b", "c")
+    job_manager_hosts: Sequence[str] = ("a", "b", "c")
+    task_manager_hosts: Sequence[str] = ("a", "b", "c")
 
     def __init__(self, binary: str, directory: str, keys: Sequence[str]) -> None:
         self.binary, self.directory = binary, directory
         self.disk = f"{directory}/disk"
         Path(self.disk).mkdir()
         self.keys = [f"execution.checkpointing.dir={self.disk}/checkpoints", *keys]
-        self.net = self.hosts_type(["a", "b", "c"])
+        self.net = self.hosts_type(sorted({*self.zookeeper_hosts, *self.job_manager_hosts, *self.task_manager_hosts}))
         self.names = list(self.net.number)
         self.running: dict[str, list[subprocess.Popen]] = {}
         # The headers of each REST request.
@@ -48,6 +52,13 @@ class HostCluster:
 
     def role_command(self, name: str, *arguments: str) -> list[str]:
         return [self.binary, *arguments, f"--set=taskmanager.resource-id={name}", *(f"--set={key}" for key in self.keys)]
+
+    def separate_role_command(self, name: str, role: str) -> list[str]:
+        """The command of a `jobmanager` or a `taskmanager`."""
+        address = self.net.address(name)
+        quorum = ",".join(f"{self.net.address(member)}:{CLIENT_PORT}" for member in self.zookeeper_hosts)
+        address_keys = ("jobmanager.rpc.address", "jobmanager.bind-host", "rest.address", "rest.bind-address", "taskmanager.host", "taskmanager.bind-host")
+        return self.role_command(name, role, f"--set=high-availability.zookeeper.quorum={quorum}", *(f"--set={key}={address}" for key in address_keys))
 
     def start(self, name: str) -> None:
         prefix = [*self.net.within(name), "unshare", "--mount"]
@@ -62,6 +73,10 @@ class HostCluster:
         self.send_signal(name, signal.SIGKILL)
         for process in self.running.pop(name):
             process.wait()
+
+    def await_shutdown(self, name: str) -> None:
+        for process in self.running.pop(name):
+            check(process.wait(SHUTDOWN_TIMEOUT_S) == 0, f"host {name} has shut down with exit code {process.returncode}")
 
     def stop(self) -> None:
         for name in list(self.running):
@@ -115,7 +130,7 @@ class HostCluster:
 
     def ask_any(self, path: str) -> dict | None:
         """The response of the first host that has one."""
-        return next((response for name in self.names if (response := self.ask(name, path))), None)
+        return next((response for name in self.job_manager_hosts if (response := self.ask(name, path))), None)
 
     def keeper_leads(self, name: str) -> bool:
         """Whether a host's ZooKeeper server is the leader of the ensemble."""
@@ -145,11 +160,7 @@ class ApacheHostCluster(HostCluster):
     """Each host runs a member of an Apache ZooKeeper ensemble, a JobManager and a TaskManager."""
 
     def commands(self, name: str) -> list[list[str]]:
-        address = self.net.address(name)
-        quorum = ",".join(f"{self.net.address(member)}:{CLIENT_PORT}" for member in self.names)
-        address_keys = ("jobmanager.rpc.address", "jobmanager.bind-host", "rest.address", "rest.bind-address", "taskmanager.host", "taskmanager.bind-host")
-        options = [f"--set=high-availability.zookeeper.quorum={quorum}", *(f"--set={key}={address}" for key in address_keys)]
-        return [self.zookeeper_command(name), *(self.role_command(name, role, *options) for role in ("jobmanager", "taskmanager"))]
+        return [self.zookeeper_command(name), *(self.separate_role_command(name, role) for role in ("jobmanager", "taskmanager"))]
 
     def zookeeper_command(self, name: str) -> list[str]:
         data = Path(self.directory, name)

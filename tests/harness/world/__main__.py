@@ -1,6 +1,6 @@
 """Runs one plan inside the simulator, prints its timeline, and copies the hosts' logs to the working directory.
 
-    python -m harness.world BINARY SEED|tour
+    python -m harness.world BINARY short|full|tour SEED
 """
 
 import contextlib
@@ -12,10 +12,10 @@ from pathlib import Path
 from harness.chaos.oracles import find_violations
 from harness.chaos.plans import Plan
 from harness.chaos.scenario import Scenario
-from harness.chaos.systems import Systems
+from harness.chaos.systems import Database, Systems
 from harness.world.broker import SimulatedBroker
-from harness.world.cluster import KAFKA_ADDRESS, POSTGRES_ADDRESS, SimulatedCluster
-from harness.world.plans import TOUR, draw_simulated_plan
+from harness.world.cluster import KAFKA_ADDRESS, POSTGRES_ADDRESS, SeparateRolesCluster, SimulatedCluster
+from harness.world.plans import PLANS
 
 DIRECTORY = "/dev/shm/world"
 
@@ -28,18 +28,20 @@ def main(binary: str, plan: Plan) -> None:
 
     # All processes end with the simulator, so nothing runs the callbacks.
     cleanup = contextlib.ExitStack()
-    systems = Systems(DIRECTORY, cleanup, POSTGRES_ADDRESS, SimulatedBroker(KAFKA_ADDRESS))
-    scenario = Scenario(plan, binary, DIRECTORY, cleanup, SimulatedCluster, lambda: systems)
+    systems = Systems(SimulatedBroker(KAFKA_ADDRESS), Database(DIRECTORY, cleanup, POSTGRES_ADDRESS) if plan.has_postgres else None)
+    cluster_type = SeparateRolesCluster if plan.has_separate_roles else SimulatedCluster
+    scenario = Scenario(plan, binary, DIRECTORY, cleanup, cluster_type, lambda: systems)
     try:
         scenario.run()
     finally:
         print(scenario.history.describe_timeline())
         for log in Path(DIRECTORY).glob("*.log"):
             shutil.copy(log, results)
-        shutil.copy(f"{DIRECTORY}/postgres/log", results / "postgres.log")
+        if plan.has_postgres:
+            shutil.copy(f"{DIRECTORY}/postgres/log", results / "postgres.log")
 
     if violations := find_violations(scenario.history):
         sys.exit("\n".join(["VIOLATIONS", *violations]))
 
 
-main(sys.argv[1], TOUR if sys.argv[2] == "tour" else draw_simulated_plan(int(sys.argv[2])))
+main(sys.argv[1], PLANS[sys.argv[2]](int(sys.argv[3])))

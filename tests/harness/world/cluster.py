@@ -12,8 +12,8 @@ from harness.clusters.three_hosts import HostCluster
 # See crates/simulator/src/world/calls/control.rs.
 CONTROL_DESCRIPTOR = 1_000_000_000
 CLIENT_ADDRESS = "10.0.0.1"
-POSTGRES_ADDRESS = "10.0.0.8"
-KAFKA_ADDRESS = "10.0.0.9"
+POSTGRES_ADDRESS = "10.0.0.18"
+KAFKA_ADDRESS = "10.0.0.19"
 MAX_SKEW_MS = 2000
 MAX_DELAY_MS = 20
 
@@ -57,6 +57,10 @@ class SimulatedCluster(HostCluster):
     def commands(self, name: str) -> list[list[str]]:
         return [[*command, "--host", self.net.address(name)] for command in super().commands(name)]
 
+    def peers(self, name: str) -> list[str]:
+        peers = super().peers(name)
+        return random.sample(peers, len(peers))
+
     def hide_disk(self, name: str) -> None:
         """The disk vanishes, or returns I/O errors."""
         if random.random() < 0.5:
@@ -86,3 +90,15 @@ class SimulatedCluster(HostCluster):
 
     def cut_off_server(self, name: str, address: str, port: int, direction: Direction, repairs: contextlib.ExitStack) -> None:
         self.cut(name, [address], repairs)
+
+
+class SeparateRolesCluster(SimulatedCluster):
+    """A keeper, two JobManagers and three TaskManagers, each on its own host."""
+
+    zookeeper_hosts = ("keeper",)
+    job_manager_hosts = ("j1", "j2")
+
+    def commands(self, name: str) -> list[list[str]]:
+        if name in self.zookeeper_hosts:
+            return [[self.binary, "keeper", "--data-dir", f"{self.directory}/{name}", "--listen", self.net.address(name)]]
+        return [self.separate_role_command(name, "jobmanager" if name in self.job_manager_hosts else "taskmanager")]
