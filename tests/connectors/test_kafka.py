@@ -373,14 +373,42 @@ def test_upsert_sink_is_chained_only_if_each_key_comes_from_one_subtask(runner, 
         CREATE TABLE t (id BIGINT, a AS CAST(MOD(id, 13) AS BIGINT), b AS CAST(MOD(id * id, 17) AS BIGINT))
         WITH ('connector' = 'datagen', 'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '3000');"""
     insert = f"INSERT INTO {topic} {query};"
-    shuffled = "SET 'table.optimizer.disabled-rules' = 'chained-writers';"
-    plans = [runner.run(f"{script} {rules} EXPLAIN JSON_EXECUTION_PLAN {insert}").stdout for rules in ("", shuffled)]
+    # With `kept-partitioning`, a writer is also chained to its materializer.
+    explain = f"{script} SET 'table.optimizer.disabled-rules' = 'kept-partitioning{{}}'; EXPLAIN JSON_EXECUTION_PLAN {insert}"
+    plans = [runner.run(explain.format(rule)).stdout for rule in ("", ",chained-writers")]
     assert (plans[0].count("HASH") < plans[1].count("HASH")) == is_chained, plans
 
     runner.succeeds(script + insert)
     latest = {message.key(): message.value() for message in runner.broker.read(topic)}
     rows = [",".join(map(str, json.loads(value).values())) for value in latest.values() if value]
     runner.rows(f"{script} SET 'execution.runtime-mode' = 'batch'; SELECT DISTINCT * FROM ({query}) q (x, y, n);", rows)
+
+
+@pytest.mark.parametrize(("name", "query", "saved_shuffles"), [
+    ("groups", "SELECT a, b, COUNT(*) FROM t GROUP BY a, b", 1),
+    ("latest", f"SELECT a, b, id FROM {RANKED.format('b, a', 1)}", 1),
+    ("regrouped", f"SELECT a, b, SUM(id) FROM {RANKED.format('a, b', 2)} GROUP BY a, b", 2),
+    ("joined", "SELECT u.a, t.b, COUNT(*) FROM t JOIN t u ON t.a = u.a AND t.b = u.b GROUP BY u.a, t.b", 2),
+    ("padded", "SELECT COALESCE(a, -1), COALESCE(b, -1), n FROM (SELECT u.a, u.b, COUNT(*) n FROM t LEFT JOIN (SELECT * FROM t WHERE a > 5) u "
+               "ON t.a = u.a AND t.b = u.b GROUP BY u.a, u.b)", 1),
+    ("swapped", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b", 0),
+])
+def test_rows_are_shuffled_only_if_their_key_changes(runner, name, query, saved_shuffles):
+    topic = f"partitioned_{name}"
+    runner.broker.create(topic, partitions=3)
+    script = runner.table(topic, "x BIGINT, y BIGINT, n BIGINT, PRIMARY KEY (x, y) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json")
+    script += """SET 'parallelism.default' = '4'; SET 'table.optimizer.disabled-rules' = '{}';
+        CREATE TABLE t (id BIGINT, a AS CAST(MOD(id, 13) AS BIGINT), b AS CAST(MOD(id * id, 17) AS BIGINT))
+        WITH ('connector' = 'datagen', 'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '1000');"""
+    kept, shuffled = (script.format(f"hash-join,final-aggregation,final-top-n{rule}") for rule in ("", ",kept-partitioning"))
+    insert = f"INSERT INTO {topic} {query};"
+    plans = [runner.run(f"{each} EXPLAIN JSON_EXECUTION_PLAN {insert}").stdout for each in (kept, shuffled)]
+    assert plans[1].count("HASH") - plans[0].count("HASH") == saved_shuffles, plans
+
+    runner.succeeds(kept + insert)
+    latest = {message.key(): message.value() for message in runner.broker.read(topic)}
+    rows = [",".join(map(str, json.loads(value).values())) for value in latest.values() if value]
+    runner.rows(f"{shuffled} SET 'execution.runtime-mode' = 'batch'; SELECT * FROM ({query}) q (x, y, n);", rows)
 
 
 class Schemas(http.server.BaseHTTPRequestHandler):

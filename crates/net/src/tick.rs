@@ -38,7 +38,7 @@ impl Tick {
     }
 
     fn step_at(&mut self, now: Duration) -> Duration {
-        // Rows that are further apart would hardly share a step.
+        // Rows that are further apart would rarely share a step.
         let is_dense = now.abs_diff(self.stepped_at) < self.interval() + self.budget / 2;
         self.stepped_at = now;
         self.divisor = if is_dense { (self.divisor / 2).max(1) } else { FIRST_DIVISOR };

@@ -19,7 +19,7 @@ pub(super) struct Stream {
     pub(super) parallelism: usize,
     /// The uid from which downstream operators derive theirs. It is usually that of the last node.
     pub(super) uid: String,
-    /// `None` if it is unknown. Whoever appends an operator that keeps it must set it again.
+    /// `None` if it is unknown. Appending an operator clears it, unless that is known to keep it.
     pub(super) partitioning: Option<Partitioning>,
 }
 
